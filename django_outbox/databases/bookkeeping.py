@@ -138,6 +138,11 @@ def share_connections(limit: int) -> None:
         _pools.popitem()[1].close_unused_since(inf)
 
 
+def are_shared() -> bool:
+    """Return whether this process belongs to a Celery worker, and so has such connections."""
+    return _limit > 0
+
+
 @contextmanager
 def bookkeeping(alias: str, *, is_urgent: bool = False) -> Iterator[None]:
     """Give this thread one of the shared connections during the block. Urgent blocks wait the least.
@@ -162,7 +167,7 @@ def bookkeeping(alias: str, *, is_urgent: bool = False) -> Iterator[None]:
 
 def bookkeeping_in_worker(alias: str, *, is_urgent: bool = False) -> AbstractContextManager[None]:
     """Return ``bookkeeping()`` in a Celery worker. In other processes, the thread keeps its connection."""
-    return bookkeeping(alias, is_urgent=is_urgent) if _limit else nullcontext()
+    return bookkeeping(alias, is_urgent=is_urgent) if are_shared() else nullcontext()
 
 
 def _in_child() -> None:

@@ -135,6 +135,16 @@ def test_a_busy_worker_needs_few_connections(role, site, pool, tasks, events, al
     assert "too many connections" not in site.log
 
 
+def test_a_task_needs_no_connection_to_call_another(role, site):
+    site.worker("gevent", 30, database=role.settings)
+    calls = [each.send("calling") for each in held_calls(site, 30)]
+    wait_until(lambda: all(each.runs for each in calls), "all calls are running")
+    assert role.connections() <= 5
+    for each in calls:
+        site.call(f"{each.id}-child")
+    assert_each_runs_once(site)
+
+
 @pytest.mark.parametrize(("pool", "concurrency"), [("gevent", 30), ("threads", 30), ("prefork", 4)])
 def test_a_full_server_slows_a_worker_down_but_does_not_stop_it(role, site, pool, concurrency):
     observed_app.add_consumer(site.app)

@@ -204,6 +204,12 @@ def run_event_loop(self):
     asyncio.run(wait())
 
 
+def call_another(self, *args):
+    self.app.tasks["plain"].apply_async([7], task_id=f"{self.request.id}-child")
+    step(self.request.id, "began")
+    wait_while_held(self.request.id)
+
+
 def errback(request, error, traceback):
     step(request.id, "errback", error=type(error).__name__)
 
@@ -230,6 +236,7 @@ def make_app(broker, *, is_durable, **conf):
         ("atomic", work, {"atomic": True}),
         ("rejecting", work, {"acks_late": True, "reject_on_worker_lost": True}),
         ("retrying", work, {"retry_on_worker_lost": True}),
+        ("calling", call_another, {}),
         ("loop", run_event_loop, {}),
     ]:
         app.task(name=name, base=Observed, bind=True, shared=False, **options)(function)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Final, Protocol
 
@@ -11,10 +12,11 @@ from django.db import Error as DatabaseError
 from django_outbox.brokers.celery.calls.bypass import Bypass
 from django_outbox.brokers.celery.calls.side_connection import is_async, on_side_connection
 from django_outbox.databases import Database
+from django_outbox.databases.bookkeeping import are_shared, bookkeeping
 from django_outbox.databases.errors import is_transient, lost_connection
 from django_outbox.databases.features import has_one_writer
 from django_outbox.encryption.compat import is_in_test_case
-from django_outbox.encryption.tenancy import UnknownTenant
+from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.exceptions import MessageInProgress
 
 #: The seconds for which a write beside the caller's transaction waits for a lock. The caller may hold it.
@@ -22,6 +24,9 @@ _LOCK_TIMEOUT: Final = 2.0
 
 
 class _Row(Protocol):
+    @property
+    def keyed(self) -> object: ...
+
     def write(self, database: Database) -> None: ...
 
 
@@ -67,7 +72,9 @@ def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Byp
         if is_beside or is_async():
             on_side_connection(partial(commit, may_reconnect=True))
         else:
-            commit(may_reconnect=True)
+            # A call with a key may wait for a lock, which must not delay the worker's leases.
+            with nullcontext() if new.keyed else _without_connecting(database):
+                commit(may_reconnect=True)
     except (
         MessageInProgress,
         UnknownTenant,
@@ -79,3 +86,15 @@ def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Byp
             raise
         return Bypass.DATABASE_DOWN
     return None
+
+
+@contextmanager
+def _without_connecting(database: Database) -> Iterator[None]:
+    """Lend one of the worker's connections to a task that has none. It would keep a new one until it ends."""
+    if database.connection.connection is not None or not are_shared():
+        yield
+        return
+    hook = configured()
+    in_same_tenant = nullcontext if hook is None else partial(hook.activate, hook.current())
+    with bookkeeping(database.alias), in_same_tenant():
+        yield
