@@ -731,6 +731,10 @@ class Database(ABC):
             self.connection, parts, wanted, head, newest_first=newest_first, limit=limit
         )
 
+    def reading_many(self) -> AbstractContextManager[None]:
+        """Return a block for read-only queries that evaluate a large expression for many rows."""
+        return nullcontext()
+
     def listener(self) -> WorkListener:
         """Return a listener that wakes the relay when messages are enqueued.
 

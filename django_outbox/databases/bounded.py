@@ -100,6 +100,9 @@ SELECT {by}, min({oldest}), min(CASE WHEN place = 1 THEN id END), {aggregates} F
     FROM ({rows}) AS grouped
 ) AS ranked GROUP BY {by}
 """
+_WHOLE_GROUPS = """
+UNION ALL SELECT {by}, min({oldest}), min(id), {aggregates} FROM ({rows}) AS whole GROUP BY {by}
+"""
 #: The maximum number of SELECT statements in one UNION. SQLite allows 500.
 _UNION_PARTS = 400
 
@@ -110,12 +113,16 @@ def oldest_of_groups(
     by: Sequence[str],
     oldest: str,
     aggregates: Sequence[str],
+    large: Sequence[QuerySet[Any, Any]] = (),
 ) -> list[tuple[Any, ...]]:
     """Group the rows of several querysets together by the columns in ``by``, in one statement.
 
     Return a tuple for each group: its values of those columns, its minimum of the column ``oldest``,
     the id of the row with that minimum, and the results of the SQL ``aggregates``. The querysets
     must select the same columns, including ``id``.
+
+    The querysets in ``large`` have too many rows to sort. Each is grouped by itself, and its groups
+    get their lowest id.
     """
 
     def union(selects: Sequence[str]) -> str:
@@ -125,12 +132,12 @@ def oldest_of_groups(
     selects = [sql for sql, _ in compiled]
     starts = range(0, len(selects), _UNION_PARTS)
     rows = union([union(selects[start : start + _UNION_PARTS]) for start in starts])
-    results = ", ".join(aggregates)
+    words = {"by": ", ".join(by), "oldest": oldest, "aggregates": ", ".join(aggregates)}
+    whole = [compat.sql_of(part) for part in large]
+    statement = _FIRST_OF_GROUPS.format(rows=rows, **words)
+    statement += "".join(_WHOLE_GROUPS.format(rows=sql, **words) for sql, _ in whole)
     with connection.cursor() as cursor:
-        cursor.execute(
-            _FIRST_OF_GROUPS.format(rows=rows, by=", ".join(by), oldest=oldest, aggregates=results),
-            [each for _, params in compiled for each in params],
-        )
+        cursor.execute(statement, [each for _, params in (*compiled, *whole) for each in params])
         return list(cursor.fetchall())
 
 

@@ -446,6 +446,15 @@ class PostgreSQL(Database):
         query = rows.order_by().values("pk")[:limit].query
         return [pk for (pk,) in self._read_with(_BY_PAGE, *query.get_compiler(self.alias).as_sql())]
 
+    @contextmanager
+    def reading_many(self) -> Iterator[None]:
+        # JIT would spend seconds on compiling a query that runs for a fraction of one.
+        with self.rolled_back(), self.connection.cursor() as cursor:
+            cursor.execute(
+                "SELECT set_config('jit', 'off', TRUE), set_config('work_mem', '64MB', TRUE)"
+            )
+            yield
+
     def _read_with(self, settings: str, sql: str, params: Sequence[Any]) -> list[tuple[Any, ...]]:
         """Run a query with the planner settings that the statement ``settings`` makes."""
         # In autocommit mode, statements that are sent together form a transaction, which ends the settings.

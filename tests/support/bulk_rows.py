@@ -24,6 +24,8 @@ _MESSAGE_ID = {
 def fill(count: int, aggregate_id: str = "''", **columns: str) -> None:
     """Write that many rows; the aggregate and the columns' values are SQL, ``n`` counts the rows."""
     vendor = connection.vendor
+    topic = columns.pop("topic", "'invoice.issued'")
+    payload = columns.pop("payload", f"""'{{"text": "{"x" * 280}"}}'""")
     names = "".join(f", {name}" for name in columns)
     values = "".join(f", {value}" for value in columns.values())
     with connection.cursor() as cursor:
@@ -34,7 +36,7 @@ def fill(count: int, aggregate_id: str = "''", **columns: str) -> None:
         cursor.execute(
             "INSERT INTO django_outbox_outboxmessage"
             f" (message_id, topic, payload, size, aggregate_type, aggregate_id{names})"
-            f" SELECT {_MESSAGE_ID[vendor]}, 'invoice.issued', '{{\"text\": \"{'x' * 280}\"}}', 300,"
+            f" SELECT {_MESSAGE_ID[vendor]}, {topic}, {payload}, 300,"
             f" 'invoice', {aggregate_id}{values}"
             f" FROM {_NUMBERS[vendor].format(count=count)}"
         )

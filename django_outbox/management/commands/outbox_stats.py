@@ -20,7 +20,7 @@ from django_outbox.logs.times import duration, in_words, with_zone
 from django_outbox.management.arguments import database_errors_in_words
 from django_outbox.management.output import OutboxCommand, Verbatim, lines
 from django_outbox.operations.advice import advice_for
-from django_outbox.operations.diagnoses import Level, diagnose, headline
+from django_outbox.operations.diagnoses import diagnose, headline, overdue
 from django_outbox.operations.diagnoses.merging import by_cause
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.flow import FlowRow
@@ -64,7 +64,9 @@ class Command(OutboxCommand):
             type=duration,
             metavar="DURATION",
             help="Exit with code 2 if a message has been due, or the outcome of an external"
-            " request has been unknown, for longer than this. Examples: 90s, 15m, 2h.",
+            " request has been unknown, for longer than this. That includes the messages and"
+            " calls that wait for a consumer or a worker, unless a pause or a limit delays them."
+            " Examples: 90s, 15m, 2h.",
         )
         parser.add_argument(
             "--database",
@@ -134,9 +136,8 @@ def _as_json(found: dict[str, Stats | Exception]) -> dict[str, Any]:
 
 
 def _fail_if_too_old(stats: Stats, max_age: timedelta, prefix: str) -> None:
-    for each in diagnose(stats, max_age=max_age):
-        if each.code in ("too_old", "calls_unresolved") and each.level is Level.ERROR:
-            raise CommandError(prefix + each.summary, returncode=TOO_OLD)
+    if late := overdue(stats, max_age):
+        raise CommandError(prefix + late[0].summary, returncode=TOO_OLD)
 
 
 # The stats as plain text of at most 80 columns.

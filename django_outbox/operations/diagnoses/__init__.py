@@ -29,7 +29,7 @@ from django_outbox.operations.diagnoses.merging import LEFTOVERS, by_cause
 from django_outbox.operations.monitoring.extensions import extensions
 from django_outbox.operations.monitoring.stats import Stats
 
-__all__ = ["Button", "Diagnosis", "Level", "Limits", "diagnose", "headline"]
+__all__ = ["Button", "Diagnosis", "Level", "Limits", "diagnose", "headline", "overdue"]
 
 #: Diagnoses of the same level appear in this order: outages, then their symptoms, then what they left behind.
 CONDITIONS: tuple[Condition, ...] = (
@@ -74,6 +74,13 @@ CONDITIONS: tuple[Condition, ...] = (
 )
 
 
+#: The problems that become errors because work has waited for too long.
+_DELAYS = (
+    *("too_old", "calls_unresolved", "no_consumer", "consumer_behind"),
+    *("consumer_blocked", "handler_hangs", "unknown_to_workers"),
+)
+
+
 def diagnose(
     stats: Stats, *, max_age: timedelta | None = None, max_dead: int | None = 0
 ) -> list[Diagnosis]:
@@ -88,6 +95,16 @@ def diagnose(
     settings = outbox_settings()
     age = settings.alert_age if max_age is None else max_age
     limits = Limits(age=age, lag=min(settings.alert_lag, age), dead=max_dead)
+    return _diagnose(stats, limits)
+
+
+def overdue(stats: Stats, max_age: timedelta) -> list[Diagnosis]:
+    """Return the errors about work that has waited for longer than ``max_age``, wherever it waits."""
+    found = _diagnose(stats, Limits(age=max_age, lag=max_age, dead=None))
+    return [each for each in found if each.code in _DELAYS and each.level is Level.ERROR]
+
+
+def _diagnose(stats: Stats, limits: Limits) -> list[Diagnosis]:
     conditions = [*CONDITIONS, *(each.diagnose for each in extensions())]
     found = [diagnosis for condition in conditions for diagnosis in condition(stats, limits)]
     return sorted(found, key=lambda each: (list(Level).index(each.level), each.code in LEFTOVERS))

@@ -18,7 +18,7 @@ from django_outbox.logs.times import in_words
 from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMERS
 from django_outbox.operations.monitoring.flow import CONSUMER, FlowRow
 from django_outbox.operations.monitoring.stats import Stats
-from django_outbox.operations.monitoring.tallies import Cohort, Tally
+from django_outbox.operations.monitoring.tallies import Cohort, Tally, tasks_of
 from django_outbox.startup.lazy import on_use
 
 #: A worker that has run for this long, and for two ticks, should have searched for work.
@@ -63,7 +63,8 @@ def due_calls(stats: Stats) -> dict[str, Tally]:
     if tallies is None or tallies.is_paused:
         return {}
     by_queue: dict[str, list[Cohort]] = {}
-    for each in sorted(tallies.cohorts, key=lambda each: -each.age):
+    cohorts = (it for task in tasks_of(stats.tallies, tallies.name) for it in task.cohorts)
+    for each in sorted(cohorts, key=lambda each: -each.age):
         if each.state is State.DUE:
             by_queue.setdefault(each.task_queue, []).append(each)
     return {queue: replace(tallies, cohorts=tuple(own))["due"] for queue, own in by_queue.items()}

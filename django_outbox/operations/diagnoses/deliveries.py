@@ -218,7 +218,9 @@ def _blocked_for(tallies: Tallies, cohort: Cohort) -> timedelta:
     """Return for how long later deliveries have waited for one of this cohort, at most."""
     if not cohort.is_blocking:
         return _NONE
-    return min(max(cohort.since_first_attempt, cohort.age), tallies["blocked"].oldest or _NONE)
+    # The blocked deliveries of other consumers may have used up the limit of counting.
+    uncounted = timedelta.max if "blocked" in tallies.capped else _NONE
+    return min(max(cohort.since_first_attempt, cohort.age), tallies["blocked"].oldest or uncounted)
 
 
 def handler_hangs(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:

@@ -6,8 +6,10 @@ A task is a Django task or a durable Celery task. Each of the two kinds is run b
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import Final
 
 from django.conf import settings
+from django.db.models import Q
 
 from django_outbox.conf import has_durable_setting, task_backends
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
@@ -19,6 +21,21 @@ from django_outbox.messages.routing import (
     fitting_topic,
 )
 from django_outbox.startup.lazy import on_use
+
+#: The start of the topics of each consumer that runs tasks.
+_PREFIXES: Final = {TASK_CONSUMER: f"{DJANGO_TASKS}.", DURABLE_CONSUMER: f"{DURABLE_TASKS}."}
+
+
+def runner_of(topic: str) -> str:
+    """Return the name of the consumer that runs the calls with this topic, or "" if it is no task's."""
+    return next((name for name, prefix in _PREFIXES.items() if topic.startswith(prefix)), "")
+
+
+def is_call(*consumers: str) -> Q:
+    """Return a filter for the messages or deliveries that call a task of these consumers, or of any."""
+    return Q(
+        *(Q(topic__startswith=_PREFIXES[it]) for it in consumers or _PREFIXES), _connector=Q.OR
+    )
 
 
 def _dotted_queues() -> list[str]:

@@ -35,6 +35,7 @@ from django_outbox.operations.monitoring.retention import unpruned_for
 from django_outbox.operations.monitoring.stats import PauseSeen, Stats, collect_stats
 from django_outbox.operations.monitoring.subscriptions import with_subscriptions
 from django_outbox.operations.monitoring.tallies import count_deliveries
+from django_outbox.operations.monitoring.waiting_calls import with_calls_in_outbox
 from django_outbox.operations.pauses.targets import broker_queues
 
 
@@ -50,6 +51,7 @@ def collect_status(*, database: str | None = None, with_brokers: bool = True) ->
     """
     alias = database or outbox_alias()
     stats = replace(collect_stats(database=alias), tallies=count_deliveries(database=alias))
+    stats = with_calls_in_outbox(stats, alias)
     processes = tuple(_with_stored_consumers(each, stats) for each in consumer_processes(alias))
     stats = replace(
         stats,

@@ -7,7 +7,7 @@ queries depends neither on the number of deliveries nor on the number of consume
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -32,7 +32,7 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.causes import STALL_CAUSES
-from django_outbox.databases import outbox_alias
+from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.bounded import oldest_of_groups
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.features import uses_sql
@@ -266,8 +266,9 @@ def count_deliveries(
     """Return the tallies of each stored consumer and publisher, and of each task with recent deliveries.
 
     The keys are ``(kind, name)``, in sorted order. The deliveries of tasks are counted twice: under
-    the name of their task, and under the consumer that runs it. Up to ``COUNTED`` pending and as
-    many dead deliveries are counted for each destination.
+    the name of their task, and under the consumer that runs it. All their pending and dead
+    deliveries are counted, because any limit would let one task hide the others. For every other
+    destination, up to ``COUNTED`` due, as many later and as many dead deliveries are counted.
 
     :param database: The database alias. The default is the outbox's database.
     :param among: Count only the deliveries with these ids.
@@ -286,6 +287,8 @@ def count_deliveries(
         capped = {"dead"} if each.many_dead else set()
         if each.many_pending:
             capped |= STATES.keys() - {"blocked", "dead"}
+        if each.name in TASK_CONSUMERS:
+            capped.clear()
         if blocked >= _BLOCKED and (each.any_pending or each.any_dead):
             capped.add("blocked")
         is_paused = each.kind == DestinationKind.CONSUMER and each.name in paused
@@ -330,26 +333,39 @@ def _with_sizes(destinations: QuerySet[Destination], *, is_known: bool) -> _Rows
     return found.values_list("id", "kind", "name", "now", *sizes, named=True)
 
 
-def _parts(alias: str, destinations: Sequence[Any], among: Sequence[int] | None) -> Iterator[_Rows]:
-    """Yield querysets that together select the deliveries to count, each from one index."""
+def _parts(
+    alias: str, destinations: Sequence[Any], among: Sequence[int] | None
+) -> tuple[list[_Rows], list[_Rows]]:
+    """Return querysets that together select the deliveries to count: limited ones, and large ones."""
     tasks = [each.id for each in destinations if each.name in TASK_CONSUMERS]
     deliveries = _described(Delivery.objects.using(alias), tasks)
     if among is not None:
-        yield deliveries.filter(id__in=among or [0])
-        return
-    for status in (DeliveryStatus.PENDING.value, DeliveryStatus.DEAD.value):
+        return [deliveries.filter(id__in=among or [0])], []
+    limited, large = [], []
+    # Retries come after the backlog in the index, so they have a limit of their own.
+    by_time = [Q(available_at__lte=DatabaseNow()), Q(available_at__gt=DatabaseNow())]
+    ranges = {
+        DeliveryStatus.PENDING.value: [Q(each, queue="", niceness=0) for each in by_time]
+        + [Q(queue__gt="")],
+        DeliveryStatus.DEAD.value: [Q()],
+    }
+    for status, conditions in ranges.items():
         few = []
         for each in destinations:
             if getattr(each, f"many_{status}"):
-                own = deliveries.filter(destination_id=each.id)
-                yield _in_index_order(own, status)[: figures.COUNTED]
+                own = _in_index_order(deliveries.filter(destination_id=each.id), status)
+                if each.id in tasks:
+                    large.append(own.order_by())
+                else:
+                    limited += [own.filter(it)[: figures.COUNTED] for it in conditions]
             elif getattr(each, f"any_{status}"):
                 few.append(each.id)
         if few:
-            yield deliveries.filter(status=status, destination_id__in=few)
+            limited.append(deliveries.filter(status=status, destination_id__in=few))
     # No index lists the blocked deliveries of one destination.
-    yield deliveries.filter(status=DeliveryStatus.BLOCKED).order_by("finished_at")[:_BLOCKED]
-    yield deliveries.filter(status=DeliveryStatus.DONE).order_by("-finished_at")[:_DONE]
+    blocked = deliveries.filter(status=DeliveryStatus.BLOCKED).order_by("finished_at")[:_BLOCKED]
+    done = deliveries.filter(status=DeliveryStatus.DONE).order_by("-finished_at")[:_DONE]
+    return [*limited, blocked, done], large
 
 
 _KEY: Final = (
@@ -414,12 +430,11 @@ def _cohorts(
     def age(moment: Any) -> timedelta:
         return max(now - as_moment(moment, connection), timedelta(0)) if moment else timedelta(0)
 
-    parts = list(_parts(alias, destinations, among))
+    parts, large = _parts(alias, destinations, among)
     columns = (*_KEY, "since", "id", "number", "first_attempt", "last_attempt")
-    rows = [
-        dict(zip(columns, row, strict=True))
-        for row in oldest_of_groups(connection, parts, _KEY, "since", _AGGREGATES)
-    ]
+    with database_for(alias).reading_many():
+        groups = oldest_of_groups(connection, parts, _KEY, "since", _AGGREGATES, large)
+    rows = [dict(zip(columns, row, strict=True)) for row in groups]
     tried = [row for row in rows if row["first_attempt"] or row["cause"] or row["tries"]]
     examples = _examples(alias, [row["id"] for row in tried if row["state"] != State.DONE])
     found: dict[int, dict[str, list[Cohort]]] = defaultdict(lambda: defaultdict(list))

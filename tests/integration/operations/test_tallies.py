@@ -10,7 +10,9 @@ from django.utils import timezone
 
 from django_outbox.databases.parking import shifted
 from django_outbox.models import Delivery, Destination
+from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring import figures
+from django_outbox.operations.monitoring import tallies as counting
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.monitoring.tallies import STATES, count_deliveries, deliveries_of
@@ -101,6 +103,32 @@ def test_a_large_backlog_is_capped_and_hides_no_other_consumer(monkeypatch):
         key[1]: (each["due"].count, each["dead"].count) for key, each in count_deliveries().items()
     }
     assert found == {"large": (Count(3, True), Count(2)), "small": (Count(3), Count(3, True))}
+
+
+def test_a_backlog_hides_no_retries(monkeypatch):
+    monkeypatch.setattr(figures, "COUNTED", 3)
+    deliver(number=5)
+    deliver(attempts=1, available_at=timezone.now() + HOUR)
+    assert count_deliveries()["consumer", "ledger"]["retrying"].count.number == 1
+
+
+@pytest.mark.parametrize(("status", "state"), [("pending", "due"), ("dead", "dead")])
+def test_one_task_hides_no_other(monkeypatch, status, state):
+    monkeypatch.setattr(figures, "COUNTED", 3)
+    for task, queue, number in [("flood", "a", 5), ("next", "a", 2), ("other", "b", 1)]:
+        deliver("celery-tasks", number, f"durable-task.{task}", queue=queue, status=status)
+    found = {name: str(each[state].count) for (_, name), each in count_deliveries().items()}
+    assert found == {"celery-tasks": "8", "flood": "5", "next": "2", "other": "1"}
+
+
+def test_blocked_deliveries_hide_no_other_blocked_consumer(monkeypatch):
+    monkeypatch.setattr(counting, "_BLOCKED", 1)
+    past = timezone.now() - HOUR
+    for name in ("first", "second"):
+        deliver(name, status="dead", ordering_key=1, blocks_when_dead=True, started_at=past)
+        deliver(name, status="blocked", ordering_key=1, available_at=past)
+    found = diagnose(collect_status(with_brokers=False))
+    assert {it.subject for it in found if it.code == "consumer_blocked"} == {"first", "second"}
 
 
 @pytest.mark.slow

@@ -1,0 +1,73 @@
+"""Add the calls that have no delivery yet to the tallies of their tasks.
+
+A call stays in the outbox during its countdown or a pause, and until a relay or a worker has taken it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import datetime, timedelta
+
+from django.db import connections
+from django.db.models import Case, Count, Min, Q, TextField, Value, When
+from django.db.models.fields.json import KT
+from django.db.models.functions import Coalesce, Greatest
+
+from django_outbox.databases.clock import DatabaseNow, as_moment
+from django_outbox.databases.parking import is_parked
+from django_outbox.deliveries.lifecycle import State
+from django_outbox.messages.routing import DJANGO_TASKS, TASK_CONSUMERS, Kind
+from django_outbox.models import OutboxMessage
+from django_outbox.operations.messages.task_names import is_call, runner_of, task_of
+from django_outbox.operations.monitoring.flow import CONSUMER
+from django_outbox.operations.monitoring.stats import Stats
+from django_outbox.operations.monitoring.tallies import TASK, Cohort, Tallies
+
+
+def with_calls_in_outbox(stats: Stats, alias: str) -> Stats:
+    """Return the statistics with these calls counted under their tasks, in at most one query.
+
+    The consumers that run the tasks are unchanged, so that they and the outbox still add up.
+    """
+    tallies = dict(stats.tallies)
+    runners = {it: tallies[CONSUMER, it] for it in TASK_CONSUMERS if (CONSUMER, it) in tallies}
+    if not runners:
+        return stats
+    for topic, cohort in _cohorts(alias, is_call(*runners), stats.taken_at):
+        if name := task_of(topic):
+            runner = runners[runner_of(topic)]
+            empty = Tallies(TASK, name, is_paused=runner.is_paused, run_by=runner.name)
+            known = tallies.get((TASK, name), empty)
+            tallies[TASK, name] = replace(known, cohorts=(*known.cohorts, cohort))
+    return replace(stats, tallies=dict(sorted(tallies.items())))
+
+
+def _cohorts(alias: str, calls: Q, now: datetime) -> Iterator[tuple[str, Cohort]]:
+    is_due = Q(available_at__lte=DatabaseNow())
+    pending = OutboxMessage.objects.using(alias).pending()
+    rows = pending.filter(calls, Q(attempts=0) | is_parked()).annotate(
+        state=Case(
+            When(is_due, then=Value(State.DUE.value)),
+            When(is_parked(), then=Value(State.PAUSED.value)),
+            default=Value(State.POSTPONED.value),
+        ),
+        queue=Case(
+            When(kind=Kind.DURABLE_TASK, then=KT("payload__queue_name")), output_field=TextField()
+        ),
+    )
+    due_since = Greatest("available_at", Coalesce("requeued_at", "available_at"))
+    since = Min(Case(When(is_due, then=due_since), default="created_at"))
+    groups = rows.values_list("topic", "queue", "state").annotate(number=Count("id"), since=since)
+    for topic, queue, state, number, oldest in groups:
+        in_topic = topic.removeprefix(f"{DJANGO_TASKS}.").removesuffix(f".{task_of(topic)}")
+        cohort = Cohort(
+            state=State(state),
+            attempts=0,
+            task_queue=str(queue or in_topic),
+            number=number,
+            age=max(now - as_moment(oldest, connections[alias]), timedelta(0)),
+            since_first_attempt=timedelta(0),
+            since_last_attempt=timedelta(0),
+        )
+        yield topic, cohort
