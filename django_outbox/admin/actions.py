@@ -1,4 +1,4 @@
-"""The admin actions that requeue, discard or replay selected messages or all matches of a filter.
+"""The admin actions that requeue, discard, restore or replay selected messages or all matches of a filter.
 
 A confirmation page counts the messages by topic and asks for a reason. The action is then applied in
 steps, as described in bulk.py.
@@ -14,10 +14,12 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Any
 from uuid import uuid4
 
+from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest
-from django.db.models import Count, Exists, OuterRef, Q
+from django.db.models import Count, OuterRef, Q, QuerySet
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
 from django.utils.functional import Promise
 from django.utils.translation import gettext as _
@@ -26,17 +28,25 @@ from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 from django_outbox.admin.audit import audit_rows, audit_selection
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.bulk import MessagesBulkAction
-from django_outbox.admin.choosing import NAMED, Choice, Preview, ReasonForm, with_skipped
+from django_outbox.admin.choosing import (
+    NAMED,
+    Choice,
+    Preview,
+    ReasonForm,
+    skips_interrupted,
+    with_skipped,
+)
+from django_outbox.admin.links import Links
 from django_outbox.admin.lists import query_string, selection_in
+from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow, as_utc
-from django_outbox.deliveries.destinations import has_deliveries
-from django_outbox.deliveries.lifecycle import is_discardable
+from django_outbox.deliveries.lifecycle import State, count_passed, has_none
+from django_outbox.messages.routing import fitting_topic
 from django_outbox.models import (
     AuditEntry,
     Delivery,
-    DestinationKind,
-    OutboxMessage,
     OutboxMessageQuerySet,
+    Status,
 )
 from django_outbox.operations.bulk import SELECTION, Step
 from django_outbox.operations.messages.changes import (
@@ -44,12 +54,25 @@ from django_outbox.operations.messages.changes import (
     DISCARD,
     REPLAY,
     REQUEUE,
+    RESTORE,
     Action,
     Changed,
+)
+from django_outbox.operations.messages.deliveries import (
+    applies_to,
+    change_deliveries,
+    was_interrupted,
+)
+from django_outbox.operations.messages.outcomes import (
+    Outcome,
+    deciding_deliveries,
+    has_delivery,
+    has_outcomes,
 )
 from django_outbox.operations.messages.search import Match
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState, count_overtaken
+from django_outbox.operations.monitoring.tallies import TASK
 
 #: The most messages that a confirmation page counts without being asked to count all of them.
 MOST = 100_000
@@ -68,15 +91,46 @@ class MessageAction:
     effect: Promise
     done: Promise
     """The success message, with a placeholder for the number of changed messages."""
-    offered_on: frozenset[MessageState]
+    offered_on: frozenset[Outcome]
     """The states for which a message's page and the list offer the action."""
     is_dangerous: bool = False
-    """Whether the action cannot be undone, so that its buttons are red."""
+    """Whether the action keeps work from being done, so that its buttons are red."""
 
     @property
     def name(self) -> str:
         """Return the action's name, which is also the prefix of its permission's name."""
         return self.action.name
+
+    @property
+    def slug(self) -> str:
+        """Return the action's name in URLs."""
+        return "restore" if self.action is RESTORE else self.name
+
+    @property
+    def changes_deliveries(self) -> bool:
+        """Return whether the action follows a published message to its deliveries."""
+        return self.action is not REPLAY and has_outcomes()
+
+    def is_offered_on(self, state: str | None) -> bool:
+        """Return whether the action is offered for messages with this state or outcome."""
+        is_possible = self.action is not RESTORE or has_outcomes()
+        return is_possible and state is not None and Outcome(str(state)) in self.offered_on
+
+    def takes_delivery(self, selection: Selection | None) -> Q:
+        """Return a filter for the deliveries of the chosen messages that the action can change."""
+        found = applies_to(self.action)
+        if self.action is REQUEUE:  # A countdown is not a failure.
+            found &= ~Q(State.POSTPONED.condition, last_cause="")
+        if selection is not None and selection.error:
+            found &= Q(last_error__icontains=selection.error)
+        return found
+
+    def deliveries(
+        self, messages: OutboxMessageQuerySet, selection: Selection | None = None
+    ) -> QuerySet[Delivery]:
+        """Return the deliveries that the action changes for at most one chunk of messages."""
+        rows = deciding_deliveries(messages, selection.outcome if selection else None)
+        return rows.filter(self.takes_delivery(selection))
 
     def takes_now(self, selection: Selection | None = None) -> Q:
         """Return a filter for the messages that the action can change and that are not in flight.
@@ -86,9 +140,10 @@ class MessageAction:
         ask for them explicitly, for example by topic.
         """
         free = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
-        return (
-            self.action.takes if selection is None else self.action.takes_from(selection)
-        ) & free
+        takes = self.action.takes if selection is None else self.action.takes_from(selection)
+        if selection is not None and selection.outcome and self.changes_deliveries:
+            takes |= Q(has_delivery(self.takes_delivery(selection)), status=Status.PUBLISHED)
+        return takes & free
 
     def report(self, done: Changed) -> str:
         """Return the message that tells the user how many messages were changed and skipped."""
@@ -112,8 +167,13 @@ class MessageAction:
         return with_skipped(" ".join(parts), done.others)
 
 
+RESTORING = gettext_lazy(
+    "These discarded messages will run after all, however long ago they were discarded. A scheduled"
+    " call keeps its time. Messages that have expired, were stopped or were cancelled by the"
+    " application stay discarded."
+)
 ACTIONS = {
-    each.name: each
+    each.slug: each
     for each in (
         MessageAction(
             REQUEUE,
@@ -124,27 +184,27 @@ ACTIONS = {
                 " messages will fail again."
             ),
             ngettext_lazy("%d message requeued.", "%d messages requeued."),
-            frozenset({MessageState.DEAD, MessageState.RETRYING}),
+            frozenset({Outcome.DEAD, Outcome.RETRYING}),
         ),
         MessageAction(
             DISCARD,
             gettext_lazy("Discard"),
             gettext_lazy(
-                "These messages will not be sent, and they cannot be requeued later. Messages"
-                " that they were blocking will be sent. The reason is stored with each message."
+                "These messages will not be sent or run, and those that they were blocking will follow."
+                " An event is discarded only for the consumers at which it has the state that the list"
+                " shows. You can restore that, and the calls of tasks, until they are pruned. Other"
+                " messages cannot be requeued later. The reason is stored with each message."
             ),
             ngettext_lazy("%d message discarded.", "%d messages discarded."),
-            frozenset(
-                {
-                    MessageState.DEAD,
-                    MessageState.READY,
-                    MessageState.SCHEDULED,
-                    MessageState.RETRYING,
-                    MessageState.BLOCKED,
-                    MessageState.PAUSED,
-                }
-            ),
+            frozenset({Outcome.DEAD, Outcome.WAITING, *Outcome.WAITING.parts}),
             is_dangerous=True,
+        ),
+        MessageAction(
+            RESTORE,
+            gettext_lazy("Restore"),
+            RESTORING,
+            ngettext_lazy("%d message restored.", "%d messages restored."),
+            frozenset({Outcome.DISCARDED}),
         ),
         MessageAction(
             REPLAY,
@@ -158,7 +218,7 @@ ACTIONS = {
                 " are skipped."
             ),
             ngettext_lazy("%d message replayed.", "%d messages replayed."),
-            frozenset({MessageState.PUBLISHED}),
+            frozenset({Outcome.PUBLISHED, Outcome.HANDLED}),
         ),
     )
 }
@@ -203,7 +263,7 @@ def preview(
         # Read the leases only once, because a lease can start or expire between two queries.
         in_flight = list(named.in_flight().values_list("pk", flat=True))
         free = named.exclude(pk__in=in_flight)
-        topics = Counter(free.filter(action.action.takes).values_list("topic", flat=True))
+        topics = Counter(_changeable(action, free).values_list("topic", flat=True))
         return Preview(chosen, topics, len(in_flight), free.count() - topics.total())
     last = chosen.last_id(among)
     conditions = (action.takes_now(chosen.selection), Q(id__lte=last))
@@ -220,6 +280,35 @@ def preview(
     if not has_rest:
         counted = counted.remembering([it.id for it in matches])
     return Preview(counted, topics, has_rest=has_rest)
+
+
+def _changeable(action: MessageAction, ticked: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
+    """Return the ticked messages whose row or deliveries the action applies to."""
+    takes = action.action.takes
+    if action.changes_deliveries:
+        takes |= Q(
+            message_id__in=list(action.deliveries(ticked).values_list("message_id", flat=True))
+        )
+    return ticked.filter(takes)
+
+
+def _to_run_again(
+    action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet
+) -> QuerySet[Delivery]:
+    """Return the deliveries that a requeue or a restore would change, for the confirmation's warnings."""
+    selection = chosen.selection
+    if selection is None:
+        return action.deliveries(among.filter(pk__in=chosen.ids))
+    rows = selection.outcome.candidates() if selection.outcome else None
+    if rows is None:
+        return Delivery.objects.using(among.db).none()
+    ids = (selection.after + 1, chosen.last_id(among))
+    own = selection.messages(among).filter(id__range=ids, message_id=OuterRef("message_id"))
+    return rows.using(among.db).filter(action.takes_delivery(selection), ~has_none(own))
+
+
+def _without_interrupted(among: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
+    return among.filter(~has_delivery(was_interrupted()))
 
 
 def _among(matches: Sequence[Match], counted: Sequence[int]) -> Sequence[Match]:
@@ -249,7 +338,7 @@ class BulkOnMessages(MessagesBulkAction):
             return True
         selection = Selection.from_json(step.plan[SELECTION])
         rest = replace(selection, after=after, before=step.plan["last"] + 1)
-        search = rest.search(ACTIONS[self.name].takes_now(selection), among=among)
+        search = rest.search(self._action(step.plan).takes_now(selection), among=among)
         for batch in search.batches(most=_PER_STEP, seconds=step.seconds_left):
             ids = [match.id for match in _among(batch.matches, step.plan.get("counted", ()))]
             if ids and "first" not in step.plan:
@@ -257,11 +346,20 @@ class BulkOnMessages(MessagesBulkAction):
             for start in range(0, len(ids), CHUNK):
                 if start and not step.seconds_left:
                     return False
-                self._change(step, search.wanted, ids[start : start + CHUNK])
+                self._change(step, search.wanted, ids[start : start + CHUNK], selection)
             step.record(after=batch.looked_to or step.plan["last"])
         return bool(step.plan["after"] >= step.plan["last"])
 
-    def _change(self, step: Step, among: OutboxMessageQuerySet, ids: list[int]) -> None:
+    def _action(self, plan: dict[str, Any]) -> MessageAction:
+        return ACTIONS[plan.get("action", self.name)]
+
+    def _change(
+        self,
+        step: Step,
+        among: OutboxMessageQuerySet,
+        ids: list[int],
+        selection: Selection | None = None,
+    ) -> None:
         def record(done: Changed) -> None:
             step.record(
                 done.changed,
@@ -271,17 +369,42 @@ class BulkOnMessages(MessagesBulkAction):
                 forgotten=step.plan.get("forgotten", 0) + done.forgotten,
             )
 
-        chunk = among.filter(pk__in=ids)
-        ACTIONS[self.name].action.apply(chunk, reason=step.plan["reason"], record=record)
+        action, reason, chunk = (
+            self._action(step.plan),
+            step.plan["reason"],
+            among.filter(pk__in=ids),
+        )
+        if not action.changes_deliveries or (selection and not selection.outcome):
+            action.action.apply(chunk, reason=reason, record=record)
+            return
+        if step.plan.get("skips_interrupted"):
+            chunk = _without_interrupted(chunk)
+        with database_for(chunk.db).reading_many():
+            matching = list(chunk.values_list("pk", flat=True))
+        # The outbox comes first, so that a message which gets its delivery meanwhile is not missed.
+        rows = self.admin.get_queryset(self.request).filter(pk__in=matching)
+        done = action.action.apply(rows, reason=reason, record=lambda it: step.record(it.changed))
+        deliveries = action.deliveries(rows, selection)
+        message_ids = dict(deliveries.values_list("id", "message_id"))
+
+        def record_deliveries(number: int) -> None:
+            changed = min(number, len(set(message_ids.values())))
+            record(Changed(changed, done.in_flight, max(done.others - changed, 0)))
+
+        change_deliveries(action.action, deliveries, list(message_ids), reason, record_deliveries)
 
     def report(self, entry: AuditEntry) -> str:
         """Return a text that tells the user how many messages were changed and skipped."""
         in_flight, forgotten = ((entry.plan or {}).get(it, 0) for it in ("in_flight", "forgotten"))
         others = entry.skipped - in_flight - forgotten
-        return ACTIONS[self.name].report(Changed(entry.count, in_flight, others, forgotten))
+        return self._action(entry.plan or {}).report(
+            Changed(entry.count, in_flight, others, forgotten)
+        )
 
     def origin(self, entry: AuditEntry) -> str:
-        """Return the URL path of the message list, from which this action is started."""
+        """Return the URL path of the task or the message list from which this action was started."""
+        if task := (entry.plan or {}).get("from_task"):
+            return Links(self.admin.admin_site, self.request).consumer(TASK, task)
         return self.admin.list_address()
 
 
@@ -299,6 +422,7 @@ def command_for(action: MessageAction, selection: Selection) -> str:
         return ""
     options = {
         "topic": "".join(selection.topics),
+        "task": selection.task,
         "error": selection.error,
         "since": selection.since and as_utc(selection.since).isoformat(),
         "until": selection.until and as_utc(selection.until).isoformat(),
@@ -313,7 +437,7 @@ def action_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpRe
     """Show the confirmation page of the action ``name``, or start the action if the POST confirms
     it with a reason.
 
-    ``name`` is ``requeue``, ``discard`` or ``replay``. A GET request is redirected to the message
+    ``name`` is ``requeue``, ``discard``, ``restore`` or ``replay``. A GET request is redirected to the message
     list.
     """
     if name not in ACTIONS:
@@ -322,6 +446,9 @@ def action_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpRe
         # A redirect to the login page loses the POST data. Return to the list, so that the user can
         # start the action again.
         return HttpResponseRedirect(admin.list_address())
+    if "from_task" in request.POST and not {"filters", ACTION_CHECKBOX_NAME} & set(request.POST):
+        back = _back(admin, request, Chosen())
+        return admin.redirect_with_message(request, _("Select at least one message."), back)
     form = ReasonForm(request.POST) if "confirmed" in request.POST else None
     if form is None or not form.is_valid():
         return confirmation_page(admin, request, ACTIONS[name], form)
@@ -338,7 +465,15 @@ def confirmation_page(
     chosen = _chosen(admin, request, action)
     among = admin.get_queryset(request)
     seen = preview(action, chosen, among, counts_all="count_all" in request.POST)
-    selection = chosen.selection
+    selection, overtaken = chosen.selection, 0
+    if action.name == REQUEUE.name and not seen.has_rest:
+        overtaken = _overtaken(among, chosen)
+        if action.changes_deliveries:
+            with database_for(among.db).reading_many():
+                rows = _to_run_again(action, chosen, among)
+                overtaken += count_passed(rows)
+                interrupted = rows.filter(was_interrupted()).values_list("topic", flat=True)
+                seen = seen.with_interrupted(Counter(interrupted))
     context = {
         "title": action.title,
         "action": action,
@@ -349,10 +484,8 @@ def confirmation_page(
         "key": uuid4(),
         "counts_all": seen.has_rest or "count_all" in request.POST,
         "named": among.filter(pk__in=chosen.ids).order_by("id")[:NAMED] if chosen.ids else [],
-        "at_consumers": _at_consumers(among, chosen) if action.action is not REPLAY else [],
-        "overtaken": _overtaken(among, chosen)
-        if action.action is REQUEUE and not seen.has_rest
-        else 0,
+        "overtaken": overtaken,
+        "from_task": _task_of_origin(request),
         "form": form or ReasonForm(),
         "back": _back(admin, request, chosen),
         "from_page": request.POST.get("from_page", ""),
@@ -368,15 +501,6 @@ def _overtaken(among: OutboxMessageQuerySet, chosen: Chosen) -> int:
     return count_overtaken(chosen.selection.messages(among).filter(id__range=ids))
 
 
-def _at_consumers(among: OutboxMessageQuerySet, chosen: Chosen) -> list[OutboxMessage]:
-    """Return some of the selected, published messages that have an unfinished or dead delivery."""
-    if not chosen.ids or not has_deliveries(among.db):
-        return []
-    own = Delivery.objects.filter(is_discardable(), destination__kind__in=DestinationKind.values)
-    is_open = Exists(own.filter(message_id=OuterRef("message_id")))
-    return list(among.published().filter(is_open, pk__in=chosen.ids).order_by("id")[:NAMED])
-
-
 def _apply(
     admin: MessagesAdmin, request: HttpRequest, action: MessageAction, reason: str
 ) -> HttpResponse:
@@ -384,11 +508,17 @@ def _apply(
     among = admin.get_queryset(request)
     title, selection = str(action.title), chosen.selection
     plan = replace(chosen, last=chosen.last_id(among)).plan(reason)
+    plan |= {"action": action.slug, "from_task": _task_of_origin(request)}
+    if action.name == REQUEUE.name and action.changes_deliveries:
+        plan["skips_interrupted"] = skips_interrupted(request.POST)
     if selection is None:
         named = among.filter(pk__in=chosen.ids).order_by("id")
         selection = Selection(message_ids=tuple(named.values_list("message_id", flat=True)))
         plan["ids"] = list(chosen.ids)
-        write = partial(audit_rows, request, list(named.filter(action.takes_now())), title, reason)
+        named = _without_interrupted(named) if plan.get("skips_interrupted") else named
+        write = partial(
+            audit_rows, request, list(_changeable(action, named.not_leased())), title, reason
+        )
     else:
         plan |= {
             SELECTION: selection.as_json(),
@@ -413,15 +543,22 @@ def _chosen(admin: MessagesAdmin, request: HttpRequest, action: MessageAction) -
         chosen = Chosen(selection=selection_in(request.GET.urlencode()) or Selection())
     else:
         chosen = Chosen.read(request.POST)
-    if chosen.selection is not None and chosen.selection.state not in action.offered_on:
+    if chosen.selection is not None and not action.is_offered_on(chosen.selection.shown_state):
         # No admin page posts this, and no index serves a search for two states at once.
         raise BadRequest(f"The action {action.name!r} is not available for messages in this state.")
     return chosen
 
 
+def _task_of_origin(request: HttpRequest) -> str:
+    """Return the name of the task on whose page the action was started, or an empty string."""
+    return fitting_topic(request.POST.get("from_task", ""))
+
+
 def _back(admin: MessagesAdmin, request: HttpRequest, chosen: Chosen) -> str:
     if request.POST.get("from_page") and len(chosen.ids) == 1:
         return admin.page_address(chosen.ids[0])
+    if task := _task_of_origin(request):
+        return Links(admin.admin_site, request).consumer(TASK, task)
     selection = selection_in(_list_query(request, chosen))
     return admin.list_address("" if selection is None else query_string(selection))
 

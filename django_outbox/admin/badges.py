@@ -3,44 +3,61 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import Any
 
 from django.db.models import TextChoices
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
-from django_outbox.models import OutboxMessage
+from django_outbox.causes import Cause
+from django_outbox.databases import outbox_alias
+from django_outbox.messages.routing import Kind
+from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.messages.states import (
-    is_postponed,
     state_of,
 )
 
-if TYPE_CHECKING:
-    from django_outbox.operations.messages.failed import Failure
 
-
-def note_failures(messages: Iterable[OutboxMessage]) -> None:
-    """Look up where these messages have failed after they were published, for ``failures()``."""
+def note_outcomes(messages: Iterable[OutboxMessage]) -> None:
+    """Look up what has happened to these messages since they were published, for the functions below."""
+    from django_outbox.deliveries.destinations import has_deliveries
     from django_outbox.operations.messages.failed import failures_among
+    from django_outbox.operations.messages.outcomes import Outcome, outcomes_of
+    from django_outbox.operations.messages.story import Progress
 
-    messages = list(messages)
-    found = failures_among(messages)
-    for each in messages:
-        each.failures = found.get(each.message_id, [])  # type: ignore[attr-defined]  # annotated
+    published: list[Any] = [each for each in messages if each.status == Status.PUBLISHED]
+    ids, alias = [each.message_id for each in published], outbox_alias()
+    delivered = outcomes_of(ids, alias) if ids and has_deliveries(alias) else {}
+    on_brokers = failures_among(published)
+    succeeded = (Outcome.HANDLED, Outcome.PUBLISHED)
+    for message in published:
+        own, failed = delivered.get(message.message_id, []), on_brokers.get(message.message_id, [])
+        unfinished = [each for each in own if each.outcome not in succeeded]
+        message.errors = [(it.name, it.error) for it in unfinished if it.error]
+        message.errors += [(it.name, it.error) for it in failed]
+        if failed and not unfinished:
+            message.outcome = failed[0].progress
+        elif own:
+            outcome, cause = own[0].outcome, own[0].cause
+            has_reason = outcome is Outcome.DISCARDED and cause in (Cause.STOPPED, Cause.EXPIRED)
+            message.outcome = Progress(cause) if has_reason else outcome
+        elif message.kind == Kind.DURABLE_TASK:  # Its delivery has been pruned.
+            message.outcome = Progress.UNKNOWN
 
 
-def failures(message: OutboxMessage) -> list[Failure]:
-    """Return what ``note_failures()`` has found for the message, the worst first."""
-    return getattr(message, "failures", [])
+def errors(message: OutboxMessage) -> list[tuple[str, str]]:
+    """Return the name and the last error of each consumer at which the message has not succeeded."""
+    return getattr(message, "errors", [])
+
+
+def shown_state(message: OutboxMessage) -> TextChoices:
+    """Return what ``note_outcomes()`` has found, or else the state of the outbox row."""
+    return getattr(message, "outcome", None) or state_of(message)
 
 
 def badge(message: OutboxMessage) -> SafeString:
-    """Return the message's state as HTML. A consumer's failure takes the place of "published"."""
-    from django_outbox.operations.messages.story import Progress
-
-    if failed := failures(message):
-        return badge_of(failed[0].progress)
-    return badge_of(Progress.POSTPONED if is_postponed(message) else state_of(message))
+    """Return the message's state as HTML."""
+    return badge_of(shown_state(message))
 
 
 def badge_of(state: TextChoices) -> SafeString:

@@ -18,6 +18,8 @@ from django.db.models import Max, QuerySet
 from django.http import QueryDict
 from django.utils.translation import gettext_lazy, ngettext
 
+from django_outbox.operations.messages.task_names import task_of
+
 #: The maximum number of rows that can be selected with checkboxes.
 CHOSEN: Final = 1_000
 #: The most ids of counted rows that a confirmation form posts back.
@@ -108,6 +110,17 @@ class Preview:
     """The number of individually selected messages whose status the action does not apply to."""
     has_rest: bool = False
     """Whether counting stopped early, so that the action cannot be confirmed yet."""
+    interrupted: int = 0
+    """The number of chosen calls that may already have had their effect."""
+    is_mixed: bool = False
+    """Whether other messages were chosen too. The interrupted calls are then not in ``by_topic``."""
+
+    def with_interrupted(self, by_topic: Counter[str]) -> Preview:
+        """Return the preview with these interrupted calls counted separately."""
+        rest = self.by_topic - by_topic
+        return replace(
+            self, by_topic=rest or self.by_topic, interrupted=by_topic.total(), is_mixed=bool(rest)
+        )
 
     @property
     def number(self) -> int:
@@ -116,13 +129,18 @@ class Preview:
 
     @property
     def topics(self) -> list[tuple[str, int]]:
-        """Return the topics that have the most messages, each with its count."""
-        return self.by_topic.most_common(TOPICS)
+        """Return the topics or tasks that have the most messages, each with its count."""
+        return [(task_of(it) or it, number) for it, number in self.by_topic.most_common(TOPICS)]
 
     @property
     def other_topics(self) -> int:
         """Return the number of topics that are not listed in ``topics``."""
         return max(len(self.by_topic) - TOPICS, 0)
+
+
+def skips_interrupted(form: QueryDict) -> bool:
+    """Return whether a confirmed requeue leaves out the calls that may already have had their effect."""
+    return not form.get("with_interrupted")
 
 
 def with_skipped(done: str, others: int) -> str:

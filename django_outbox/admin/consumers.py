@@ -129,9 +129,8 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
         ][:_PROCESSES],
     }
     if kind == TASK:
-        topics = patterns_of_task(name, step.run_by)
-        context["outbox_url"] = links.page("changelist", topic=topics[0])
-        context["in_outbox"] = _in_outbox(admin, links, stats, topics)
+        context["outbox_url"] = links.page("changelist", task=name)
+        context["in_outbox"] = _in_outbox(admin, links, stats, step)
     if kind in (TASK, CONSUMER):
         context["times"] = times_of(kind, name)
     if step.has_deliveries:
@@ -159,12 +158,13 @@ def _may_be_task(admin: MessagesAdmin, request: HttpRequest, stats: Stats, name:
     return bool(found.matches) or found.looked_to is not None
 
 
-def _in_outbox(admin: MessagesAdmin, links: Links, stats: Stats, topics: list[str]) -> list[Figure]:
-    """Count a task's calls that have not left the outbox, such as scheduled and paused ones."""
+def _in_outbox(admin: MessagesAdmin, links: Links, stats: Stats, task: Step) -> list[Figure]:
+    """Count a task's calls in the outbox that its own figures and lists do not include."""
     found, among = [], admin.get_queryset(links.request)
     for state, own in IN_OUTBOX.items():
-        for pattern in topics if stats.counts[own].number else ():
-            selection = Selection(state=own, topics=(pattern,))
+        is_listed = task.has_deliveries and state in (*deliveries.WITH_OUTBOX, "blocked")
+        if stats.counts[own].number and not is_listed:
+            selection = Selection(state=own, task=task.name)
             if number := selection.messages(among).order_by()[: COUNTED + 1].count():
                 url = links.page("changelist") + query_string(selection)
                 found.append(Figure(state, Count(number, number > COUNTED), url))

@@ -21,7 +21,7 @@ from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.deliveries import actions_on, visible
 from django_outbox.admin.delivery_actions import DeliveryAction, action_for
 from django_outbox.admin.links import Links
-from django_outbox.admin.lists import LetterForm, query_parameters
+from django_outbox.admin.lists import LetterForm, query_parameters, query_string
 from django_outbox.admin.steps import KINDS, OUTBOX
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import as_utc, read_clock
@@ -123,7 +123,9 @@ def _in_queues(filters: Selection, context: dict[str, Any]) -> Iterator[FaultGro
 def _row(admin: MessagesAdmin, links: Links, group: FaultGroup, filters: Selection) -> Row:
     query, actions = query_parameters(filters), []
     if group.kind == OUTBOX:
-        url = links.page("changelist", **query | {"state": "dead", "cause": ""})
+        url = links.page("changelist") + query_string(
+            replace(filters, state=MessageState.DEAD, cause="")
+        )
     elif group.kind == QUEUE:
         if group.since and group.fault.error:
             query["error"] = group.fault.error[:255]

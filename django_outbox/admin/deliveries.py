@@ -8,14 +8,14 @@ from typing import Any, Final
 from uuid import UUID
 
 from django.core.exceptions import BadRequest
-from django.db.models import Exists, OuterRef, QuerySet
+from django.db.models import Exists, OuterRef, Q, QuerySet
 from django.http import HttpRequest, QueryDict
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.links import Links
-from django_outbox.admin.lists import LetterForm, query_parameters
-from django_outbox.admin.steps import Step
+from django_outbox.admin.lists import LetterForm, query_parameters, query_string
+from django_outbox.admin.steps import IN_OUTBOX, Step
 from django_outbox.causes import Cause
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.lifecycle import State
@@ -30,11 +30,13 @@ from django_outbox.operations.messages.delivery_lists import (
     blockers_of,
 )
 from django_outbox.operations.messages.faults import Fault, fault_groups, having_fault, with_fault
+from django_outbox.operations.messages.outcomes import Outcome, has_delivery, has_outcomes
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.messages.story import running_time
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.monitoring.figures import COUNTED, Count
-from django_outbox.operations.monitoring.tallies import LABELS
+from django_outbox.operations.monitoring.tallies import LABELS, TASK
 
 #: The number of deliveries on one page.
 PER_PAGE = 50
@@ -46,7 +48,7 @@ STATE_LABELS: Final = {**LABELS, "handled": _("handled"), "discarded": _("discar
 _LISTED_AS: Final = {State.CLAIMED: "due", State.STARTED: "running", State.DONE: "handled"}
 #: The lists that offer each action, by the name of its permission.
 OFFERED_ON: Final = {
-    "requeue": ("retrying", "postponed", "dead"),
+    "requeue": ("retrying", "postponed", "dead", "discarded"),
     "discard": ("due", "blocked", "retrying", "postponed", "paused", "dead"),
 }
 _MEANINGS: Final = {
@@ -60,9 +62,7 @@ _MEANINGS: Final = {
         "These messages will not be tried again unless you requeue them. Fix the cause first."
     ),
     "handled": _("These are the messages that were handled most recently."),
-    "discarded": _(
-        "These messages were discarded, stopped or cancelled, or have expired. They will not be handled."
-    ),
+    "discarded": _("These messages were discarded, stopped or cancelled, or have expired."),
 }
 #: The heading of the column with times, and the column of ``Delivery`` that it shows.
 _TIMES: Final = {
@@ -75,6 +75,13 @@ _TIMES: Final = {
     "discarded": (_("Discarded"), "finished_at"),
 }
 _CREATED: Final = (_("Waiting since"), "created_at")
+
+
+#: The lists of a task that include its calls without a delivery, and the state of those calls.
+WITH_OUTBOX: Final = {
+    **{each: IN_OUTBOX[each] for each in ("due", "postponed", "paused")},
+    "discarded": MessageState.DISCARDED,
+}
 
 
 def is_name(text: str) -> bool:
@@ -174,7 +181,12 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
     rows = with_fault(having_fault(visible(admin, request, shown.in_order()), key))
     part = slice((number - 1) * PER_PAGE, number * PER_PAGE + 1)
     found = list(rows.annotate(clock=DatabaseNow())[part])
-    has_next, found = len(found) > PER_PAGE, found[:PER_PAGE]
+    calls = None if key else _calls_in_outbox(admin, request, step, state)
+    rest = []
+    if calls is not None and len(found) <= PER_PAGE:  # They follow the deliveries.
+        start = 0 if found or not part.start else max(part.start - rows.count(), 0)
+        rest = list(calls[start : start + PER_PAGE + 1 - len(found)])
+    has_next, found = len(found) + len(rest) > PER_PAGE, found[:PER_PAGE]
     blocking = blockers(links, found)
     events = events_of(admin, request, (each.message_id for each in found))
     heading, column = _TIMES.get(state, _CREATED)
@@ -213,13 +225,52 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
                 "running_time": running_time(each),
             }
             for each in found
-        ],
+        ]
+        + [_line_of_call(links, each, state) for each in rest[: PER_PAGE - len(found)]],
+        # A list with rows of both tables is changed through its messages.
+        "message_filters": "" if calls is None else _filters(step, WITH_OUTBOX[state].value),
+        "backlog_filters": _filters(step, Outcome.WAITING)
+        if _has_backlog(step) and admin.may(request, "discard")
+        else "",
         "previous_page": number - 1,
         "next_page": number + 1 if has_next and number * PER_PAGE < COUNTED else 0,
         "actions": actions_on(admin, request, state),
         "can_stop": may_stop(admin, request, step.kind, state),
         "group_actions": actions_on(admin, request, "dead"),
     }
+
+
+def _calls_in_outbox(
+    admin: MessagesAdmin, request: HttpRequest, step: Step, state: str
+) -> QuerySet[Any] | None:
+    """Return a task's calls in this list that have no delivery, or None if there are none."""
+    if step.kind != TASK or state not in WITH_OUTBOX:
+        return None
+    selection = Selection(state=WITH_OUTBOX[state], task=step.name)
+    rows = selection.messages(admin.get_queryset(request)).order_by(*selection.index_order)
+    if state == "discarded":  # A cancelled call may have a delivery, which is already listed.
+        rows = rows.filter(~has_delivery(Q()))
+    return rows.annotate(clock=DatabaseNow()) if rows.first() else None
+
+
+def _line_of_call(links: Links, call: Any, state: str) -> dict[str, Any]:
+    at = call.created_at if state == "paused" else call.available_at
+    return {
+        "delivery": call,
+        "event": call,
+        "title": task_of(call.topic),
+        "url": links.message(call.message_id),
+        "at": None if state == "discarded" and at > call.clock else at,
+    }
+
+
+def _filters(task: Step, outcome: str) -> str:
+    return query_string(Selection(outcome=Outcome(outcome), task=task.name))
+
+
+def _has_backlog(step: Step) -> bool:
+    states = (each for each in OFFERED_ON["discard"] if each != "dead")
+    return step.kind == TASK and any(map(step.number, states)) and has_outcomes()
 
 
 def _groups(

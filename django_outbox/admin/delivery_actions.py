@@ -23,6 +23,7 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
+from django_outbox.admin.actions import RESTORING
 from django_outbox.admin.audit import audit_selection
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.bulk import MessagesBulkAction
@@ -33,6 +34,7 @@ from django_outbox.admin.choosing import (
     Preview,
     ReasonForm,
     row_id,
+    skips_interrupted,
     with_skipped,
 )
 from django_outbox.admin.deliveries import OFFERED_ON, STATE_LABELS, events_of, filters_in, visible
@@ -46,8 +48,12 @@ from django_outbox.deliveries.lifecycle import count_passed
 from django_outbox.models import AuditEntry, Delivery
 from django_outbox.operations.audit import described
 from django_outbox.operations.bulk import SELECTION, Step
-from django_outbox.operations.messages.changes import CHUNK, DISCARD, REQUEUE, Action
-from django_outbox.operations.messages.deliveries import applies_to, change_deliveries
+from django_outbox.operations.messages.changes import CHUNK, DISCARD, REQUEUE, RESTORE, Action
+from django_outbox.operations.messages.deliveries import (
+    applies_to,
+    change_deliveries,
+    was_interrupted,
+)
 from django_outbox.operations.messages.delivery_lists import DeliveryList
 from django_outbox.operations.messages.faults import Fault, having_fault, with_fault
 from django_outbox.operations.messages.selection import Selection
@@ -86,9 +92,10 @@ ACTIONS: Final = {
             DISCARD,
             gettext_lazy("Discard"),
             gettext_lazy(
-                "These messages will not be handled here, unless they are replayed. If they have failed,"
-                " a replay to all consumers can run them too. Other consumers still get them. Messages"
-                " that they were blocking will be handled."
+                "These messages will not be handled here, unless you restore them from the list of"
+                " discarded messages before they are pruned. If an event has failed, a replay to all"
+                " consumers can run it too. Other consumers still get them. Messages that they were"
+                " blocking will be handled."
             ),
             ngettext_lazy("%d message discarded.", "%d messages discarded."),
             is_dangerous=True,
@@ -106,12 +113,20 @@ _RETRY_NOW: Final = DeliveryAction(
 )
 
 
+_RESTORE: Final = DeliveryAction(
+    RESTORE,
+    gettext_lazy("Restore"),
+    RESTORING,
+    ngettext_lazy("%d message restored.", "%d messages restored."),
+)
 #: The form fields that say from which page an action was started.
 _ORIGINS: Final = ("from_page", "from_table")
 
 
 def action_for(name: str, state: str) -> DeliveryAction:
     """Return the action with this name in the words that fit the deliveries in this state."""
+    if state == "discarded":
+        return _RESTORE
     return _RETRY_NOW if name == REQUEUE.name and state != "dead" else ACTIONS[name]
 
 
@@ -185,6 +200,7 @@ class Chosen(Choice):
         at = as_parameter(datetime.fromisoformat(self.shown_at), connections[rows.db])
         later = {
             "dead": Q(finished_at__gt=at),
+            "discarded": Q(finished_at__gt=at),
             "retrying": Q(started_at__gt=at),
             "due": Q(available_at__gt=at),
         }
@@ -213,11 +229,14 @@ class BulkOnDeliveries(MessagesBulkAction):
         filters = Selection.from_json(step.plan.get(SELECTION, {}))
         chosen = Chosen(**step.plan["chosen"] | {"filters": filters})
         rows = chosen.narrowed(visible(self.admin, self.request, chosen.source.rows()))
+        action = action_for(self.name, chosen.state).action
+        if step.plan.get("skips_interrupted"):
+            rows = rows.exclude(was_interrupted())
         stored = Delivery.objects.using(rows.db)
         while chunk := list(self._rest(rows, step.plan).values_list("id", flat=True)[:CHUNK]):
             ids = list(chosen.of_fault(stored.filter(id__in=chunk)).values_list("id", flat=True))
             record = partial(self._record, step, len(ids), chunk[-1])
-            change_deliveries(ACTIONS[self.name].action, stored, ids, step.plan["reason"], record)
+            change_deliveries(action, stored, ids, step.plan["reason"], record)
             if len(chunk) == CHUNK and not step.seconds_left:
                 return False
         return True
@@ -281,6 +300,7 @@ def action_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpRe
         return admin.respond(request, "confirm_deliveries.html", context)
     reason = form.cleaned_data["reason"]
     plan: dict[str, Any] = chosen.plan(reason) | {"from_table": bool(origin["from_table"])}
+    plan["skips_interrupted"] = not action.is_dangerous and skips_interrupted(given)
     # The previous release may continue this action, and fails on keys that it does not know. It must
     # fail if there are filters, which it would ignore.
     plan["chosen"] = {
@@ -319,9 +339,15 @@ def _preview(
     fault = Fault.parse(named[0].fault) if named and chosen.fault and not chosen.ids else None
     named = named if len(ids) <= NAMED else []
     events = events_of(admin, links.request, (each.message_id for each in named))
+    seen = Preview(chosen, topics, others=max(len(chosen.ids) - len(ids), 0))
+    if not action.is_dangerous:
+        interrupted = rows.filter(was_interrupted()).values_list("topic", flat=True)
+        seen = seen.with_interrupted(Counter(map(task_of, interrupted)))
+    if seen.interrupted and seen.is_mixed:
+        named = []  # The table of topics has the numbers without the interrupted calls.
     return {
         "chosen": chosen,
-        "preview": Preview(chosen, topics, others=max(len(chosen.ids) - len(ids), 0)),
+        "preview": seen,
         "kind_label": KINDS[chosen.kind],
         "state_label": STATE_LABELS[chosen.state],
         "parts": [] if chosen.ids else list(chosen.filters.parts()),

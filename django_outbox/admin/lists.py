@@ -14,12 +14,13 @@ from django.core.exceptions import ValidationError
 from django.http import HttpRequest, QueryDict
 from django.utils.translation import gettext_lazy as _
 
-from django_outbox.admin.badges import note_failures
+from django_outbox.admin.badges import note_outcomes
 from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.logs.times import local
-from django_outbox.messages.routing import pattern_regex
+from django_outbox.messages.routing import form_problem, pattern_regex
 from django_outbox.models import OutboxMessageQuerySet
+from django_outbox.operations.messages.outcomes import Outcome, has_outcomes
 from django_outbox.operations.messages.selection import YEARS, FoundMessages, Selection
 from django_outbox.operations.messages.states import MessageState, with_state
 from django_outbox.operations.monitoring.figures import COUNTED
@@ -66,7 +67,10 @@ def _row_field() -> forms.IntegerField:
 class FilterForm(forms.Form):
     """The filters in the message list's query string. Times are in the current time zone."""
 
-    state = forms.ChoiceField(required=False, choices=[("", ""), *MessageState.choices])
+    state = forms.ChoiceField(required=False, choices=[("", ""), *Outcome.choices])
+    outbox = forms.BooleanField(required=False)
+    """Whether ``state`` and ``error`` apply only to the outbox row, and not to its deliveries."""
+    task = forms.CharField(required=False, max_length=255, label=_("Task"))
     topic = forms.CharField(
         required=False,
         max_length=255,
@@ -92,6 +96,13 @@ class FilterForm(forms.Form):
             raise ValidationError(str(error)) from None
         return pattern
 
+    def clean_task(self) -> str:
+        """Validate the task as a name that a topic can contain."""
+        name: str = self.cleaned_data["task"]
+        if name and form_problem(name):
+            raise ValidationError(_("Enter the full name of one task."))
+        return name
+
     def selection(self) -> Selection | None:
         """Return the ``Selection`` that the filters describe.
 
@@ -101,8 +112,15 @@ class FilterForm(forms.Form):
             return None
         clean = defaultdict(str, self.cleaned_data)  # A subclass may lack fields.
         aggregate_type, aggregate_id = split_aggregate(clean["aggregate"])
+        state = clean["state"]
+        follows = "outbox" in self.fields and not clean["outbox"] and has_outcomes()
+        if state and not follows and state not in MessageState.values:
+            return None
         return Selection(
-            state=MessageState(clean["state"]) if clean["state"] else None,
+            state=MessageState(state) if state and not follows else None,
+            outcome=Outcome(state) if state and follows else None,
+            with_delivery_errors=follows and bool(clean["error"]),
+            task=clean["task"],
             topics=(clean["topic"],) if clean["topic"] else (),
             error=clean["error"],
             since=clean["since"],
@@ -117,7 +135,7 @@ class FilterForm(forms.Form):
 
     def filters(self) -> list[forms.BoundField]:
         """Return the visible filter fields. The other fields are set by links and by the search."""
-        return [self[name] for name in ("topic", "error", "since", "until")]
+        return [self[name] for name in ("topic", "task", "error", "since", "until")]
 
     def carried(self) -> list[tuple[str, str]]:
         """Return the name and value of each active filter that has no visible field, for the form's
@@ -125,7 +143,7 @@ class FilterForm(forms.Form):
 
         ``after`` and ``before`` are left out, so that submitting the form starts a new search.
         """
-        names = ("state", "aggregate", "correlation", "tag")
+        names = ("state", "outbox", "aggregate", "correlation", "tag")
         return [(name, value) for name in names if (value := self.data.get(name))]
 
     @staticmethod
@@ -144,7 +162,7 @@ class LetterForm(FilterForm):
     aggregate = forms.CharField(required=False, max_length=360, label=_("Aggregate"))
     since = _time_field(_("Dead since"))
     until = _time_field(_("Dead before"))
-    state = correlation = tag = before = None  # type: ignore[assignment]  # Removes the fields.
+    state = outbox = task = correlation = tag = before = None  # type: ignore[assignment]  # Removes the fields.
 
     def selection(self) -> Selection | None:
         """Return the selection that the filters describe, or None if one of them is invalid."""
@@ -187,7 +205,9 @@ def query_parameters(selection: Selection, **changes: Any) -> dict[str, str]:
     if selection.aggregate_type or ":" in aggregate:
         aggregate = f"{selection.aggregate_type}:{aggregate}"
     params: dict[str, Any] = {
-        "state": selection.state,
+        "state": selection.shown_state,
+        "outbox": int(selection.state is not None and has_outcomes()),
+        "task": selection.task,
         "topic": "".join(selection.topics),
         "error": selection.error,
         "cause": selection.cause,
@@ -276,7 +296,7 @@ class MessageList(ChangeList):
             self.queryset = messages
             page = messages.filter(pk__in=list(cast("Keys", page))).order_by("-id")
         self.result_list = with_state(cast("OutboxMessageQuerySet", page))
-        note_failures(self.result_list)
+        note_outcomes(self.result_list)
 
     @property
     def this_page(self) -> dict[str, Any]:
@@ -315,13 +335,13 @@ class MessageList(ChangeList):
     @property
     def tabs(self) -> list[dict[str, Any]]:
         """Return a tab for each message state. The tabs' links keep the other filters."""
-        states: list[MessageState | None] = [None, *MessageState]
+        states: list[Any] = [None, *(Outcome if has_outcomes() else MessageState)]
         return [
             {
                 "label": _("all") if state is None else state.label,
                 "meaning": "" if state is None else state.meaning,
-                "link": query_string(self.selection, state=state),
-                "is_current": self.selection.state is state,
+                "link": query_string(self.selection, state=state, outbox=None),
+                "is_current": self.selection.shown_state == state,
             }
             for state in states
         ]
@@ -329,12 +349,15 @@ class MessageList(ChangeList):
     @property
     def parts(self) -> list[dict[str, str]]:
         """Return the active filters other than the state, each with a link that removes it."""
+        parts = list(self.selection.parts())
+        if self.selection.state is not None and has_outcomes():
+            parts.append(("outbox", str(_("state")), str(_("in the outbox, before any consumer"))))
         return [
             {
                 "label": label,
                 "value": value,
                 "without": query_string(self.selection, **{name: None}),
             }
-            for name, label, value in self.selection.parts()
+            for name, label, value in parts
             if name != "state"
         ]

@@ -24,7 +24,7 @@ from django_outbox.admin.arguments import (
     may_reveal_arguments,
 )
 from django_outbox.admin.audit import audit_rows, entries_of
-from django_outbox.admin.badges import badge, badge_of, note_failures
+from django_outbox.admin.badges import badge, badge_of, note_outcomes, shown_state
 from django_outbox.admin.lists import aggregate_query, query_string
 from django_outbox.admin.messages import OutboxMessageAdmin
 from django_outbox.admin.payload import has_personal, masked_html, pretty, revealed_html
@@ -41,6 +41,8 @@ from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.audit import entries as audit_entries
 from django_outbox.operations.audit_trail import changes_of
 from django_outbox.operations.messages.causation import cause_of, caused_by
+from django_outbox.operations.messages.changes import RESTORE
+from django_outbox.operations.messages.outcomes import Outcome
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import (
     MessageState,
@@ -99,8 +101,11 @@ def timeline(
     elif message.published_at is not None:
         waited = in_words(message.published_at - message.created_at)
         detail = _("%(time)s after it was enqueued") % {"time": waited}
-        past.append(TimelineEntry(message.published_at, _("Published"), detail, "good"))
-    past += [*_by_operators(message), *_at_receivers(receivers)]
+        if message.kind == Kind.DURABLE_TASK:
+            past.append(TimelineEntry(message.published_at, _("Ready for a worker"), detail))
+        else:
+            past.append(TimelineEntry(message.published_at, _("Published"), detail, "good"))
+    past += [*_by_operators(message), *_at_receivers(receivers, task_of(message.topic))]
     past.sort(key=lambda event: event.at or clock)
     return [*past, *_attempts(message), *_present_state(message, clock)]
 
@@ -112,7 +117,7 @@ def _by_operators(message: OutboxMessage) -> Iterator[TimelineEntry]:
         if "ids" in (entry.plan or {}):
             continue  # Django's admin log has an entry for each outbox message that was ticked.
         title = titles.get(change.change, change.change)
-        title += f" ({change.place})" if change.place else ""
+        title += f" ({change.place})" if change.place not in ("", *TASK_CONSUMERS) else ""
         title += f": {entry.reason}" if entry.reason else ""
         by = (
             _("by %(user)s, as one of %(number)s messages") if entry.count > 1 else _("by %(user)s")
@@ -121,11 +126,12 @@ def _by_operators(message: OutboxMessage) -> Iterator[TimelineEntry]:
         yield TimelineEntry(change.changed_at, title, by, "person")
 
 
-def _at_receivers(receivers: Sequence[Receiver]) -> Iterator[TimelineEntry]:
+def _at_receivers(receivers: Sequence[Receiver], task: str) -> Iterator[TimelineEntry]:
     for each in receivers:
         if each.kind == "publisher" and each.destination is None:
             continue  # It has the state of the message itself.
-        name, failure = name_of(each), each.failure
+        name = task if task and each.name in TASK_CONSUMERS else name_of(each)
+        failure = each.failure
         is_dead = each.progress == Progress.DEAD
         if failure is not None and failure.exception and not is_dead:
             title = _("Failed: %(name)s") % {"name": name}
@@ -158,7 +164,9 @@ def _present_state(message: OutboxMessage, clock: datetime) -> Iterator[Timeline
                 None, _("Dead"), _("it will not be retried unless you requeue it"), "bad"
             )
         case MessageState.DISCARDED:
-            yield TimelineEntry(due, _("Discarded"), _("it will not be sent"), "bad")
+            yield TimelineEntry(
+                due if due <= clock else None, _("Discarded"), _("it will not be sent"), "bad"
+            )
         case MessageState.BLOCKED:
             yield TimelineEntry(
                 due, _("Blocked"), _("waits for an earlier message of its aggregate"), "bad"
@@ -247,14 +255,18 @@ def _headline(message: OutboxMessage, story: Story) -> tuple[SafeString, StrOrPr
     if task_of(message.topic):
         for each in story.receivers:
             if each.name in TASK_CONSUMERS and each.progress in _OF_A_TASK:
-                return badge_of(each.progress), _outcome_of_task(message, each)
+                top = badge(message) if each.delivery else badge_of(each.progress)
+                return top, _outcome_of_task(message, each)
+    shown = shown_state(message)
+    if isinstance(shown, Outcome) and shown not in (Outcome.HANDLED, Outcome.PUBLISHED):
+        return badge(message), shown.meaning
     reached = {each.progress for each in story.receivers}
     if any(row.status == DeadLetterStatus.DEAD for _queue, row in story.dead_letters):
         reached.add(Progress.DEAD)
     for progress in (Progress.DEAD, Progress.RETRYING, Progress.BLOCKED):
         if progress in reached:
             return badge_of(progress), _("The message has left the outbox, but is not finished.")
-    return badge(message), state.meaning
+    return badge(message), shown.meaning if isinstance(shown, Outcome) else state.meaning
 
 
 def _outcome_of_task(message: OutboxMessage, runner: Receiver) -> StrOrPromise:
@@ -283,6 +295,9 @@ def _message_page(
     acts_as = MessageState.RETRYING if is_postponed(message) else state
     # The only action on a published message is a replay, which skips the calls of durable tasks.
     is_handed_over = message.kind == Kind.DURABLE_TASK and state is MessageState.PUBLISHED
+    is_final = (
+        state is MessageState.DISCARDED and not among.filter(RESTORE.takes, pk=message.pk).exists()
+    )
     topic, payload = message.topic, _without_arguments(message)
     is_personal = has_personal(topic, payload)
     holds_others = state.status in (Status.PENDING, Status.DEAD)
@@ -290,7 +305,7 @@ def _message_page(
         story = story_of(message, among.db)
     told = story_context(admin, request, message, story, revealed=revealed)
     cause, caused = cause_of(message, among), caused_by(message, among)
-    note_failures([*filter(None, [cause]), *caused.messages])
+    note_outcomes([message, *filter(None, [cause]), *caused.messages])
     chain = Selection(correlation_id=message.correlation_id or str(message.message_id))
     top, meaning = _headline(message, story)
     can_see_call = has_arguments(topic) and may_reveal_arguments(admin, request)
@@ -322,7 +337,7 @@ def _message_page(
         "has_personal": is_personal,
         "behind": waiting_behind(message, among) if holds_others else None,
         "blocked_by": blocked_by(message, among) if state is MessageState.BLOCKED else None,
-        "actions": [] if is_handed_over else admin.actions_on(request, acts_as),
+        "actions": [] if is_handed_over or is_final else admin.actions_on(request, acts_as),
         # A replay concerns every consumer, so it is not the first answer to the failure of one.
         "has_failed": bool(told["dead_at"] or told["retrying_at"])
         and state is MessageState.PUBLISHED,

@@ -17,7 +17,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_outbox.admin import menu
-from django_outbox.admin.badges import badge, failures
+from django_outbox.admin.badges import badge, errors, shown_state
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.logs.times import as_element, in_words
 from django_outbox.models import OutboxMessage
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
 #: The number of characters of an error that the list shows. The message's page has the whole text.
 _ERROR_SHOWN = 80
+_task_of = on_use("operations.messages.task_names.task_of")
 
 
 class OutboxMessageAdmin(MessagesAdmin):
@@ -48,7 +49,7 @@ class OutboxMessageAdmin(MessagesAdmin):
     list_display_links = ("topic_and_id",)
     list_per_page = 100
     list_max_show_all = 0
-    actions = ("requeue_selected", "discard_selected", "replay_selected")
+    actions = ("requeue_selected", "discard_selected", "restore_selected", "replay_selected")
     extra_pages = (
         ("dashboard/", "dashboard.page", "dashboard"),
         ("dashboard/panel/", "dashboard.panel", "panel"),
@@ -102,7 +103,7 @@ class OutboxMessageAdmin(MessagesAdmin):
 
             shown = response.context_data.get("cl")
             if isinstance(shown, MessageList) and (shown.result_count or shown.further):
-                on_everything = self.actions_on(request, shown.selection.state)
+                on_everything = self.actions_on(request, shown.selection.shown_state)
                 response.context_data["everything"] = on_everything
         return response
 
@@ -121,7 +122,7 @@ class OutboxMessageAdmin(MessagesAdmin):
 
     # Permissions.
 
-    def actions_on(self, request: HttpRequest, state: MessageState | None) -> list[MessageAction]:
+    def actions_on(self, request: HttpRequest, state: str | None) -> list[MessageAction]:
         """Return the actions that the user may apply to messages in this state, or an empty list if
         ``state`` is None.
         """
@@ -130,7 +131,7 @@ class OutboxMessageAdmin(MessagesAdmin):
         return [
             action
             for action in ACTIONS.values()
-            if state in action.offered_on and self.may(request, action.name)
+            if action.is_offered_on(state) and self.may(request, action.name)
         ]
 
     def has_requeue_permission(self, request: HttpRequest) -> bool:
@@ -141,6 +142,12 @@ class OutboxMessageAdmin(MessagesAdmin):
         """Return whether the user may discard messages."""
         return self.may(request, "discard")
 
+    def has_restore_permission(self, request: HttpRequest) -> bool:
+        """Return whether the user may undo a discard, and the project has work that allows it."""
+        return (
+            self.may(request, "requeue") and on_use("operations.messages.outcomes.has_outcomes")()
+        )
+
     def has_replay_permission(self, request: HttpRequest) -> bool:
         """Return whether the user may replay messages."""
         return self.may(request, "replay")
@@ -149,9 +156,11 @@ class OutboxMessageAdmin(MessagesAdmin):
 
     @admin.display(description=gettext_lazy("message"))
     def topic_and_id(self, message: OutboxMessage) -> SafeString:
-        """Return HTML that shows the topic with the message id below it."""
+        """Return HTML that shows the task or topic with the message id below it."""
         return format_html(
-            '{} <span class="outbox-id">{}</span>', message.topic, message.message_id
+            '{} <span class="outbox-id">{}</span>',
+            _task_of(message.topic) or message.topic,
+            message.message_id,
         )
 
     @admin.display(description=gettext_lazy("state"))
@@ -177,9 +186,14 @@ class OutboxMessageAdmin(MessagesAdmin):
         """
         clock = message.clock  # type: ignore[attr-defined]  # annotated
         match state_of(message):
-            case MessageState.PUBLISHED:
+            case MessageState.PUBLISHED if shown_state(message) == MessageState.PUBLISHED:
                 words, moment = _("published %(time)s ago"), message.published_at
-            case MessageState.DEAD | MessageState.DISCARDED | MessageState.PAUSED:
+            case (
+                MessageState.PUBLISHED
+                | MessageState.DEAD
+                | MessageState.DISCARDED
+                | MessageState.PAUSED
+            ):
                 words, moment = _("enqueued %(time)s ago"), message.created_at
             case MessageState.IN_FLIGHT:
                 words, moment = _("leased for %(time)s more"), message.lease_expires_at
@@ -196,7 +210,8 @@ class OutboxMessageAdmin(MessagesAdmin):
     @admin.display(description=gettext_lazy("last error"))
     def error(self, message: OutboxMessage) -> str:
         """Return the beginning of the last error, in the outbox or at the message's consumers."""
-        at_consumers = (f"{each.name}: {each.error}" for each in failures(message))
+        is_call = _task_of(message.topic)
+        at_consumers = (it if is_call else f"{name}: {it}" for name, it in errors(message))
         text = "; ".join(at_consumers) or message.last_error
         return text if len(text) <= _ERROR_SHOWN else f"{text[:_ERROR_SHOWN]}…"
 
@@ -211,6 +226,11 @@ class OutboxMessageAdmin(MessagesAdmin):
     def discard_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:
         """Show the confirmation page for discarding the selected messages."""
         return self._confirmation_page(request, "discard")
+
+    @admin.action(description=gettext_lazy("Restore selected…"), permissions=["restore"])
+    def restore_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:
+        """Show the confirmation page for undoing the discard of the selected messages."""
+        return self._confirmation_page(request, "restore")
 
     @admin.action(description=gettext_lazy("Replay selected…"), permissions=["replay"])
     def replay_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:

@@ -13,7 +13,7 @@ from django_outbox.admin.base import MessagesAdmin
 def progress_page(admin: MessagesAdmin, request: HttpRequest, key: UUID) -> HttpResponse:
     """Show, continue or cancel a bulk action on messages or dead letters."""
     kinds = (
-        (actions.BulkOnMessages, actions.ACTIONS),
+        (actions.BulkOnMessages, {each.name for each in actions.ACTIONS.values()}),
         (letter_queues.BulkOnLetters, letter_queues.ACTIONS),
         (delivery_actions.BulkOnDeliveries, delivery_actions.ACTIONS),
     )

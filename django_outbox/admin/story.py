@@ -24,7 +24,7 @@ from django_outbox.consumers.registry import all_consumers
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages.routing import TASK_CONSUMERS
-from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredFailure
+from django_outbox.models import DeadLetterStatus, OutboxMessage, Status, StoredFailure
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.dead_letters.actions import read
 from django_outbox.operations.diagnoses import Button
@@ -188,6 +188,12 @@ def _shown(
     repeats = (
         failure is not None and receiver.reason.partition(", attempt ")[0] == failure.row.exception
     )
+    # What was stopped, has expired or was cancelled by the application cannot be restored.
+    is_final = message.status == Status.DISCARDED or receiver.progress in (
+        Progress.STOPPED,
+        Progress.EXPIRED,
+    )
+    actions = [] if is_final and state == "discarded" else actions_on(admin, links.request, state)
     return ShownReceiver(
         receiver,
         str(_KINDS.get(kind, kind)),
@@ -198,7 +204,7 @@ def _shown(
         failure,
         blocking.get(delivery.pk) if delivery else None,
         state,
-        [action_for(each, state) for each in actions_on(admin, links.request, state)],
+        [action_for(each, state) for each in actions],
         may_stop(admin, links.request, kind, state),
         outcome_of(delivery).meaning if delivery and delivery.stop_requested_at else "",
     )

@@ -1010,6 +1010,13 @@ class Lifecycle(DeliveryTable):
         ended = State.DEAD.condition | State.DISCARDED.condition
         return self._update(deliveries, ended & ~is_cancelled(), _REOPENED)
 
+    def undo_discard(self, deliveries: QuerySet[Delivery]) -> int:
+        """Requeue discarded deliveries. One that was scheduled for later keeps its due time."""
+        rows = deliveries.filter(State.DISCARDED.condition, ~is_cancelled())
+        later = Q(~is_parked(), started_at=None, last_cause="", available_at__gt=DatabaseNow())
+        values = {name: value for name, value in _REOPENED.items() if name != "available_at"}
+        return self._update(rows, State.DISCARDED.condition & later, values) + self.requeue(rows)
+
     def reset(self, deliveries: QuerySet[Delivery]) -> int:
         """Requeue done deliveries as well as dead and discarded ones, for a replay.
 

@@ -160,7 +160,7 @@ def add_shared_filters(group: ArgumentParser | _ArgumentGroup, *, error: str, mo
         action="append",
         type=task_name,
         metavar="NAME",
-        help="Select the calls of this Django task or durable Celery task, as a further --topic.",
+        help="Select the calls of this Django task or durable Celery task.",
     )
     group.add_argument(
         "--error",
@@ -251,7 +251,7 @@ def selection_from(options: Mapping[str, Any], statuses: Sequence[Status]) -> Se
         )
     if not options["all"] and not given:
         raise CommandError(
-            "No messages are selected. Give a filter (--topic, --aggregate, --error,"
+            "No messages are selected. Give a filter (--topic, --task, --aggregate, --error,"
             " --since, --until, --id, --correlation-id), or --all. Add --dry-run to preview"
             " the result."
         )
@@ -320,7 +320,7 @@ class MessageGroup(NamedTuple):
 class ActionCommand(OutboxCommand):
     """The base class of commands that change selected messages in chunks and support --dry-run."""
 
-    action: ClassVar[Action]
+    action: Action
     done: ClassVar[str]
     reason_help: ClassVar[str] = "A note for the audit log. Do not include personal data."
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from argparse import ArgumentParser
 from collections import Counter
+from dataclasses import replace
 from typing import Any
 
 from django.core.management.base import CommandError
-from django.db.models import Count
+from django.db.models import Count, Q
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import uses_deliveries
-from django_outbox.deliveries.lifecycle import count_passed
 from django_outbox.management.arguments import (
     LEFT_ALONE,
     ActionCommand,
@@ -21,26 +21,29 @@ from django_outbox.management.arguments import (
     largest_groups,
     not_empty,
 )
-from django_outbox.management.dead_deliveries import order_warning
-from django_outbox.models import Status
+from django_outbox.management.dead_deliveries import order_warning, requeue_warnings
+from django_outbox.messages.routing import TASK_CONSUMERS
+from django_outbox.models import Destination, DestinationKind, Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
-from django_outbox.operations.messages.changes import REQUEUE
+from django_outbox.operations.messages.changes import DISCARD, REQUEUE, RESTORE, Action, Changed
 from django_outbox.operations.messages.deliveries import (
     SelectedDeliveries,
     consumer_named,
     operable_destinations,
     option_value,
 )
+from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import count_overtaken
+from django_outbox.operations.messages.task_names import is_call
 
 #: The most consumers that a hint names.
 _NAMED = 10
 
 
 class ChangingCommand(ActionCommand):
-    """Changes outbox messages or, with ``--consumer``, the deliveries of one consumer."""
+    """Changes outbox messages, the calls of tasks in both tables, or the deliveries of one consumer."""
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)
@@ -49,52 +52,99 @@ class ChangingCommand(ActionCommand):
             type=not_empty,
             metavar="NAME",
             help="Change this consumer's deliveries on the database transport, instead of outbox"
-            " messages. For Django tasks, the name is django-tasks, and for durable tasks celery-tasks."
+            " messages. With --task, it is not needed. The name django-tasks selects the calls of all"
+            " Django tasks, and celery-tasks those of all durable tasks."
             " For a publisher of a route with"
             " several, it is publisher:ALIAS.",
         )
 
     def run(self, selection: Selection, progress: ProgressLine, options: dict[str, Any]) -> None:
-        if options["consumer"] is None:
+        self.action = self._action_for(selection)
+        destinations = self._destinations(options)
+        if not destinations:
             self._mention_deliveries(selection)
             if self.action is REQUEUE and (overtaken := count_overtaken(selection.messages())):
                 self.stdout.write(order_warning(overtaken))
             super().run(selection, progress, options)
             return
-        consumer = consumer_named(options["consumer"].strip())
-        selected = SelectedDeliveries(self.action, selection, [consumer])
-        name = option_value(consumer.kind, consumer.name)
-        which = f"of {name} ({selection.describe()})"
-        if self.action is REQUEUE and (overtaken := count_passed(selected.changeable())):
-            self.stdout.write(order_warning(overtaken))
+        selected = SelectedDeliveries(self.action, selection, destinations)
+        calls = self._in_outbox(selection, destinations[0], options)
+        which, logged = f"({selection.describe()})", described(selection)
+        if options["task"] and not options["topic"]:
+            which = f"of {', '.join(options['task'])} ({replace(selection, topics=()).describe()})"
+        elif options["consumer"]:
+            which = f"of {options['consumer'].strip().removeprefix('consumer:')} {which}"
+        if options["consumer"]:
+            logged += f", only for {option_value(destinations[0].kind, destinations[0].name)}"
+        for warning in () if self.action is DISCARD else requeue_warnings(selected.changeable()):
+            self.stdout.write(warning)
         if options["dry_run"]:
-            self._preview_deliveries(selected, which)
+            self._preview_deliveries(selected, calls, which)
             return
-        reason, logged = options["reason"], f"{described(selection)}, only for {name}"
+        reason = options["reason"]
         with audited(f"messages.{self.action.name}", logged, reason=reason) as entry:
-            done = selected.apply(reason, progress.counting_in(entry))
-            entry.skipped = done.in_flight
+            count = progress.counting_in(entry)
+            # The outbox comes first, so that a call which gets its delivery meanwhile is not missed.
+            first = self.action.apply(calls, reason=reason, progress=count) if calls else Changed()
+            done = selected.apply(reason, lambda number: count(first.changed + number))
+            entry.count = first.changed + done.changed
+            entry.skipped = first.in_flight + done.in_flight
         progress.end()
-        self.stdout.write(f"{self.done} {_in_words(done.changed)} {which}.")
+        self.stdout.write(f"{self.done} {_in_words(entry.count, calls)} {which}.")
+        if first.in_flight:
+            raise CommandError(
+                f"Skipped {_in_words(entry.skipped, calls)} that a relay or a worker has taken. Run"
+                " this command again in a moment.",
+                returncode=LEFT_ALONE,
+            )
         if done.in_flight:
             raise CommandError(
-                f"Skipped {_in_words(done.in_flight)} that a handler is running. If the handler"
+                f"Skipped {_in_words(done.in_flight, calls)} that a handler is running. If the handler"
                 " fails, run this command again. To interrupt it, use outbox_stop.",
                 returncode=LEFT_ALONE,
             )
-        if not done.changed and not options["status"]:
+        if not entry.count and not options["status"]:
             self.stdout.write("To select waiting deliveries, add --status pending.")
 
-    def _preview_deliveries(self, selected: SelectedDeliveries, which: str) -> None:
+    def _action_for(self, selection: Selection) -> Action:
+        if Status.DISCARDED not in selection.statuses:
+            return type(self).action
+        if len(selection.statuses) > 1:
+            raise CommandError("--status discarded cannot be combined with another status.")
+        return RESTORE
+
+    def _destinations(self, options: dict[str, Any]) -> list[Destination]:
+        """Return the consumers or the publisher whose deliveries the options select."""
+        if options["consumer"] is not None:
+            return [consumer_named(options["consumer"].strip())]
+        return list(filter(_runs_tasks, operable_destinations())) if options["task"] else []
+
+    def _in_outbox(
+        self, selection: Selection, destination: Destination, options: dict[str, Any]
+    ) -> Search | None:
+        """Return a search for the selected calls without a delivery, or None unless tasks are selected."""
+        if not _runs_tasks(destination):
+            return None
+        own = is_call(destination.name) if options["consumer"] else Q()
+        return selection.search(self.action.takes, own, is_tried=self.action.is_for_tried)
+
+    def _preview_deliveries(
+        self, selected: SelectedDeliveries, calls: Search | None, which: str
+    ) -> None:
         groups = Counter[MessageGroup]()
         rows = selected.changeable().values_list("status", "topic", "last_error").order_by()
         for status, topic, error, number in rows.annotate(Count("id")).iterator():
             groups[MessageGroup(status, topic, error.partition("\n")[0].strip()[:100])] += number
-        self.stdout.write(f"Would {self.action.name} {_in_words(groups.total())} {which}.")
+        for batch in calls.batches() if calls else ():
+            free = (each for each in batch.matches if not each.is_in_flight)
+            groups.update(
+                MessageGroup(it.status, it.topic, it.error.partition("\n")[0]) for it in free
+            )
+        self.stdout.write(f"Would {self.action.name} {_in_words(groups.total(), calls)} {which}.")
         for line in largest_groups(groups):
             self.stdout.write(line)
         if running := selected.running():
-            self.stdout.write(f"Would skip {_in_words(running)} that a handler is running.")
+            self.stdout.write(f"Would skip {_in_words(running, calls)} that a handler is running.")
 
     def _mention_deliveries(self, selection: Selection) -> None:
         """Say which deliveries match the same filters, because their messages count as published."""
@@ -126,5 +176,10 @@ class ChangingCommand(ActionCommand):
                 )
 
 
-def _in_words(number: int) -> str:
-    return "1 delivery" if number == 1 else f"{number:,} deliveries"
+def _runs_tasks(destination: Destination) -> bool:
+    return destination.kind == DestinationKind.CONSUMER and destination.name in TASK_CONSUMERS
+
+
+def _in_words(number: int, calls: Search | None) -> str:
+    one, several = ("call", "calls") if calls else ("delivery", "deliveries")
+    return f"{number:,} {one if number == 1 else several}"

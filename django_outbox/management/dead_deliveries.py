@@ -5,10 +5,15 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from uuid import UUID
 
+from django.db.models import QuerySet
+
+from django_outbox.deliveries.lifecycle import count_passed
 from django_outbox.logs import message_count_text
 from django_outbox.logs.times import shown
+from django_outbox.models import Delivery
 from django_outbox.operations.audit import entries
 from django_outbox.operations.audit_trail import changes_of
+from django_outbox.operations.messages.deliveries import was_interrupted
 from django_outbox.operations.messages.faults import FaultGroup, summarised
 from django_outbox.operations.messages.selection import every_message
 
@@ -35,6 +40,17 @@ def history(message_id: UUID) -> Iterator[str]:
         place = f" for {change.place}" if change.place else ""
         reason = f": {entry.reason}" if entry.reason else ""
         yield f"  {change.change:<9} {shown(change.changed_at)}, by {entry.actor}{place}{reason}"
+
+
+def requeue_warnings(rows: QuerySet[Delivery]) -> Iterator[str]:
+    """Yield what an operator should know before these deliveries are requeued."""
+    if overtaken := count_passed(rows):
+        yield order_warning(overtaken)
+    if interrupted := rows.filter(was_interrupted()).count():
+        yield (
+            f"Interrupted calls in this selection: {interrupted:,}. They may already have had their"
+            " effect, which a requeue repeats. To leave them out, select the others with --error."
+        )
 
 
 def order_warning(overtaken: int) -> str:

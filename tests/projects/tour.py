@@ -137,7 +137,7 @@ def tour_the_commands() -> None:
     expect("Replayed 1 message", run("outbox_replay", "--since", "1h"))
     stored(Status.PENDING, HOUR)
     said = run("outbox_stats")
-    expect(r" 3  ready", said)
+    expect(r" 3  due", said)
     expect(r"oldest due    1 h( \d+ min)? ago", said)
     stats = json.loads(run("outbox_stats", "--json"))
     equal(abs(datetime.fromisoformat(stats["taken_at"]) - datetime.now(UTC)) < HOUR, True)

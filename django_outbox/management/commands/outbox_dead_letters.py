@@ -17,7 +17,6 @@ from django.core.management.base import CommandError
 
 from django_outbox.conf import has_durable_setting
 from django_outbox.databases import is_secondary, outbox_alias
-from django_outbox.deliveries.lifecycle import count_passed
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.logs import message_count_text
 from django_outbox.logs.times import in_words, shown
@@ -181,8 +180,8 @@ class Command(OutboxCommand):
         visit = partial(self._visit, stores, selection, options)
         if decision is Decision.REQUEUE and of_deliveries:
             rows = stores.deliveries.everywhere(selection, of_deliveries)
-            if overtaken := count_passed(rows):
-                self._write(dead_deliveries.order_warning(overtaken))
+            for warning in dead_deliveries.requeue_warnings(rows):
+                self._write(warning)
         is_listing = decision is None and not selection.message_ids
         summed_up = self._table(stores, of_deliveries, selection, options) if is_listing else ()
         _in_each(

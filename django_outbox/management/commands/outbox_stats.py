@@ -27,6 +27,7 @@ from django_outbox.operations.monitoring.flow import FlowRow
 from django_outbox.operations.monitoring.outboxes import left_out, left_out_note, unreadable
 from django_outbox.operations.monitoring.stats import FailureGroup, Stats
 from django_outbox.operations.monitoring.status import collect_status
+from django_outbox.operations.monitoring.tallies import LABELS
 from django_outbox.runtime.visiting import read_each
 
 #: The exit code if a message or an external request has waited longer than --max-age.
@@ -261,7 +262,7 @@ def _deliveries(stats: Stats) -> Iterator[str]:
         yield from _wrapped(f"{each.kind} {each.name}", 2)
         for state, tally in used:
             age = in_words(tally.oldest or timedelta(0))
-            yield f"{tally.count!s:>14}  {state:<10}  the oldest for {age}"
+            yield f"{tally.count!s:>14}  {LABELS[state]!s:<10}  the oldest for {age}"
 
 
 def _consumers(stats: Stats) -> Iterator[str]:

@@ -77,11 +77,11 @@ def naming(tallies: Tallies, cohort: Cohort) -> dict[str, Any]:
 
 def continuing_command(stats: Stats, kind: str, name: str) -> tuple[str, str]:
     """Return the consumer of a task or consumer, and the command that makes its deliveries due."""
-    consumer, which = name, "--all"
-    if kind == TASK:
-        known = stats.tallies.get((kind, name))
-        consumer, which = known.consumer if known else TASK_CONSUMER, f"--task {name}"
-    return consumer, f"manage.py outbox_requeue --consumer {consumer} --status pending {which}"
+    if kind != TASK:
+        return name, f"manage.py outbox_requeue --consumer {name} --status pending --all"
+    known = stats.tallies.get((kind, name))
+    consumer = known.consumer if known else TASK_CONSUMER
+    return consumer, f"manage.py outbox_requeue --status pending --task {name}"
 
 
 def _declared(tallies: Tallies) -> Consumer | None:

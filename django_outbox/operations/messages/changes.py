@@ -1,4 +1,4 @@
-"""The operations that change stored messages on request: requeue, discard and replay."""
+"""The operations that change stored messages on request: requeue, discard, restore and replay."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, lifecycle
 from django_outbox.databases.lifecycle import UNPUBLISHED
 from django_outbox.deliveries.destinations import has_deliveries
+from django_outbox.deliveries.lifecycle import is_cancelled
 from django_outbox.deliveries.replay import clear_for_replay
 from django_outbox.messages.routing import CELERY_TASKS, EVENT_KINDS, INCOMING_WEBHOOKS, MAIL, Kind
 from django_outbox.models import OutboxMessageQuerySet, Status
@@ -21,6 +22,7 @@ from django_outbox.operations.audit_trail import note_changes
 from django_outbox.operations.messages.forgotten import Forgotten, forgotten_among
 from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import Selection, every_message
+from django_outbox.operations.messages.task_names import is_call
 
 #: The number of rows changed per transaction. It is small because relays wait for each transaction.
 CHUNK = 1_000
@@ -73,6 +75,12 @@ def _discard(rows: OutboxMessageQuerySet, reason: str) -> int:
     """
     note_changes(DISCARD.name, _about_to_change(DISCARD, rows))
     return lifecycle.discard(rows, discard_line(reason))
+
+
+def _restore(rows: OutboxMessageQuerySet, reason: str) -> int:
+    """Make the calls among ``rows`` that an operator has discarded pending again."""
+    note_changes(RESTORE.name, _about_to_change(RESTORE, rows))
+    return lifecycle.undo_discard(rows.filter(RESTORE.takes))
 
 
 def _about_to_change(action: Action, rows: OutboxMessageQuerySet) -> Iterator[tuple[UUID, str]]:
@@ -214,7 +222,16 @@ class Action:
         return Changed(changed, in_flight, seen - changed - in_flight - forgotten, forgotten)
 
 
-REQUEUE = Action("requeue", _requeue, lifecycle.CAN_REQUEUE, UNPUBLISHED, is_for_tried=True)
+REQUEUE = Action(
+    "requeue", _requeue, lifecycle.CAN_REQUEUE, (*UNPUBLISHED, Status.DISCARDED), is_for_tried=True
+)
+#: The requeue of discarded work. It is a separate action, so that no other requeue undoes a discard.
+RESTORE = Action(
+    REQUEUE.name,
+    _restore,
+    Q(is_call(), ~is_cancelled(), ~Q(last_error=lifecycle.EXPIRED_REASON), status=Status.DISCARDED),
+    (Status.DISCARDED,),
+)
 DISCARD = Action("discard", _discard, Q(status__in=UNPUBLISHED), UNPUBLISHED)
 REPLAY = Action(
     "replay",

@@ -1,4 +1,4 @@
-"""Retry or discard the deliveries that an operator selects for one consumer."""
+"""Retry, discard or restore the deliveries that an operator selects for one consumer."""
 
 from __future__ import annotations
 
@@ -8,21 +8,30 @@ from uuid import UUID
 
 from django.db.models import Exists, OuterRef, Q, QuerySet
 
+from django_outbox.causes import Cause
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries
-from django_outbox.deliveries.lifecycle import State, is_discardable, is_waiting_for_retry
+from django_outbox.deliveries.lifecycle import (
+    State,
+    is_cancelled,
+    is_discardable,
+    is_waiting_for_retry,
+)
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutboxError
+from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import Delivery, DeliveryStatus, Destination, DestinationKind, Status
 from django_outbox.operations.audit_trail import note_changes
 from django_outbox.operations.messages.changes import (
     DISCARD,
+    RESTORE,
     Action,
     Changed,
     discard_line,
     id_chunks,
 )
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.task_names import is_call
 
 
 def operable_destinations(using: str | None = None) -> QuerySet[Destination]:
@@ -56,8 +65,20 @@ def consumer_named(name: str) -> Destination:
 
 
 def applies_to(action: Action) -> Q:
-    """Return a filter for the deliveries that ``REQUEUE`` or ``DISCARD`` changes."""
+    """Return a filter for the deliveries that ``REQUEUE``, ``DISCARD`` or ``RESTORE`` changes."""
+    if action is RESTORE:
+        is_final = is_cancelled() | Q(last_cause__in=(Cause.STOPPED, Cause.EXPIRED))
+        return State.DISCARDED.condition & ~is_final
     return is_discardable() if action is DISCARD else State.DEAD.condition | is_waiting_for_retry()
+
+
+def was_interrupted() -> Q:
+    """Return a filter for the dead and discarded durable calls that may already have had their effect."""
+    return Q(
+        is_call(DURABLE_CONSUMER),
+        status__in=(DeliveryStatus.DEAD, DeliveryStatus.DISCARDED),
+        last_cause__in=(Cause.CRASHED, Cause.TIMED_OUT),
+    )
 
 
 def change_deliveries(
@@ -82,6 +103,8 @@ def change_deliveries(
             note_changes(action.name, named())
             if action is DISCARD:
                 changed = store.discard(rows, discard_line(reason))
+            elif action is RESTORE:
+                changed = store.undo_discard(rows)
             else:
                 changed = store.retry_now(rows) + store.requeue(rows)
             record(changed)
@@ -127,6 +150,7 @@ class SelectedDeliveries:
     def _matching(self) -> QuerySet[Delivery]:
         selection, alias = self.selection, outbox_alias()
         statuses = [DeliveryStatus.DEAD] * (Status.DEAD in selection.statuses)
+        statuses += [DeliveryStatus.DISCARDED] * (Status.DISCARDED in selection.statuses)
         if Status.PENDING in selection.statuses:
             statuses += [DeliveryStatus.PENDING, DeliveryStatus.BLOCKED]
         own = Selection(

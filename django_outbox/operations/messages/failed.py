@@ -1,4 +1,4 @@
-"""Find out, for a whole list of messages at once, which of them have failed after they were published.
+"""Find out, for a whole list of messages at once, which of them have failed behind a broker.
 
 ``story.py`` says everything about one message, but needs several queries for each.
 """
@@ -22,8 +22,6 @@ from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.models import (
     DeadLetterStatus,
     Delivery,
-    DeliveryStatus,
-    DestinationKind,
     FailureOutcome,
     OutboxMessage,
     ProcessedMessage,
@@ -35,7 +33,7 @@ from django_outbox.operations.messages.story import Progress
 
 
 class Failure(NamedTuple):
-    """A consumer, publisher or queue at which a message is dead or waits for a retry."""
+    """A consumer or queue at which a message is dead or waits for a retry."""
 
     progress: Progress
     name: str
@@ -46,7 +44,7 @@ def failures_among(messages: Iterable[OutboxMessage]) -> dict[UUID, list[Failure
     """Return the failures of each published message that has any, with the dead ones first."""
     ids = {each.message_id for each in messages if each.status == Status.PUBLISHED}
     found = defaultdict[UUID, list[Failure]](list)
-    failures = list(_of_deliveries(ids))
+    failures = list[tuple[UUID, Failure]]()
     with suppress(DatabaseError):  # The list must work while an inbox's own database is down.
         failures += _on_brokers(ids) if ids else ()
     for message_id, failure in failures:
@@ -54,21 +52,11 @@ def failures_among(messages: Iterable[OutboxMessage]) -> dict[UUID, list[Failure
     return {message_id: sorted(own) for message_id, own in found.items()}
 
 
-def _deliveries(ids: Collection[UUID], *conditions: Q) -> list[tuple[UUID, str, str, str]]:
+def _deliveries(ids: Collection[UUID]) -> list[tuple[UUID, str]]:
     if not ids or not has_deliveries(outbox_alias()):
         return []
-    rows = Delivery.objects.using(outbox_alias()).filter(*conditions, message_id__in=ids)
-    return list(rows.values_list("message_id", "destination__name", "status", "last_error"))
-
-
-def _of_deliveries(ids: Collection[UUID]) -> Iterator[tuple[UUID, Failure]]:
-    # A running attempt is already counted, although it has not failed.
-    has_failed = Q(attempts__gt=1) | Q(attempts=1, is_running=False)
-    failed = Q(status=DeliveryStatus.DEAD) | Q(has_failed, status=DeliveryStatus.PENDING)
-    ours = Q(destination__kind__in=DestinationKind.values)
-    for message_id, name, status, error in _deliveries(ids, failed, ours):
-        progress = Progress.DEAD if status == DeliveryStatus.DEAD else Progress.RETRYING
-        yield message_id, Failure(progress, name, error)
+    rows = Delivery.objects.using(outbox_alias()).filter(message_id__in=ids)
+    return list(rows.values_list("message_id", "destination__name"))
 
 
 def _on_brokers(ids: Collection[UUID]) -> Iterator[tuple[UUID, Failure]]:
@@ -86,7 +74,7 @@ def _on_brokers(ids: Collection[UUID]) -> Iterator[tuple[UUID, Failure]]:
     stored = StoredFailure.objects.using(alias).filter(message_id__in=set(ids) - moved)
     failed = stored.filter(outcome__in=(FailureOutcome.DEAD, FailureOutcome.RETRYING))
     rows = {(each.message_id, each.consumer): each for each in failed.defer("traceback")}
-    pairs = rows.keys() - {each[:2] for each in _deliveries({key[0] for key in rows})}
+    pairs = rows.keys() - set(_deliveries({key[0] for key in rows}))
     pairs = {pair for pair in pairs if not _has_inbox_in_cache(pair[1])}
     for pair in pairs - _handled(pairs):
         row = rows[pair]

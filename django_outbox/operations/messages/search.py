@@ -8,6 +8,7 @@ the last id. See docs/decisions/admin.md.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from time import monotonic
@@ -105,6 +106,8 @@ class Search:
     """Called with the number of rows scanned so far, after each query that leaves more to scan."""
     reads_headers: bool = False
     """Whether the conditions of ``wanted`` use the headers."""
+    reads_deliveries: bool = False
+    """Whether they look up the deliveries of each message."""
 
     def batches(
         self, *, newest_first: bool = False, most: int | None = None, seconds: float | None = None
@@ -120,7 +123,8 @@ class Search:
         looked_through = 0
         known: set[int] = set()
         for query in self._queries(newest_first=newest_first):
-            found = _read(query, wanted, columns, newest_first=newest_first, most=most)
+            with self._reading():
+                found = _read(query, wanted, columns, newest_first=newest_first, most=most)
             matches = [match for match in found if match.id not in known]
             if most is not None and len(found) >= most:
                 yield QueryResult(matches, found[-1].id)
@@ -153,14 +157,21 @@ class Search:
                 if chunk := list(still.values_list("id", flat=True)):
                     yield chunk
 
+    def _reading(self) -> AbstractContextManager[None]:
+        return (
+            database_for(self.wanted.db).reading_many() if self.reads_deliveries else nullcontext()
+        )
+
     def _queries(self, *, newest_first: bool) -> Iterator[_CappedQuery]:
         # Small index ranges are read in full from their start, without id bounds or a direction.
         alias = self.wanted.db
         if self.sources:
             parts = [source.rows.order_by(*source.order, "id") for source in self.sources]
-            are_small = _are_small(alias, parts)
+            with self._reading():
+                are_small = _are_small(alias, parts)
             small = [rows[:AT_ONCE] for rows, fits in zip(parts, are_small, strict=True) if fits]
-            if small:
+            # A message can move from one source to another, so they are read together or not at all.
+            if small and (all(are_small) or not self.reads_deliveries):
                 yield _CappedQuery(small)
             if len(small) == len(parts):
                 return

@@ -17,8 +17,10 @@ from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc
 from django_outbox.logs.times import with_zone
 from django_outbox.messages.routing import matches, pattern_regex
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
+from django_outbox.operations.messages.outcomes import Outcome, has_delivery
 from django_outbox.operations.messages.search import IndexRows, Match, Search, rows_of_time
 from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.messages.task_names import calls_task
 
 if TYPE_CHECKING:
     from django_outbox.transports.dead_letters import DeadLetter
@@ -55,10 +57,16 @@ class Selection:
     """The statuses to match. An empty set matches every status."""
     state: MessageState | None = None
     """The state to match, such as retrying or blocked. A state is more specific than a status."""
+    outcome: Outcome | None = None
+    """The outcome to match. Unlike ``state``, it follows a published message to its deliveries."""
+    task: str = ""
+    """The name of the Django task or durable task whose calls to match."""
     topics: tuple[str, ...] = ()
     """Topic patterns in the same syntax as in routes. A message must match at least one."""
     error: str = ""
     """Text that ``last_error`` must contain, ignoring case."""
+    with_delivery_errors: bool = False
+    """Whether ``error`` also matches the last error of a message's deliveries."""
     since: datetime | None = None
     """Match messages that were enqueued at or after this time."""
     until: datetime | None = None
@@ -93,13 +101,22 @@ class Selection:
         found = (every_message() if among is None else among).filter(*self._conditions())
         if self.statuses:
             found = found.filter(status__in=self.statuses)
+        if self.outcome is not None:
+            found = self.outcome.messages(found)
         return found if self.state is None else self.state.messages(found)
+
+    @property
+    def shown_state(self) -> Outcome | MessageState | None:
+        """Return the outcome or the state that is selected."""
+        return self.outcome or self.state
 
     @property
     def is_indexed(self) -> bool:
         """Return whether an index covers all filters, so that counting and paginating is cheap."""
         return not (
             self.topics
+            or self.outcome
+            or self.task
             or self.error
             or self.since
             or self.until
@@ -141,7 +158,15 @@ class Selection:
         wanted = self.messages(among).filter(*conditions)
         sources = self._sources(among, is_tried=is_tried)
         reads_headers = bool(self.index_tags)  # The tags of a mail can be in a header.
-        return Search(wanted, sources, self.after, self.before or None, on_progress, reads_headers)
+        return Search(
+            wanted,
+            sources,
+            self.after,
+            self.before or None,
+            on_progress,
+            reads_headers,
+            reads_deliveries=bool(self.outcome) or self.with_delivery_errors,
+        )
 
     def find(
         self,
@@ -184,6 +209,8 @@ class Selection:
         found = Q()
         for pattern in self.topics:
             found |= Q(topic__regex=pattern_regex(pattern))
+        if self.task:
+            found &= calls_task(self.task)
         if self.error:
             found &= Q((f"{error}__icontains", self.error))
         if self.cause:
@@ -222,8 +249,10 @@ class Selection:
 
         For a search by a personal value, a placeholder is yielded instead of that value.
         """
-        if self.state is not None:
-            yield "state", _("state"), str(self.state.label)
+        if self.shown_state is not None:
+            yield "state", _("state"), str(self.shown_state.label)
+        if self.task:
+            yield "task", _("task"), self.task
         if self.statuses:
             yield "statuses", _("status"), _(" or ").join(sorted(self.statuses))
         if self.topics:
@@ -275,6 +304,7 @@ class Selection:
         readers: dict[str, Callable[[Any], Any]] = {
             "statuses": lambda names: frozenset(map(Status, names)),
             "state": MessageState,
+            "outcome": Outcome,
             "topics": tuple,
             "since": datetime.fromisoformat,
             "until": datetime.fromisoformat,
@@ -289,7 +319,10 @@ class Selection:
 
     def _conditions(self) -> Iterator[Q]:
         """Yield a condition for each filter. Raise ``ValueError`` if a topic pattern is invalid."""
-        yield self.common_filter(outbox_alias(), time="created_at")
+        yield replace(self, error="").common_filter(outbox_alias(), time="created_at")
+        if self.error:
+            has_error = Q(last_error__icontains=self.error)
+            yield has_error | has_delivery(has_error) if self.with_delivery_errors else has_error
         if self.index_tags:
             from django_outbox.operations.personal_data.index_tags import has_one_of
 
@@ -318,6 +351,8 @@ class Selection:
             from django_outbox.operations.personal_data.index_tags import stored_tags
 
             return [IndexRows(messages.filter(index_tag__in=stored_tags(self.index_tags)))]
+        if self.outcome is not None:
+            return self._of_outcome(messages, self.outcome)
         if Status.PUBLISHED in statuses:
             return []
         # A postponed message may have no attempts. It is then among those that are not due yet.
@@ -333,6 +368,17 @@ class Selection:
             )
             for status in sorted(statuses)
         ]
+
+    def _of_outcome(self, messages: OutboxMessageQuerySet, outcome: Outcome) -> list[IndexRows]:
+        deliveries = outcome.candidates()
+        if deliveries is None:
+            return []
+        if self.task:
+            deliveries = deliveries.filter(calls_task(self.task))
+        delivered = messages.published().filter(message_id__in=deliveries.values("message_id"))
+        first, *others = outcome.in_outbox
+        own = Selection(statuses=frozenset({first.status}), state=None if others else first)
+        return [*own._sources(messages, is_tried=False), IndexRows(delivered, is_by_id=False)]
 
     def _pending(self, messages: OutboxMessageQuerySet, *, is_tried: bool = False) -> IndexRows:
         pending, state = messages.pending(), self.state

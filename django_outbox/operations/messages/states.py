@@ -25,10 +25,10 @@ class MessageState(TextChoices):
     docs/glossary.md for the terms.
     """
 
-    READY = "ready", pgettext_lazy("message", "ready")
+    READY = "ready", pgettext_lazy("message", "due")
     SCHEDULED = "scheduled", pgettext_lazy("message", "scheduled")
     RETRYING = "retrying", pgettext_lazy("message", "retrying")
-    IN_FLIGHT = "in_flight", pgettext_lazy("message", "in flight")
+    IN_FLIGHT = "in_flight", pgettext_lazy("message", "running")
     BLOCKED = "blocked", pgettext_lazy("message", "blocked")
     PAUSED = "paused", pgettext_lazy("message", "paused")
     OTHER_KIND = "other_kind", pgettext_lazy("message", "other kind")
@@ -68,7 +68,7 @@ _SETTLED = (MessageState.DEAD, MessageState.PUBLISHED, MessageState.DISCARDED)
 #: At most 52 characters: outbox_stats writes them into the last column of its table.
 _MEANINGS: dict[MessageState, Promise] = {
     MessageState.READY: _("Due and waiting for its first attempt."),
-    MessageState.SCHEDULED: _("Due later, because it was scheduled or postponed."),
+    MessageState.SCHEDULED: _("Due later, and has used no attempt."),
     MessageState.RETRYING: _("Failed. Will be retried when due or requeued."),
     MessageState.IN_FLIGHT: _("A relay is publishing it."),
     MessageState.BLOCKED: _("Waits for an earlier message of its aggregate."),

@@ -69,7 +69,7 @@ class Progress(TextChoices):
     PAUSED = "paused", _("paused")
     RUNNING = "running", _("running")
     RETRYING = "retrying", _("retrying")
-    POSTPONED = "postponed", _("postponed")
+    POSTPONED = "postponed", _("scheduled")
     PUBLISHED = "published", _("published")
     HANDLED = "handled", _("handled")
     DELIVERED = "delivered", _("delivered")
@@ -193,7 +193,7 @@ def _of_delivery(delivery: Any) -> Receiver:
         case State.BLOCKED | State.PAUSED | State.DEAD | State.DISCARDED as state:
             progress = Progress(state)
         case _:
-            untried = Progress.POSTPONED if delivery.last_error else Progress.WAITING
+            untried = Progress.POSTPONED if delivery.state == State.POSTPONED else Progress.WAITING
             progress = Progress.RETRYING if delivery.attempts else untried
             due = max(delivery.available_at, destination.not_before or delivery.available_at)
     return Receiver(
@@ -233,7 +233,7 @@ def _publishers(
     """
     settings = outbox_settings()
     route = settings.routes.route_for(row.topic)
-    if route is None or row.kind != route.kind or row.kind == Kind.DEBEZIUM:
+    if route is None or row.kind != route.kind or row.kind in (Kind.DEBEZIUM, Kind.DURABLE_TASK):
         return
     direct = delivering_publishers(settings) if route.other_publishers else route.publishers
     for name in route.publishers:

@@ -19,6 +19,7 @@ from django_outbox.messages.routing import (
     DURABLE_TASKS,
     TASK_CONSUMER,
     fitting_topic,
+    pattern_regex,
 )
 from django_outbox.startup.lazy import on_use
 
@@ -64,6 +65,13 @@ def patterns_of_task(name: str, *consumers: str) -> list[str]:
     }
     chosen = consumers or configured_task_consumers()
     return [f"{prefix}.{name}" for each in chosen for prefix in prefixes[each]]
+
+
+def calls_task(name: str) -> Q:
+    """Return a filter for the messages or deliveries that call the task with this name."""
+    regexes = (Q(topic__regex=pattern_regex(it)) for it in patterns_of_task(name, TASK_CONSUMER))
+    of_django = is_call(TASK_CONSUMER) & Q(*regexes, _connector=Q.OR)
+    return Q(topic=f"{DURABLE_TASKS}.{name}") | of_django
 
 
 def task_of(topic: str) -> str:

@@ -64,7 +64,7 @@ LABELS: Final[dict[str, Promise]] = {
     "running": _("running"),
     "blocked": _("blocked"),
     "retrying": _("retrying"),
-    "postponed": _("postponed"),
+    "postponed": _("scheduled"),
     "paused": _("paused"),
     "dead": _("dead"),
 }

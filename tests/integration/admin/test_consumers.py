@@ -270,7 +270,7 @@ def test_a_blocked_message_names_its_blocker_which_is_discarded_for_one_consumer
         page = client.get(link, follow=True)
         assert page.context["message"] == first
     hint = client.post(f"{LIST}act/discard/", {"_selected_action": first.pk})
-    assert hint.context["at_consumers"] == [first]
+    assert hint.context["preview"].number == 1
 
     assert "Discard for ledger…" in page.text
     assert "Discard for search…" not in page.text
@@ -410,18 +410,16 @@ def test_a_task_is_paused_by_its_name_in_every_queue(browse, tasks):
 
 @pytest.mark.slow
 @on_every_database
-def test_the_page_of_a_task_links_to_its_calls_that_are_still_in_the_outbox(browse, tasks):
+def test_the_page_of_a_task_lists_its_calls_that_are_still_in_the_outbox(browse, tasks):
     client, later = browse(*OPERATOR), timezone.now() + timedelta(hours=1)
     with transaction.atomic():
         for each in (render, render.using(queue_name="eu.mail"), render.using(run_after=later)):
             each.enqueue(1)
         resize.enqueue()
     page = client.get(f"{CONSUMERS}task/?name={render.module_path}")
-    figures = page.context["in_outbox"]
-    assert [(it.state, it.number) for it in figures] == [("due", 1), ("due", 1), ("postponed", 1)]
-    for each in figures:
-        assert f'href="{each.url}"' in unescape(page.text)
-        assert len(client.get(each.url).context["cl"].result_list) == 1
+    for state, number in [("due", 2), ("postponed", 1)]:
+        figure = page.context["subject"].figures[state]
+        assert figure.number == len(client.get(figure.url).context["lines"]) == number
 
 
 @on_every_database

@@ -193,10 +193,10 @@ def test_the_list_of_messages_shows_which_have_failed_in_a_consumer(browse, orde
         page = browse("view").get(LIST).text
         return re.findall(r'field-state"><span class="[^"]*">(\w+)', page)[::-1]
 
-    assert states() == ["published", *["dead"] * 4]
+    assert states() == ["handled", *["dead"] * 4]
     to("mail").filter(message_id=orders[1].message_id).update(status="pending")
     to("mail").filter(message_id=orders[2].message_id).update(status="done")
-    assert states() == ["published", "retrying", "published", "dead", "dead"]
+    assert states() == ["handled", "due", "handled", "dead", "dead"]
 
 
 def test_an_event_offers_the_requeue_before_the_replay(browse, orders):

@@ -255,15 +255,14 @@ def test_a_message_in_flight_can_be_looked_at(browse):
     assert "host:1 is publishing it" in page_of(browse("view"), in_flight())
 
 
-def test_a_postponed_message_is_not_shown_as_scheduled_and_can_be_requeued(browse):
+def test_a_postponed_message_is_shown_as_scheduled_and_can_be_requeued(browse):
     later = timezone.now() + hours(1)
     postponed = make(Status.PENDING, available_at=later, leased_by="host:1", last_cause="outage")
     scheduled = make(Status.PENDING, available_at=later)
     client = browse("view", "requeue")
     page = client.get(f"{LIST}{postponed.pk}/change/")
     assert life(page.text) == ["Enqueued", "Next attempt"]
-    assert "outbox-scheduled" not in page.text
     assert page.context["explanation"]
     assert [each.name for each in page.context["actions"]] == ["requeue"]
-    assert "outbox-postponed" not in page_of(client, scheduled)
-    assert client.get(LIST).text.count('outbox-postponed">postponed<') == 1
+    assert "Requeue…" not in page_of(client, scheduled)
+    assert client.get(LIST).text.count('outbox-scheduled">scheduled<') == 2

@@ -190,7 +190,7 @@ def test_limits_and_outages_name_the_task(durable):
         "shop.call",
     )
     command = found["service_down"].advice.partition("manage.py ")[2].rstrip(".")
-    assert "1 delivery" in run(*command.split())
+    assert "1 call" in run(*command.split())
 
 
 def test_a_project_without_the_setting_is_told_of_its_calls(durable, pay, failing):

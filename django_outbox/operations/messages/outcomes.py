@@ -1,0 +1,183 @@
+"""The one state that operators see for a call or an event, whichever table has it.
+
+A message has the state of its outbox row until it is published. After that, it has the state of the
+delivery that most needs attention. One SQL expression decides this for badges, tabs and actions.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+
+from django.db.models import Case, OuterRef, Q, QuerySet, Subquery, TextChoices, When
+from django.db.models.functions import Coalesce
+from django.db.models.lookups import In
+from django.utils.translation import gettext_lazy as _
+
+from django_outbox.conf import outbox_settings
+from django_outbox.deliveries.destinations import uses_deliveries
+from django_outbox.deliveries.lifecycle import State, has_none
+from django_outbox.messages.routing import Kind
+from django_outbox.models import (
+    Delivery,
+    DeliveryStatus,
+    DestinationKind,
+    OutboxMessageQuerySet,
+    Pause,
+    PauseKind,
+)
+from django_outbox.operations.messages.states import MessageState
+
+
+class Outcome(TextChoices):
+    """How far the work of a message has got. The values are in URLs, and include those of ``MessageState``."""
+
+    WAITING = "waiting", _("waiting")
+    READY = "ready", MessageState.READY.label
+    SCHEDULED = "scheduled", MessageState.SCHEDULED.label
+    RETRYING = "retrying", MessageState.RETRYING.label
+    IN_FLIGHT = "in_flight", MessageState.IN_FLIGHT.label
+    BLOCKED = "blocked", MessageState.BLOCKED.label
+    PAUSED = "paused", MessageState.PAUSED.label
+    OTHER_KIND = "other_kind", MessageState.OTHER_KIND.label
+    DEAD = "dead", MessageState.DEAD.label
+    HANDLED = "handled", _("handled")
+    PUBLISHED = "published", MessageState.PUBLISHED.label
+    DISCARDED = "discarded", MessageState.DISCARDED.label
+
+    @property
+    def meaning(self) -> str:
+        """Return a short explanation for the admin."""
+        return str(_MEANINGS.get(self) or MessageState(self.value).meaning)
+
+    @property
+    def parts(self) -> tuple[Outcome, ...]:
+        """Return the outcomes that this one selects. Only ``WAITING`` stands for several."""
+        return _WAITING if self is Outcome.WAITING else (self,)
+
+    @property
+    def in_outbox(self) -> list[MessageState]:
+        """Return the states of the unpublished messages that have this outcome."""
+        return [MessageState(each.value) for each in self.parts if each not in _SUCCEEDED]
+
+    def messages(self, among: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
+        """Filter the messages to those with this outcome."""
+        own = _ranked().filter(message_id=OuterRef("message_id")).order_by("rank").values("rank")
+        # A durable call never leaves for a broker, so its delivery must have been pruned.
+        default = Case(When(kind=Kind.DURABLE_TASK, then=-1), default=_rank(Outcome.PUBLISHED))
+        worst = Coalesce(Subquery(own[:1]), default)
+        found = among.published().filter(In(worst, [_rank(each) for each in self.parts]))
+        for state in self.in_outbox:
+            found |= state.messages(among)
+        return found
+
+    def candidates(self) -> QuerySet[Delivery] | None:
+        """Return the deliveries that may give a message this outcome, or None if most deliveries do."""
+        if self in _SUCCEEDED:
+            return None
+        if self in (Outcome.DEAD, Outcome.DISCARDED):
+            return Delivery.objects.filter(status=self.value)
+        is_open = Q(status=DeliveryStatus.PENDING) | Q(status=DeliveryStatus.BLOCKED)
+        return _ranked().filter(is_open, rank__in=[_rank(each) for each in self.parts])
+
+
+_WAITING: Final = (
+    Outcome.RETRYING,
+    Outcome.BLOCKED,
+    Outcome.PAUSED,
+    Outcome.READY,
+    Outcome.SCHEDULED,
+)
+_SUCCEEDED: Final = (Outcome.HANDLED, Outcome.PUBLISHED)
+#: If the deliveries of a message differ, the first of these outcomes is that of the message.
+_WORST_FIRST: Final = (
+    Outcome.DEAD,
+    *_WAITING,
+    Outcome.IN_FLIGHT,
+    Outcome.DISCARDED,
+    *_SUCCEEDED,
+    Outcome.OTHER_KIND,
+)
+_rank: Final = _WORST_FIRST.index
+_MEANINGS: Final = {
+    Outcome.WAITING: _("Due, scheduled, retrying, blocked or paused."),
+    Outcome.READY: _("Waits for a relay or a worker."),
+    Outcome.IN_FLIGHT: _("A worker is running it, or a relay is publishing it."),
+    Outcome.PAUSED: _("Waits until a pause ends."),
+    Outcome.HANDLED: _("Its task, or all of its consumers on the database, have succeeded."),
+    Outcome.DISCARDED: _("Discarded, cancelled, stopped or expired."),
+}
+
+
+def has_outcomes() -> bool:
+    """Return whether messages get deliveries. Otherwise, the outbox row has all that is known."""
+    return uses_deliveries(outbox_settings())
+
+
+def _operable() -> QuerySet[Delivery]:
+    """Return the deliveries to consumers and publishers. Webhook endpoints have their own pages."""
+    return Delivery.objects.filter(destination__kind__in=DestinationKind.values)
+
+
+def _ranked() -> QuerySet[Any]:
+    """Annotate the deliveries with ``rank``, the position of their outcome in ``_WORST_FIRST``."""
+    of_consumer = Q(destination__kind=DestinationKind.CONSUMER)
+    paused = Pause.objects.active().filter(kind=PauseKind.CONSUMER).values("name")
+    cases = [
+        (State.DONE.condition & of_consumer, Outcome.HANDLED),
+        (State.DONE.condition, Outcome.PUBLISHED),
+        (State.DEAD.condition, Outcome.DEAD),
+        (State.DISCARDED.condition, Outcome.DISCARDED),
+        (State.STARTED.condition, Outcome.IN_FLIGHT),
+        (State.BLOCKED.condition, Outcome.BLOCKED),
+        (State.RETRYING.condition, Outcome.RETRYING),
+        (State.POSTPONED.condition, Outcome.SCHEDULED),
+        (State.PAUSED.condition | Q(of_consumer, destination__name__in=paused), Outcome.PAUSED),
+    ]
+    whens = (When(condition, then=_rank(outcome)) for condition, outcome in cases)
+    return _operable().annotate(rank=Case(*whens, default=_rank(Outcome.READY)))
+
+
+def has_delivery(condition: Q) -> Q:
+    """Return a filter for the messages with a delivery that meets the condition."""
+    return ~has_none(_operable().filter(condition, message_id=OuterRef("message_id")))
+
+
+class AtDestination(NamedTuple):
+    """The outcome of one delivery."""
+
+    outcome: Outcome
+    id: int
+    name: str
+    error: str
+    cause: str
+
+
+def outcomes_of(ids: Collection[UUID], alias: str) -> dict[UUID, list[AtDestination]]:
+    """Return the outcomes of the deliveries of each message that has any, the worst first."""
+    rows = _ranked().using(alias).filter(message_id__in=ids).order_by("rank", "id")
+    columns = ("message_id", "rank", "id", "destination__name", "last_error", "last_cause")
+    found = defaultdict(list)
+    for message_id, rank, *details in rows.values_list(*columns):
+        found[message_id].append(AtDestination(_WORST_FIRST[rank], *details))
+    return dict(found)
+
+
+def deciding_deliveries(
+    messages: OutboxMessageQuerySet, selected: Outcome | None = None
+) -> QuerySet[Delivery]:
+    """Return the deliveries that give these messages their outcome, or that have the ``selected`` one.
+
+    An action on a message changes only these. So discarding an event that is dead at one consumer
+    does not take it away from the others.
+    """
+    published = list(messages.published().values_list("message_id", flat=True))
+    ids = [
+        each.id
+        for own in outcomes_of(published, messages.db).values()
+        for each in own
+        if each.outcome in (selected or own[0].outcome).parts
+    ]
+    return Delivery.objects.using(messages.db).filter(id__in=ids)

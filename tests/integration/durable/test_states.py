@@ -1,0 +1,182 @@
+"""A call or an event has one state, by which the admin and the commands show and select it."""
+
+import pytest
+from django.core.management import CommandError
+from django.utils import timezone
+
+from django_outbox.admin import deliveries
+from django_outbox.admin.badges import shown_state
+from django_outbox.deliveries.lifecycle import CANCELLED
+from django_outbox.models import Delivery, Destination
+from django_outbox.operations.messages import search
+from django_outbox.operations.messages.outcomes import Outcome
+from tests.integration.admin.conftest import LIST, browse, hidden, make, to_the_end
+from tests.support.databases import on_every_database
+from tests.support.durable_shop import book, booked
+from tests.support.stored_calls import HOUR, delivered, in_outbox, run, running
+
+__all__ = ["browse"]
+pytestmark = pytest.mark.usefixtures("durable")
+TASK = f"{LIST}consumers/task/?name=shop.mail"
+
+
+@pytest.fixture
+def operator(browse):
+    return browse("view", "requeue", "discard")
+
+
+@pytest.fixture
+def calls(durable):
+    """Calls of one task by their state, in both tables."""
+    later = timezone.now() + HOUR
+    return {
+        "ready": delivered(ordering_key=1) + in_outbox(),
+        "scheduled": delivered(available_at=later) + in_outbox(available_at=later),
+        "paused": in_outbox(is_paused=True),
+        "retrying": delivered(available_at=later, attempts=1, last_cause="raised"),
+        "blocked": delivered(status="blocked", ordering_key=1),
+        "in_flight": delivered(**running()),
+        "dead": delivered(status="dead", last_error="KeyError"),
+        "handled": delivered(status="done"),
+        "expired": delivered(status="discarded", last_cause="expired"),
+        "stopped": delivered(status="discarded", last_cause="stopped"),
+        "discarded": in_outbox(status="discarded", last_error=CANCELLED),
+    }
+
+
+def listed(client, query=""):
+    """Return the state that the list shows for each message."""
+    rows = client.get(f"{LIST}?{query}").context["cl"].result_list
+    return {each: shown_state(each).value for each in rows}
+
+
+def act(client, path, form, **answers):
+    """Confirm an action, and return what its confirmation has counted."""
+    asked = client.post(LIST + path, form)
+    form = hidden(asked) | {"reason": "why", **answers}
+    to_the_end(client, client.post(LIST + path, form, follow=True))
+    return asked.context["preview"]
+
+
+@on_every_database
+@pytest.mark.slow
+@pytest.mark.parametrize("at_once", [1, 1000])
+def test_each_tab_lists_the_messages_that_have_its_badge(operator, calls, monkeypatch, at_once):
+    monkeypatch.setattr(search, "AT_ONCE", at_once)
+    calls["published"] = [make("published")]
+    calls["unknown"] = in_outbox(status="published", published_at=timezone.now())
+    states = {each: state for state, own in calls.items() for each in own}
+    assert listed(operator) == states
+    for tab in Outcome:
+        names = ("discarded", "expired", "stopped") if tab == "discarded" else tab.parts
+        expected = {each: state for each, state in states.items() if state in names}
+        assert listed(operator, f"state={tab}") == expected
+    assert list(listed(operator, "error=keyerror")) == calls["dead"]
+    assert not listed(operator, "state=dead&outbox=1")
+    for each, state in states.items():
+        assert f'outbox-{state}"' in operator.get(f"{LIST}{each.pk}/change/").context["badge"]
+
+
+@on_every_database
+def test_the_calls_of_a_paused_consumer_are_paused(operator):
+    [call] = delivered()
+    run("outbox_pause", "--consumer", "celery-tasks", "--reason", "upgrade")
+    assert listed(operator, "state=paused") == {call: "paused"}
+
+
+def test_a_task_lists_its_calls_of_both_tables(operator, monkeypatch):
+    monkeypatch.setattr(deliveries, "PER_PAGE", 2)
+    own = delivered(number=3) + in_outbox(number=4)
+    pages = [operator.get(f"{TASK}&state=due&page={it}").context for it in (1, 2, 3, 4)]
+    assert [line["event"] for page in pages for line in page["lines"]] == own
+    assert [page["next_page"] for page in pages] == [2, 3, 4, 0]
+    assert act(operator, "act/discard/", {"filters": pages[0]["message_filters"]}).number == 7
+    assert set(listed(operator).values()) == {"discarded"}
+
+
+def test_requeue_selected_changes_only_the_failed_calls(operator, calls):
+    before = listed(operator)
+    assert act(operator, "act/requeue/", {"_selected_action": [it.pk for it in before]}).number == 2
+    assert listed(operator) == before | dict.fromkeys(calls["dead"] + calls["retrying"], "ready")
+
+
+@pytest.mark.parametrize("is_ticked", [True, False])
+def test_discarding_a_dead_event_leaves_it_to_its_other_consumers(operator, is_ticked):
+    event = make("published")
+    for name in ("dead", "pending"):
+        to = Destination.objects.create(name=name)
+        Delivery.objects.create(destination=to, message_id=event.message_id, status=name)
+    form = {"_selected_action": event.pk} if is_ticked else {"filters": "state=dead"}
+    assert act(operator, "act/discard/", form).number == 1
+    assert [each.status for each in Delivery.objects.order_by("id")] == ["discarded", "pending"]
+
+
+@on_every_database
+@pytest.mark.parametrize("way", ["admin", "", "--consumer celery-tasks"])
+def test_a_backlog_is_discarded_and_restored(operator, calls, way):
+    Delivery.objects.running().delete()
+    others = delivered("shop.mail.other") + in_outbox("shop.mail.other")
+    before, task = listed(operator), ["--task", "shop.mail", *way.split()]
+    if way == "admin":
+        form = {"filters": operator.get(TASK).context["backlog_filters"]}
+        assert act(operator, "act/discard/", form).number == 7
+    else:
+        assert " 7 calls" in run("outbox_discard", *task, "--status", "pending", "--dry-run")
+        assert " 7 calls" in run("outbox_discard", *task, "--status", "pending")
+    assert set(listed(operator, "state=waiting")) == set(others)
+    if way == "admin":
+        form = {"filters": operator.get(f"{TASK}&state=discarded").context["message_filters"]}
+        assert act(operator, "act/restore/", form).number == 7
+    else:
+        assert " 7 calls" in run("outbox_requeue", *task, "--status", "discarded")
+    assert listed(operator) == before | dict.fromkeys(calls["paused"] + calls["retrying"], "ready")
+
+
+def test_one_discard_is_undone_and_no_call_runs_twice(durable):
+    pay = durable.task("shop.pay")(lambda amount: book(amount))
+    pay.delay(1)
+    durable.work()
+    for amount, reason in [(2, "fraud"), (3, "mistake")]:
+        pay.apply_async([amount], countdown=60 if amount == 2 else None)
+        run("outbox_discard", "--task", "shop.pay", "--status", "pending", "--reason", reason)
+    durable.later()
+    assert booked() == [1]
+    run("outbox_requeue", "--task", "shop.pay", "--status", "discarded", "--error", "mistake")
+    durable.later()
+    assert booked() == [1, 3]
+
+
+def test_restoring_must_be_asked_for_and_permitted(browse):
+    with pytest.raises(CommandError, match="--status discarded"):
+        run("outbox_requeue", "--all", "--status", "dead", "--status", "discarded")
+    answer = browse("view", "discard").post(f"{LIST}act/restore/", {"filters": "state=discarded"})
+    assert answer.status_code == 403
+
+
+@pytest.mark.parametrize("status", ["dead", "discarded"])
+@pytest.mark.parametrize("page", ["task", "tab", "ticked"])
+@pytest.mark.parametrize(("failed", "is_asked", "left"), [(3, "", 1), (3, "1", 0), (0, "", 0)])
+def test_a_mixed_requeue_leaves_out_interrupted_calls(
+    operator, status, page, failed, is_asked, left
+):
+    own = delivered(status=status, last_cause="crashed")
+    own += delivered(number=failed, status=status, last_cause="raised")
+    path = "act/requeue/" if status == "dead" else "act/restore/"
+    path, form = {
+        "task": (
+            "deliveries/requeue/",
+            {"kind": "task", "name": "shop.mail", "state": status, "everything": 1},
+        ),
+        "tab": (path, {"filters": f"state={status}"}),
+        "ticked": (path, {"_selected_action": [each.pk for each in own]}),
+    }[page]
+    seen = act(operator, path, form, **({"with_interrupted": "1"} if is_asked else {}))
+    assert (seen.number, seen.interrupted) == (failed or 1, 1)
+    assert [it.last_cause for it in Delivery.objects.filter(status=status)] == ["crashed"] * left
+
+
+@pytest.mark.parametrize("command", ["outbox_requeue", "outbox_dead_letters --requeue"])
+def test_the_commands_count_interrupted_calls(command):
+    delivered(number=2, status="dead", last_cause="crashed")
+    delivered(status="dead", last_cause="raised")
+    assert "selection: 2." in run(*command.split(), "--task", "shop.mail", "--dry-run")
