@@ -4,6 +4,7 @@ so they are always masked, and revealing them needs a permission of its own.
 
 from __future__ import annotations
 
+import json
 from typing import Any, Final
 
 from django.http import HttpRequest
@@ -19,6 +20,7 @@ from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member
 from django_outbox.logs import class_name
 from django_outbox.messages import Message, read_json
 from django_outbox.messages.routing import CALL_PREFIXES, DJANGO_TASKS
+from django_outbox.models import OutboxMessage
 
 #: The details of an audit log entry for a reveal that shows arguments.
 WITH_ARGUMENTS: Final = "Including the arguments, if the message calls a task."
@@ -41,7 +43,7 @@ def arguments_html(message: Message) -> SafeString:
     """
     __traceback_hide__ = True
     try:
-        return format_html('<mark class="outbox-revealed">{}</mark>', pretty(_arguments(message)))
+        return format_html('<mark class="outbox-revealed">{}</mark>', pretty(arguments_of(message)))
     except EncryptionError as error:
         problem = str(error)  # It names keys, but never values.
     except Exception as error:  # Any program may have written the row, or Celery is missing.
@@ -49,7 +51,13 @@ def arguments_html(message: Message) -> SafeString:
     return format_html('<strong class="outbox-unreadable">{}</strong>', problem)
 
 
-def _arguments(message: Message) -> Any:
+def as_call(row: OutboxMessage) -> Message:
+    """Return the message from which ``arguments_of()`` reads the call in this row."""
+    return Message(id=row.message_id, topic=row.topic, body=json.dumps(row.payload))
+
+
+def arguments_of(message: Message) -> Any:
+    """Return the decrypted ``args`` and ``kwargs``. Unless they are JSON, each is Celery's text for logs."""
     __traceback_hide__ = True
     if message.topic.startswith(CALL_PREFIXES):
         from django_outbox.brokers.celery.calls.storing import stored_call

@@ -13,6 +13,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_outbox.admin import deliveries
+from django_outbox.admin.arguments import may_reveal_arguments
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.consumer_pauses import may_pause, own_pauses
 from django_outbox.admin.links import Links
@@ -72,13 +73,19 @@ def list_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         if len(steps) > PER_PAGE:
             steps.sort(key=Step.urgency)
     steps = [each for each in steps if text.casefold() in each.name.casefold()]
+    queue = request.GET.get("queue", "")
+    queues = [each for each in stats.task_queues if each.name == queue]
+    if queue:
+        own = {(TASK, task.name) for each in queues for task in each.tasks}
+        steps = sorted((it for it in steps if (it.kind, it.name) in own), key=Step.urgency)
     page = Paginator(steps, PER_PAGE).get_page(request.GET.get("page"))
     tabs = {"": _("all"), "problems": _("with problems"), **LABELS}
     context = {
         "title": TITLE,
         "page": page,
         "steps": page.object_list,
-        "is_nested": not state and not text and page.paginator.num_pages == 1,
+        "task_queues": queues,
+        "is_nested": not (state or text or queue) and page.paginator.num_pages == 1,
         "state": state,
         "text": text,
         "tabs": [(key, it, links.page("consumers", state=key, q=text)) for key, it in tabs.items()],
@@ -129,6 +136,14 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
         ][:_PROCESSES],
     }
     if kind == TASK:
+        queues = [each for each in stats.task_queues if any(it.name == name for it in each.tasks)]
+        context["task_queues"] = queues
+        if queues:
+            readers = (
+                it for it in stats.consumers if any(it.reports_on_calls(q.name) for q in queues)
+            )
+            context["processes"] = list(readers)[:_PROCESSES]
+        context["can_search_calls"] = may_reveal_arguments(admin, request)
         context["outbox_url"] = links.page("changelist", task=name)
         context["in_outbox"] = _in_outbox(admin, links, stats, step)
     if kind in (TASK, CONSUMER):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass
@@ -20,6 +19,7 @@ from django.utils.translation import gettext_lazy, ngettext
 from django_outbox.admin.arguments import (
     WITH_ARGUMENTS,
     arguments_html,
+    as_call,
     has_arguments,
     may_reveal_arguments,
 )
@@ -33,8 +33,7 @@ from django_outbox.causes import Cause
 from django_outbox.encryption.masking import MASK
 from django_outbox.event_types.sealing import hide_arguments
 from django_outbox.logs.times import in_words
-from django_outbox.messages import Message
-from django_outbox.messages.routing import CALL_KINDS, DURABLE_CONSUMER, TASK_CONSUMERS, Kind
+from django_outbox.messages.routing import CALL_KINDS, TASK_CONSUMERS, Kind
 from django_outbox.models import DeadLetterStatus, OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.audit import Actor, audited
@@ -130,7 +129,7 @@ def _at_receivers(receivers: Sequence[Receiver], task: str) -> Iterator[Timeline
     for each in receivers:
         if each.kind == "publisher" and each.destination is None:
             continue  # It has the state of the message itself.
-        name = task if task and each.name in TASK_CONSUMERS else name_of(each)
+        name = task if task and each.runs_tasks else name_of(each)
         failure = each.failure
         is_dead = each.progress == Progress.DEAD
         if failure is not None and failure.exception and not is_dead:
@@ -240,10 +239,6 @@ def _without_arguments(message: OutboxMessage) -> Any:
     return payload
 
 
-def _as_call(message: OutboxMessage) -> Message:
-    return Message(id=message.message_id, topic=message.topic, body=json.dumps(message.payload))
-
-
 def _headline(message: OutboxMessage, story: Story) -> tuple[SafeString, StrOrPromise]:
     """Return the badge and the sentence at the top of the page.
 
@@ -254,7 +249,7 @@ def _headline(message: OutboxMessage, story: Story) -> tuple[SafeString, StrOrPr
         return badge(message), _POSTPONED if is_postponed(message) else state.meaning
     if task_of(message.topic):
         for each in story.receivers:
-            if each.name in TASK_CONSUMERS and each.progress in _OF_A_TASK:
+            if each.runs_tasks and each.progress in _OF_A_TASK:
                 top = badge(message) if each.delivery else badge_of(each.progress)
                 return top, _outcome_of_task(message, each)
     shown = shown_state(message)
@@ -271,7 +266,7 @@ def _headline(message: OutboxMessage, story: Story) -> tuple[SafeString, StrOrPr
 
 def _outcome_of_task(message: OutboxMessage, runner: Receiver) -> StrOrPromise:
     """Return the sentence that says how far a task has got."""
-    if runner.name != DURABLE_CONSUMER:
+    if not runner.is_durable:
         return _OF_A_TASK[runner.progress]
     if runner.progress == Progress.STOPPED and message.payload.get("revoked"):
         return _("The call was revoked, and will not run again.")
@@ -314,7 +309,7 @@ def _message_page(
         **told,
         "has_arguments": has_arguments(topic),
         "can_reveal_arguments": can_see_call,
-        "arguments": arguments_html(_as_call(message)) if revealed and can_see_call else "",
+        "arguments": arguments_html(as_call(message)) if revealed and can_see_call else "",
         "cause": cause and (cause, badge(cause)),
         "caused": caused,
         "effects": [(each, badge(each)) for each in caused.messages],

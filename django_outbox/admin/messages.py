@@ -63,6 +63,7 @@ class OutboxMessageAdmin(MessagesAdmin):
         ("try-now/<int:pk>/", "outages.try_now_page", "try_now"),
         ("id/<uuid:key>/", "search.by_id", "by_id"),
         ("search/", "search.search_page", "search"),
+        ("search/calls/", "call_search.page", "find_calls"),
         ("act/<slug:name>/", "actions.action_page", "act"),
         ("progress/<uuid:key>/", "progress.progress_page", "progress"),
         ("<int:pk>/reveal/", "message_page.reveal", "reveal"),
@@ -94,6 +95,7 @@ class OutboxMessageAdmin(MessagesAdmin):
         context = {
             "title": _("Outbox messages"),
             "can_search_people": people_can_be_searched(),
+            "can_search_calls": on_use("admin.arguments.may_reveal_arguments")(self, request),
             "panel_seconds": dashboard.SECONDS,
             **(extra_context or {}),
         }

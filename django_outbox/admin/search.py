@@ -1,4 +1,4 @@
-"""The search for messages by id, aggregate, correlation id or personal value."""
+"""The search for messages by id, task, aggregate, correlation id or personal value."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from django.views.decorators.debug import sensitive_variables
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.lists import SECONDS, query_string, split_aggregate
 from django_outbox.admin.outboxes import in_outbox
+from django_outbox.conf import task_backends
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.encryption.conf import INDEX, encryption_settings
@@ -25,7 +26,9 @@ from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.logs.safety import get_logger
 from django_outbox.models import OutboxMessageQuerySet
+from django_outbox.operations.messages.outcomes import has_outcomes
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.task_names import declared_durable_tasks
 from django_outbox.operations.personal_data.index_tags import tags_to_search
 from django_outbox.runtime.visiting import read_each
 from django_outbox.startup.parts import outbox_mailers
@@ -76,6 +79,7 @@ def _search(admin: MessagesAdmin, request: HttpRequest, text: str) -> str | None
     is_withheld = _ADDRESS.fullmatch(text) and people_can_be_searched()
     selection = None if is_withheld else _by_aggregate_or_correlation(admin, request, among, text)
     selection = selection or _by_person(admin, request, among, text)
+    selection = selection or _by_task(among, text)
     return None if selection is None else admin.list_address(query_string(selection))
 
 
@@ -178,6 +182,20 @@ def _by_message_id(among: OutboxMessageQuerySet, text: str) -> int | None:
     except ValueError:
         return None
     return among.filter(message_id=message_id).values_list("pk", flat=True).first()
+
+
+@sensitive_variables()
+def _by_task(among: OutboxMessageQuerySet, text: str) -> Selection | None:
+    """Return the calls of the task with this name. The last part of a durable task's name is enough."""
+    declared = declared_durable_tasks()
+    names = [text] if text in declared else [it for it in declared if it.endswith(f".{text}")]
+    if len(names) == 1:
+        return Selection(task=names[0])
+    is_path = "." in text and len(text) <= 255 and all(it.isidentifier() for it in text.split("."))
+    if not is_path or not (has_outcomes() or task_backends()):
+        return None
+    found = Selection(task=text).find(among=among, newest_first=True, most=1, seconds=SECONDS)
+    return found.selection if found.matches else None
 
 
 def _by_aggregate_or_correlation(

@@ -17,11 +17,15 @@ from django_outbox.admin.links import Links
 from django_outbox.admin.lists import query_string
 from django_outbox.conf import celery_app_path
 from django_outbox.consumers.registry import all_consumers
+from django_outbox.databases import outbox_alias
 from django_outbox.encryption.tenancy import confined_tenant
+from django_outbox.history.figures import ANY_TASK, UNKNOWN, Series
+from django_outbox.history.table import last_minute
 from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER, overlap
-from django_outbox.models import PauseKind
+from django_outbox.models import HistoryInterval, PauseKind
 from django_outbox.operations.dead_letters.queues import IN_TABLE
 from django_outbox.operations.diagnoses import Diagnosis, Level
+from django_outbox.operations.diagnoses.merging import LEFTOVERS
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.messages.task_names import (
@@ -29,7 +33,7 @@ from django_outbox.operations.messages.task_names import (
     patterns_of_task,
     task_of,
 )
-from django_outbox.operations.monitoring.figures import Count
+from django_outbox.operations.monitoring.figures import Count, Subject
 from django_outbox.operations.monitoring.flow import CONSUMER, PUBLISHER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.stats import PauseSeen, Stats
 from django_outbox.operations.monitoring.status import collect_status
@@ -55,6 +59,8 @@ IN_OUTBOX: Final = {
     "paused": MessageState.PAUSED,
     "dead": MessageState.DEAD,
 }
+#: A step with this many messages is listed early, even before it has a problem.
+_MANY: Final = 100
 _OF_THE_OUTBOX: Final = ("dead", "too_old", "retrying", "blocked")
 
 
@@ -80,7 +86,7 @@ class Figure:
 
 
 @dataclass(slots=True)
-class Step:
+class Step(Subject):
     """One row of the flow table."""
 
     kind: str
@@ -107,10 +113,8 @@ class Step:
     @property
     def label(self) -> str:
         """Return the name of the step's kind in the current language."""
-        if (self.kind, self.name) == (CONSUMER, TASK_CONSUMER):
-            return str(_("All tasks"))
-        if (self.kind, self.name) == (CONSUMER, DURABLE_CONSUMER):
-            return str(_("All durable tasks"))
+        if self.runs_tasks:
+            return str(_("All durable tasks") if self.is_durable else _("All tasks"))
         return str({**KINDS, **_OTHER_KINDS}.get(self.kind, self.kind.capitalize()))
 
     @property
@@ -133,11 +137,23 @@ class Step:
         """Return the number of messages in this state, or 0 if that is unknown."""
         return self.figures[state].number if state in self.figures else 0
 
+    @property
+    def load(self) -> int:
+        """Return the number of messages that are late, running or failed, and not waiting on purpose."""
+        return sum(map(self.number, ("due", "running", "blocked", "retrying", "dead")))
+
     def urgency(self) -> tuple[int, ...]:
         """Return a key that sorts the steps that most need attention first."""
-        level = list(Level).index(self.level) if self.level else len(Level)
-        numbers = (-self.number(state) for state in ("retrying", "dead", "blocked", "due"))
-        return (self.kind != OUTBOX, level, not self.is_paused, *numbers)
+        # A few old dead letters matter less than a flood, although they are an error.
+        is_stuck = any(it.level is Level.ERROR and it.code not in LEFTOVERS for it in self.problems)
+        has_failed = self.number("retrying") or self.number("dead")
+        stands_out = self.problems or self.is_paused or has_failed or self.load >= _MANY
+        return (
+            self.kind != OUTBOX,
+            not (is_stuck or self.load >= _MANY),
+            not stands_out,
+            -self.load,
+        )
 
 
 def visible_status() -> Stats:
@@ -169,6 +185,7 @@ def steps_of(
         if step.kind == CONSUMER:
             steps += [_of_task(name, step, stats, links) for name in by_runner.pop(step.name, ())]
     steps += _unclaimed_letters(stats, links)
+    _add_activity([each for each in steps if each.kind == TASK], stats)
     about = _by_step(diagnoses)
     for step in steps:
         if step.kind in KINDS:
@@ -180,6 +197,29 @@ def steps_of(
         step.is_paused = bool(step.flow and step.flow.paused) or any(pauses_of(step, stats))
         step.problems = _problems_of(step, about)
     return steps
+
+
+def _add_activity(tasks: Sequence[Step], stats: Stats) -> None:
+    """Give each task the number of its workers, and its attempts in the last complete minute."""
+    history = {}
+    if tasks and confined_tenant(HistoryInterval) is None:
+        wanted = [ANY_TASK, *(Series(TASK, each.name) for each in tasks)]
+        history = last_minute(outbox_alias(), wanted, stats.taken_at)
+    workers = defaultdict[str, set[str]](set)
+    for queue in stats.task_queues:
+        for each in queue.tasks:
+            workers[each.name].update(queue.workers)
+    # A durable task's queue is known only from its calls.
+    attached = {row.name: row.attached for row in stats.flow if row.is_django_task}
+    for step in tasks:
+        own = history.get(Series(TASK, step.name), UNKNOWN).merged(history.get(ANY_TASK, UNKNOWN))
+        step.flow = FlowRow(
+            kind=TASK,
+            name=step.name,
+            attached=len(workers[step.name]) if step.name in workers else attached.get(step.run_by),
+            handled_per_minute=own.handled,
+            failed_per_minute=own.failed,
+        )
 
 
 def _by_runner(tasks: set[str], stats: Stats, consumers: set[str]) -> dict[str, list[str]]:
@@ -205,10 +245,11 @@ def problems_first(steps: Sequence[Step]) -> list[Step]:
     return [step for whole, *parts in groups for step in (whole, *sorted(parts, key=_severity))]
 
 
-def _severity(step: Step) -> tuple[bool, ...]:
-    """Return a sort key that ignores backlogs, so that rows do not move with every refresh."""
+def _severity(step: Step) -> tuple[int, ...]:
+    """Return a sort key that ignores small backlogs, so that rows do not move with every refresh."""
     has_failures = step.number("retrying") or step.number("dead")
-    return step.level is not Level.ERROR, step.level is not Level.WARNING, not has_failures
+    flood = step.load if step.kind == TASK and step.load >= _MANY else 0
+    return -flood, step.level is not Level.ERROR, step.level is not Level.WARNING, not has_failures
 
 
 def pauses_of(step: Step, stats: Stats) -> Iterator[PauseSeen]:

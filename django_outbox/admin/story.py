@@ -23,7 +23,6 @@ from django_outbox.consumers.failures import failures_of, traceback_in
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.exceptions import MalformedMessage
-from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.models import DeadLetterStatus, OutboxMessage, Status, StoredFailure
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.dead_letters.actions import read
@@ -170,7 +169,7 @@ def _shown(
         receiver.failure,
         receiver.delivery,
     )
-    if kind == "consumer" and name in TASK_CONSUMERS and task_of(message.topic):
+    if receiver.runs_tasks and task_of(message.topic):
         kind, name = TASK, task_of(message.topic)
     url, state = "", ""
     if kind == "webhook":

@@ -122,6 +122,8 @@ class Report:
     """The queue from which a Celery worker gets the wake-ups. It is busy if all its processes are."""
     celery_queues: Sequence[str] = ()
     """All queues that a Celery worker reads, which are those whose durable calls it runs."""
+    celery_name: str = ""
+    """The name by which Celery knows the worker, such as ``celery@host``."""
     running: int = 0
     """The number of messages in the current call of the handler."""
     running_message: Attempted | None = None

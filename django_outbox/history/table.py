@@ -7,7 +7,7 @@ only if the row still has the version that was read, so no lock is held between 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
@@ -175,6 +175,14 @@ def stored_figures(
         return
     for column in rows.values_list("series", flat=True).iterator(chunk_size=10):
         yield from map(_figures, column.values())
+
+
+def last_minute(alias: str, wanted: Iterable[Series], now: datetime) -> dict[Series, Figures]:
+    """Return the figures of consumers or tasks in the last minute that is complete, from one row."""
+    last = int(now.timestamp() - SETTLING) // 60 - 1
+    rows = HistoryInterval.objects.using(alias).filter(slot=HOUR.slot_of(last), start=last)
+    stored = rows.values_list("series", flat=True).first() or {}
+    return {each: _figures(stored.get(each.key)) for each in wanted}
 
 
 def read(alias: str, wanted: Sequence[Series], now: datetime) -> dict[Period, list[Interval]]:

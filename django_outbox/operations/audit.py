@@ -50,6 +50,7 @@ ACTION_LABELS: dict[str, StrOrPromise] = {
     "messages.import": _("Import messages"),
     "messages.prune": _("Delete expired rows"),
     "messages.reveal": _("Reveal personal data"),
+    "messages.search": _("Search the arguments of a task"),
     "deliveries.requeue": _("Requeue or retry a consumer's messages"),
     "deliveries.discard": _("Discard a consumer's messages"),
     "deliveries.stop": _("Stop a running task or consumer"),

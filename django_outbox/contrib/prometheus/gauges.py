@@ -21,6 +21,7 @@ def gauges(stats: Stats) -> Iterator[Gauge]:
     yield from _of_outbox(stats, outbox_settings().publishers)
     yield from _of_flow(stats)
     yield from _of_deliveries(stats)
+    yield from _of_task_queues(stats)
     yield _problems(diagnose(stats))
     for extension in extensions():
         yield from extension.gauges(stats)
@@ -35,6 +36,7 @@ def described() -> Iterator[Gauge]:
     yield from _of_outbox(empty, ())
     yield from _of_flow(empty)
     yield from _of_deliveries(empty)
+    yield from _of_task_queues(empty)
     yield _problems([])
 
 
@@ -174,6 +176,32 @@ def _of_deliveries(stats: Stats) -> Iterator[Gauge]:
         "The age of the oldest delivery in each state that has any.",
         labels,
         {key: in_seconds(tally.oldest) for key, tally in tallies},
+    )
+
+
+def _of_task_queues(stats: Stats) -> Iterator[Gauge]:
+    queues = stats.task_queues
+    yield Gauge(
+        "task_queue_calls",
+        "Durable calls of each Celery queue, by state.",
+        ("queue", "state"),
+        {
+            (it.name, state): tally.count.number
+            for it in queues
+            for state, tally in it.calls.items()
+        },
+    )
+    yield Gauge(
+        "task_queue_oldest_seconds",
+        "How long the oldest due call of each Celery queue has waited, or 0.",
+        ("queue",),
+        {(each.name,): each.wait.total_seconds() for each in queues},
+    )
+    yield Gauge(
+        "task_queue_workers",
+        "Connected workers that run the durable calls of each Celery queue.",
+        ("queue",),
+        {(each.name,): len(each.workers) for each in queues},
     )
 
 

@@ -148,7 +148,7 @@ _WIDTH: Final = 80
 
 def stats_text(stats: Stats) -> str:
     """Return the statistics as text for a terminal."""
-    parts = (_head, _problems, _counts, _failures, _relays, _flow, _deliveries, _consumers)
+    parts = (_head, _problems, _counts, _failures, _relays, _flow, _queues, _deliveries, _consumers)
     return lines([line for part in parts for line in part(stats)])
 
 
@@ -249,12 +249,24 @@ def _figures(row: FlowRow) -> Iterator[str]:
         yield "?" if number is None else f"{number:,.0f}"
 
 
+def _queues(stats: Stats) -> Iterator[str]:
+    if queues := stats.task_queues:
+        yield ""
+        yield "Task queues"
+    for each in queues:
+        due, running = (each.calls[state].count for state in ("due", "running"))
+        wait = f", the oldest for {in_words(each.wait)}" if due.number else ""
+        yield from _wrapped(f"{each.name}: {running} running, {due} due{wait}", 2)
+        yield from _wrapped(f"workers: {', '.join(each.workers) or 'none'}", 4)
+
+
 def _deliveries(stats: Stats) -> Iterator[str]:
     found = [
         (each, used)
         for each in stats.tallies.values()
         if (used := [(state, tally) for state, tally in each.items() if tally.count.number])
     ]
+    found.sort(key=lambda each: -sum(tally.count.number for _, tally in each[1]))
     if found:
         yield ""
         yield "Deliveries"

@@ -5,7 +5,6 @@ The causes need different actions: no worker reads the queue, the workers are bu
 
 from __future__ import annotations
 
-from dataclasses import replace
 from datetime import timedelta
 from typing import Final
 
@@ -13,12 +12,11 @@ from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import RELAY_READER, Report
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.logs.times import in_words
 from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMERS
-from django_outbox.operations.monitoring.flow import CONSUMER, FlowRow
+from django_outbox.operations.monitoring.flow import FlowRow
 from django_outbox.operations.monitoring.stats import Stats
-from django_outbox.operations.monitoring.tallies import Cohort, Tally, tasks_of
+from django_outbox.operations.monitoring.task_queues import TaskQueue, task_queues
 from django_outbox.startup.lazy import on_use
 
 #: A worker that has run for this long, and for two ticks, should have searched for work.
@@ -53,32 +51,21 @@ def _readers(stats: Stats, consumer: str = "") -> list[Report]:
 
 def _slowest_queue(stats: Stats, consumer: str) -> str:
     """Return the queue with workers in which a durable call has waited longest, or "" for other consumers."""
-    queues = due_calls(stats) if consumer == DURABLE_CONSUMER else {}
-    return next((each for each in queues if readers_of_calls(stats, each)), "")
+    queue = slowest_queue(stats) if consumer == DURABLE_CONSUMER else None
+    return queue.name if queue else ""
 
 
-def due_calls(stats: Stats) -> dict[str, Tally]:
-    """Return the due calls of durable tasks by their Celery queue, with the longest wait first."""
-    tallies = stats.tallies.get((CONSUMER, DURABLE_CONSUMER))
-    if tallies is None or tallies.is_paused:
-        return {}
-    by_queue: dict[str, list[Cohort]] = {}
-    cohorts = (it for task in tasks_of(stats.tallies, tallies.name) for it in task.cohorts)
-    for each in sorted(cohorts, key=lambda each: -each.age):
-        if each.state is State.DUE:
-            by_queue.setdefault(each.task_queue, []).append(each)
-    return {queue: replace(tallies, cohorts=tuple(own))["due"] for queue, own in by_queue.items()}
+def slowest_queue(stats: Stats) -> TaskQueue | None:
+    """Return the queue with workers in which a call has waited longest, without tasks at their limit."""
+    limited = {(each.kind, each.name) for each in stats.limited}
+    free = {key: each for key, each in stats.tallies.items() if key not in limited}
+    queues = task_queues(free, stats.consumers)
+    return next((each for each in queues if each.workers and each.calls["due"].count.number), None)
 
 
 def readers_of_calls(stats: Stats, queue: str) -> list[Report]:
     """Return the reports of the connected workers that run the durable calls of this Celery queue."""
-    return [
-        report
-        for process in stats.consumers
-        for report in process.reports
-        if process.state == "running" and report.consumer == DURABLE_CONSUMER
-        if queue in report.celery_queues or not report.celery_queue  # outbox_consume reads all.
-    ]
+    return [report for process in stats.consumers for report in process.reports_on_calls(queue)]
 
 
 def advice_for_unread_calls(stats: Stats, queue: str) -> str:

@@ -15,7 +15,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import is_registered
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.logs.times import in_words, with_zone
-from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER, matches
+from django_outbox.messages.routing import matches
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import celery, deliveries, durable
 from django_outbox.operations.diagnoses.absence import Absence, fate
@@ -110,7 +110,7 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     for row in _with_backlog(stats):
         if row.attached != 0 or row.kind == PUBLISHER or row.is_missing:
             continue
-        if row.name == DURABLE_CONSUMER and durable.unread_queues(stats):
+        if row.is_durable and durable.unread_queues(stats):
             continue  # Each queue is reported by itself.
         waiting, last = _waiting(row), row.last_process
         if _is_unserved(row, stats, limits):
@@ -146,7 +146,7 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 "It was probably renamed, so starting a worker could repeat events. Follow the advice of"
                 " manage.py outbox_consumers first."
             )
-        elif row.name == DURABLE_CONSUMER and celery.wakes_workers():
+        elif row.is_durable and celery.wakes_workers():
             advice = celery.advice_without_worker(stats, row.name)
         elif row.transport == "database" and not is_registered(row.name):
             advice = _(
@@ -260,7 +260,7 @@ def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         if row.cause in KEY_CAUSES:
             code = "missing_key"
             summary = _("'%(name)s' cannot decrypt messages, because a key is missing.") % words
-        elif row.name == DURABLE_CONSUMER:
+        elif row.is_durable:
             continue  # These attempts include retries and revoked calls. A failure is a dead letter.
         elif row.streak >= _FAILURES:
             summary = _("The last %(number)d attempts of '%(name)s' have all failed.")
@@ -279,7 +279,7 @@ def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 def unknown_to_workers(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report each consumer whose deliveries wait for a worker with newer code."""
     for row in _with_backlog(stats):
-        if (count := row.unknown_to_workers) and row.name != DURABLE_CONSUMER:
+        if (count := row.unknown_to_workers) and not row.is_durable:
             summary = ngettext(
                 "%(number)s message for '%(name)s' has a topic, task or version that its worker does not know.",
                 "%(number)s messages for '%(name)s' have a topic, task or version that their worker does not know.",
@@ -345,11 +345,17 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         if _is_unserved(row, stats, limits) or waits_only_for_limits(row, stats, limits.lag):
             continue
         oldest = row.oldest or none
-        if row.name == DURABLE_CONSUMER:
-            oldest = durable.longest_wait_in_read_queues(stats)
+        queue = celery.slowest_queue(stats) if row.is_durable else None
+        if row.is_durable:  # A queue without a worker has its own diagnosis.
+            oldest = queue.wait if queue else none
         is_explained = row.attached == 0 or row.cause == Cause.SERVICE_DOWN
         stuck_for = none if is_explained else row.without_progress or none
-        if oldest > limits.lag:
+        if queue and oldest > limits.lag:
+            summary = _(
+                "The queue '%(name)s' is falling behind: its calls wait for %(time)s, and '%(task)s'"
+                " has the most."
+            ) % {"name": queue.name, "time": in_words(oldest), "task": queue.tasks[0].name}
+        elif oldest > limits.lag:
             summary = _("'%(name)s' is falling behind: its messages wait for %(time)s.")
             summary %= {"name": row.name, "time": in_words(oldest)}
         elif stuck_for > limits.lag:
@@ -367,7 +373,7 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 celery.advice_if_behind(stats, row.name) or advice,
             )
             summary = f"{summary} {cause}".rstrip()
-        if row.name == TASK_CONSUMER:
+        if row.is_django_task:
             advice += " " + _("Also check that every task queue has a worker.")
         if row.kind == PUBLISHER:
             advice = _(
@@ -377,6 +383,8 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         is_late = max(oldest, stuck_for) > limits.age
         level = Level.ERROR if is_late else Level.WARNING
         place = _place(row, _waiting_state(row, stats))
+        if queue:
+            place |= {"task": queue.tasks[0].name, "state": "due"}
         yield Diagnosis("consumer_behind", level, row.name, summary, advice, button, **place)
 
 
@@ -436,13 +444,19 @@ def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             "'%(name)s' has %(number)s dead letters.",
             count.number,
         )
+        words = {"name": tallies.name if tallies else name, "number": count}
+        tasks = tasks_of(stats.tallies, name) if tallies and tallies.runs_tasks else []
+        if tasks := [it for it in tasks if it["dead"].count.number and not _expires(it)]:
+            worst = max(tasks, key=lambda each: each["dead"].count.number)
+            summary = _("Tasks have %(number)s dead letters, and '%(name)s' has %(own)s of them.")
+            words |= {"name": worst.name, "own": worst["dead"].count}
         dead = [each for each in (tallies.cohorts if tallies else ()) if each.state is State.DEAD]
         latest = min(dead, key=lambda each: (each.cause != cause, each.age), default=None)
         yield Diagnosis(
             "dead_letters",
             Level.WARNING if tallies and _expires(tallies) else Level.ERROR,
             name,
-            summary % {"name": tallies.name if tallies else name, "number": count},
+            summary % words,
             advice_for(cause, name)
             or _("Fix the cause, then requeue or discard the dead letters."),
             Button(_("Requeue or discard"), view="dead_letters", query={"queue": queue}),
@@ -466,10 +480,9 @@ def _by_task(stats: Stats, consumer: Tallies) -> list[Tallies]:
     skipped = {id(cohort) for each in expiring for cohort in each.cohorts}
     rest = replace(consumer, cohorts=tuple(it for it in consumer.cohorts if id(it) not in skipped))
     dead = rest["dead"].count
-    if len(others) == 1 and others[0]["dead"].count == dead and not dead.is_estimate:
+    if len(others) == 1 and others[0]["dead"].count == dead:
         return [*others, *expiring]
-    # If counting has stopped at its limit, other tasks may have dead letters that were not counted.
-    return [rest, *expiring] if dead.number else [consumer] if dead.is_estimate else expiring
+    return [rest, *expiring] if dead.number else expiring
 
 
 def _processes() -> Button:

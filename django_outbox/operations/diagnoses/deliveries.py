@@ -20,7 +20,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer, consumer_named, is_registered
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.logs.times import in_words
-from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER, TASK_CONSUMERS
+from django_outbox.messages.routing import TASK_CONSUMER
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses.base import Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.publishing import KEY_CAUSES
@@ -44,9 +44,13 @@ _NONE: Final = timedelta(0)
 
 
 def _handlers(stats: Stats) -> Iterator[Tallies]:
-    """Yield the tallies of each consumer and task that is not paused. No delivery is in two of them."""
-    for each in (*stats.tallies.values(), *stats.reported):
-        is_own = each.kind == TASK or (each.kind == CONSUMER and each.name not in TASK_CONSUMERS)
+    """Yield the tallies of each consumer and task that is not paused. No delivery is in two of them.
+
+    Those with the most failed messages come first, so that the headline names the largest problem.
+    """
+    every = (*stats.tallies.values(), *stats.reported)
+    for each in sorted(every, key=lambda each: -each.tally(_has_failed).count.number):
+        is_own = each.kind == TASK or (each.kind == CONSUMER and not each.runs_tasks)
         if is_own and not each.is_paused:
             yield each
 
@@ -176,7 +180,7 @@ def _failing(stats: Stats, tallies: Tallies) -> Diagnosis | None:
         summary %= {"name": tallies.name}
         advice = advice_for(cohort.cause)
         return _problem("missing_key", Level.ERROR, tallies, cohort, summary, advice)
-    if tallies.consumer == DURABLE_CONSUMER:  # The task has asked for these retries itself.
+    if tallies.is_durable:  # The task has asked for these retries itself.
         failed = [each for each in failed if each.cause != Cause.RAISED]
     attempts = sum(
         each.number * max(each.attempts - (each.state is State.STARTED), 1) for each in failed
@@ -250,7 +254,7 @@ def handler_hangs(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             " itself when its lease ends."
         )
         level = Level.ERROR if waited > limits.age else Level.WARNING
-        if tallies.consumer == DURABLE_CONSUMER:  # As in Celery, a task may run for hours.
+        if tallies.is_durable:  # As in Celery, a task may run for hours.
             level = Level.WARNING if waited > limits.lag else Level.INFO
             advice = _("If it should not take this long, stop it, and give the task a time_limit.")
         yield _problem("handler_hangs", level, tallies, cohort, summary, advice)
@@ -258,7 +262,7 @@ def handler_hangs(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 def _time_limit(tallies: Tallies) -> timedelta:
     own = declared.timeout if (declared := _declared(tallies)) else None
-    if tallies.run_by == TASK_CONSUMER:
+    if tallies.is_django_task:
         with suppress(Exception):  # This process may lack the task, or its module may be broken.
             from django_outbox.django_tasks.options import options_for
 
@@ -289,7 +293,7 @@ def consumer_blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         summary = _(
             "Messages for '%(name)s' have waited for %(time)s behind an earlier one of their aggregate."
         ) % {"name": tallies.name, "time": in_words(waited)}
-        if tallies.run_by == TASK_CONSUMER:
+        if tallies.is_django_task:
             summary = _("Tasks have waited for %(time)s for a lock that '%(name)s' holds.")
             summary %= {"name": tallies.name, "time": in_words(waited)}
         advice = _("Retry or discard the earlier message. The others then follow.")
@@ -314,7 +318,7 @@ def consumer_blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 def _is_own_retry(tallies: Tallies, cohort: Cohort) -> bool:
     """Return whether a durable task has asked for these retries, which it may do for as long as it likes."""
     is_asked_for = cohort.cause in (Cause.RAISED, Cause.HANDLER_POSTPONED) and cohort.attempts > 0
-    return tallies.consumer == DURABLE_CONSUMER and cohort.state in _ACTIVE and is_asked_for
+    return tallies.is_durable and cohort.state in _ACTIVE and is_asked_for
 
 
 def _is_postponed(cohort: Cohort) -> bool:

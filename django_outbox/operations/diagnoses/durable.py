@@ -6,12 +6,10 @@ Such a call never becomes a dead letter, so nothing else would tell an operator 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import timedelta
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.diagnoses import celery
 from django_outbox.operations.diagnoses.absence import Absence
@@ -19,25 +17,19 @@ from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Li
 from django_outbox.operations.diagnoses.deliveries import naming
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import Stats
-from django_outbox.operations.monitoring.tallies import WAITING, Tally, tasks_of
+from django_outbox.operations.monitoring.tallies import WAITING, tasks_of
+from django_outbox.operations.monitoring.task_queues import TaskQueue
 
 
-def unread_queues(stats: Stats) -> dict[str, Tally]:
-    """Return the due calls of each Celery queue that no connected worker reads."""
-    due = celery.due_calls(stats)
-    return {queue: each for queue, each in due.items() if not celery.readers_of_calls(stats, queue)}
-
-
-def longest_wait_in_read_queues(stats: Stats) -> timedelta:
-    """Return how long the oldest due call has waited, except for those that ``queue_unread()`` reports."""
-    unread = unread_queues(stats)
-    waits = (each.oldest for queue, each in celery.due_calls(stats).items() if queue not in unread)
-    return max(filter(None, waits), default=timedelta(0))
+def unread_queues(stats: Stats) -> list[TaskQueue]:
+    """Return each Celery queue with due calls that no connected worker reads."""
+    return [it for it in stats.task_queues if it.calls["due"].count.number and not it.workers]
 
 
 def queue_unread(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report each Celery queue that has due calls, but no worker. A short wait may be a restart."""
-    for queue, due in unread_queues(stats).items():
+    for unread in unread_queues(stats):
+        queue, due = unread.name, unread.calls["due"]
         former = (it for it in stats.consumers if any(queue in r.celery_queues for r in it.reports))
         is_outage = Absence(due.oldest, next(former, None), stats.taken_at).is_outage(limits)
         summary = ngettext(
@@ -45,11 +37,7 @@ def queue_unread(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             "No Celery worker reads the queue '%(queue)s', and %(number)s calls are waiting.",
             due.count.number,
         )
-        tasks = [
-            each.name
-            for each in tasks_of(stats.tallies, DURABLE_CONSUMER)
-            if any(it.task_queue == queue and it.state is State.DUE for it in each.cohorts)
-        ]
+        tasks = [each.name for each in unread.tasks if each["due"].count.number]
         yield Diagnosis(
             "no_consumer",
             Level.ERROR if is_outage else Level.INFO,

@@ -8,10 +8,9 @@ from datetime import timedelta
 from django.utils.translation import gettext as _
 
 from django_outbox.logs.times import in_words
-from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.operations.diagnoses.base import Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.deliveries import continuing_command, wait_for_worker
-from django_outbox.operations.monitoring.flow import CONSUMER, FlowRow
+from django_outbox.operations.monitoring.flow import FlowRow
 from django_outbox.operations.monitoring.stats import LimitSeen, Stats
 from django_outbox.operations.monitoring.tallies import TASK, tasks_of
 
@@ -49,7 +48,7 @@ def _outlook(seen: LimitSeen) -> str:
 def waits_only_for_limits(row: FlowRow, stats: Stats, lag: timedelta) -> bool:
     """Return whether limits explain every wait of more than ``lag`` at this consumer."""
     limited = {(each.kind, each.name) for each in stats.limited}
-    if row.kind != CONSUMER or row.name not in TASK_CONSUMERS:
+    if not row.runs_tasks:
         return (row.kind, row.name) in limited
     tasks = {(TASK, each.name) for each in tasks_of(stats.tallies, row.name)}
     waits = (wait_for_worker(stats.tallies[key]) for key in tasks - limited)

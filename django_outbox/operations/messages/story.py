@@ -45,6 +45,7 @@ from django_outbox.models import (
 )
 from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.operations.messages.states import MessageState, is_postponed, state_of
+from django_outbox.operations.monitoring.figures import Subject
 from django_outbox.tenants import UnknownTenant, in_tenant_of
 
 #: The maximum number of deliveries that are shown for a message. An event can have thousands of
@@ -83,7 +84,7 @@ class Progress(TextChoices):
 
 
 @dataclass(frozen=True, slots=True)
-class Receiver:
+class Receiver(Subject):
     """What has happened to a message at one publisher, consumer or webhook endpoint."""
 
     kind: str
@@ -294,7 +295,7 @@ def _consumers(
             unsent = Progress.WAITING if row.status == Status.PENDING else Progress.UNSENT
             is_sent = row.status == Status.PUBLISHED
             found = Receiver("consumer", name, Progress.UNKNOWN if is_sent else unsent)
-        if name == TASK_CONSUMER and run is not None:
+        if found.is_django_task and run is not None:
             found = _with_run(found, run)
         yield replace(found, failure=failure)
 

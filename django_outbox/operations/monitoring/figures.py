@@ -10,6 +10,7 @@ from datetime import datetime, timedelta
 from typing import Any, TypeVar
 
 from django_outbox.conf import outbox_settings
+from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER, TASK_CONSUMERS
 
 #: The maximum number of rows that are counted per state. Counting one takes about a microsecond.
 COUNTED = 10_000
@@ -39,6 +40,34 @@ class Count:
     def as_json(self) -> dict[str, Any]:
         """Return the count as a JSON-serialisable dictionary."""
         return {"number": self.number, "is_estimate": self.is_estimate}
+
+
+class Subject:
+    """What a set of figures describes. Its properties tell tasks and their two consumers from the rest."""
+
+    __slots__ = ()
+    kind: str
+    name: str
+
+    @property
+    def consumer(self) -> str:
+        """The name of the consumer or publisher that gets the messages."""
+        return self.name
+
+    @property
+    def runs_tasks(self) -> bool:
+        """Whether it is the consumer that runs all Django tasks, or the one for all durable tasks."""
+        return self.kind == "consumer" and self.name in TASK_CONSUMERS
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether it is a durable task, or their consumer."""
+        return self.consumer == DURABLE_CONSUMER
+
+    @property
+    def is_django_task(self) -> bool:
+        """Whether it is a Django task, or their consumer."""
+        return self.consumer == TASK_CONSUMER
 
 
 def in_seconds(duration: timedelta | None) -> float | None:

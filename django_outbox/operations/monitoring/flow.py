@@ -22,6 +22,7 @@ from django_outbox.operations.monitoring.figures import (
     MISSED,
     Count,
     ProcessSeen,
+    Subject,
     in_seconds,
     missing_processes,
 )
@@ -60,6 +61,20 @@ class ConsumerSeen(ProcessSeen):
         """
         names = sorted({each.queue or each.consumer for each in self.reports} - {""})
         return [*names, "outgoing webhooks"] if self.sends_webhooks else names
+
+    @property
+    def celery_name(self) -> str:
+        """Return the name by which Celery knows the worker, or an empty string."""
+        return next((each.celery_name for each in self.reports), "")
+
+    def reports_on_calls(self, queue: str) -> list[Report]:
+        """Return the reports which show that the process runs the durable calls of this queue now."""
+        return [
+            each
+            for each in self.reports
+            if self.state == "running" and each.consumer == DURABLE_CONSUMER
+            if queue in each.celery_queues or not each.celery_queue  # outbox_consume reads all.
+        ]
 
     @property
     def sends_webhooks(self) -> bool:
@@ -122,7 +137,7 @@ def consumer_processes(alias: str) -> tuple[ConsumerSeen, ...]:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FlowRow:
+class FlowRow(Subject):
     """The statistics of one queue, consumer or other destination: its backlog, rates and failures."""
 
     kind: str
@@ -314,9 +329,7 @@ def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
         # Another process may have handled a message since this one began to fail.
         successes = (each.last_result_ago for each in reports if not each.streak)
         stuck_for = max(stuck_for, min([worst.failing_for, *filter(None, successes)]))
-    if (
-        row.name == DURABLE_CONSUMER
-    ):  # A task may run for hours, or keep retrying, while others work.
+    if row.is_durable:  # A task may run for hours, or keep retrying, while others work.
         stuck_for = 0.0
     return replace(
         row,

@@ -47,6 +47,7 @@ from django_outbox.operations.monitoring.figures import (
 from django_outbox.operations.monitoring.flow import ConsumerSeen, FlowRow, consumer_processes
 from django_outbox.operations.monitoring.renames import Rename
 from django_outbox.operations.monitoring.tallies import Tallies
+from django_outbox.operations.monitoring.task_queues import TaskQueue, task_queues
 from django_outbox.pauses.messages import held_back, rows_of
 
 # How many messages are in which state.
@@ -462,6 +463,11 @@ class Stats:
         return None
 
     @property
+    def task_queues(self) -> list[TaskQueue]:
+        """Return the durable calls and the workers of each Celery queue, with the longest wait first."""
+        return task_queues(self.tallies, self.consumers)
+
+    @property
     def has_more_failures(self) -> bool:
         """Return whether there may be more groups of failures than ``failures`` lists."""
         return len(self.failures) == GROUPS
@@ -552,6 +558,7 @@ class Stats:
                 {"kind": each.kind, "name": each.name, **each.as_json()}
                 for each in self.tallies.values()
             ],
+            "task_queues": [each.as_json() for each in self.task_queues],
             "consumers": [each.as_json() for each in self.consumers],
         }
 

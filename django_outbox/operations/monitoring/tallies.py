@@ -47,7 +47,7 @@ from django_outbox.models import (
     PauseKind,
 )
 from django_outbox.operations.monitoring import figures
-from django_outbox.operations.monitoring.figures import Count, in_seconds
+from django_outbox.operations.monitoring.figures import Count, Subject, in_seconds
 
 #: The states that operators see, by the names that URLs, JSON and metrics use.
 STATES: Final = {
@@ -144,7 +144,7 @@ class Tally:
 
 
 @dataclass(frozen=True, slots=True)
-class Tallies:
+class Tallies(Subject):
     """The unfinished and dead deliveries of one consumer, task or publisher.
 
     ``tallies["due"]`` is the ``Tally`` of one of the ``STATES``.

@@ -214,7 +214,13 @@ def test_a_project_without_the_setting_is_told_of_its_calls(durable, pay, failin
 @pytest.mark.slow
 def test_many_tasks_take_no_more_queries(durable, browse):
     client, counts = browse("view"), []
-    pages = ("dashboard/", "consumers/", "dead-letters/")
+    pages = (
+        "dashboard/",
+        "consumers/",
+        "dead-letters/",
+        "?state=waiting",
+        "consumers/task/?name=shop.t1",
+    )
     for numbers in (range(2), range(2, 200)):
         for number in numbers:
             durable.task(f"shop.t{number}")(lambda: 1 / 0).apply_async(queue="other")

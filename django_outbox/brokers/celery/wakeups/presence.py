@@ -137,7 +137,11 @@ class _JobActivity(Activity):
         busy_with = _oldest_task(running) if is_busy else {}
         reports = reports or [Report(transport=self.transport, busy_for=busy_for)]
         queues = sorted(self._read_queues())
-        return [replace(each, busy_with=busy_with, celery_queues=queues) for each in reports]
+        name = getattr(self._worker, "hostname", "")
+        return [
+            replace(each, busy_with=busy_with, celery_queues=queues, celery_name=name)
+            for each in reports
+        ]
 
 
 def _oldest_task(running: list[Any]) -> dict[str, float]:

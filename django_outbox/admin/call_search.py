@@ -1,0 +1,121 @@
+"""The search among one task's calls by an argument.
+
+Arguments may be encrypted and have no index, so each request reads a limited number of calls, newest
+first. The term is posted and compared in this process. It reaches no URL, log or SQL statement.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from time import monotonic
+from typing import Any, Final
+from uuid import UUID
+
+from django.core.exceptions import BadRequest, PermissionDenied
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.utils.translation import gettext as _
+from django.views.decorators.debug import sensitive_variables
+
+from django_outbox.admin.arguments import arguments_of, as_call, may_reveal_arguments
+from django_outbox.admin.badges import badge, note_outcomes
+from django_outbox.admin.base import MessagesAdmin
+from django_outbox.admin.choosing import row_id
+from django_outbox.admin.deliveries import is_name
+from django_outbox.admin.links import Links
+from django_outbox.models import OutboxMessageQuerySet
+from django_outbox.operations.audit import Actor, audited
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.states import with_state
+from django_outbox.operations.monitoring.tallies import TASK
+
+#: The most calls that one request reads, and the most matches that it shows.
+CALLS, MATCHES = 10_000, 100
+#: The seconds for which a request looks for the task's calls, and then again for which it reads them.
+SECONDS = 3.0
+#: The number of payloads that are in memory at once.
+_CHUNK: Final = 100
+
+
+@dataclass(slots=True)
+class Searched:
+    """What one request has read and found."""
+
+    looked_to: int | None
+    """The id of the row before which the search can continue, or None if no older call is left."""
+    matches: list[int] = field(default_factory=list)
+    read: int = 0
+    unreadable: int = 0
+    shortened: int = 0
+    """The number of calls that are not JSON, of which only Celery's text for logs was searched."""
+
+
+@sensitive_variables()
+def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
+    """Search the next calls of a task, record that in the audit log, and list the matches."""
+    __traceback_hide__ = True
+    if not may_reveal_arguments(admin, request):
+        raise PermissionDenied
+    task, term = request.GET.get("name", ""), request.POST.get("term", "").strip()
+    if not is_name(task):
+        raise BadRequest("The name of the task is not valid.")
+    back = Links(admin.admin_site, request).consumer(TASK, task)
+    if not term:
+        return HttpResponseRedirect(back)
+    among = admin.get_queryset(request)
+    selection = Selection(task=task, before=row_id(request.POST.get("before") or 0))
+    with audited("messages.search", selection, by=Actor.of_request(request)) as entry:
+        searched = _search(among, selection, term)
+        entry.count, entry.details = len(searched.matches), f"Calls searched: {searched.read:,}."
+    found = list(with_state(among.filter(pk__in=searched.matches).order_by("-id")))
+    note_outcomes(found)
+    context = {
+        "title": _("Calls of %s") % task,
+        "task": task,
+        "back": back,
+        "searched": searched,
+        "is_continued": bool(selection.before),
+        "oldest": among.filter(pk=searched.looked_to or 0).first(),
+        "found": [(each, badge(each)) for each in found],
+        # A function, so that the term is not among the variables of a template's error report.
+        "term": lambda: term,
+    }
+    return admin.respond(request, "found_calls.html", context, is_personal=True)
+
+
+@sensitive_variables()
+def _search(among: OutboxMessageQuerySet, selection: Selection, term: str) -> Searched:
+    __traceback_hide__ = True
+    calls = selection.find(among=among, newest_first=True, most=CALLS, seconds=SECONDS)
+    ids, searched = [each.id for each in calls.matches], Searched(calls.looked_to)
+    word = re.compile(rf"(?<![^\W_]){re.escape(term.casefold())}(?![^\W_])")
+    until = monotonic() + SECONDS
+    for start in range(0, len(ids), _CHUNK):
+        for row in among.defer(None).filter(pk__in=ids[start : start + _CHUNK]).order_by("-id"):
+            searched.read += 1
+            try:
+                arguments = arguments_of(as_call(row))
+                searched.shortened += isinstance(arguments["args"], str)
+                if any(word.search(each.casefold()) for each in _values(arguments)):
+                    searched.matches.append(row.pk)
+            except Exception:  # A key is missing, or another program has written the row.
+                searched.unreadable += 1
+            if row.pk != ids[-1] and (len(searched.matches) >= MATCHES or monotonic() >= until):
+                searched.looked_to = row.pk
+                return searched
+    return searched
+
+
+def _values(value: Any) -> Iterator[str]:
+    """Yield the text of each string and number in the arguments, however deeply it is nested."""
+    __traceback_hide__ = True
+    if (
+        isinstance(value, dict) and value.get("__type__") == "uuid"
+    ):  # kombu stores it without hyphens.
+        yield from (str(UUID(each)) for each in _values(value["__value__"]))
+    if isinstance(value, dict | list):
+        for each in value.values() if isinstance(value, dict) else value:
+            yield from _values(each)
+    elif value is not None:
+        yield str(value)

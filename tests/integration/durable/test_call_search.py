@@ -1,0 +1,97 @@
+"""Support finds calls by their task's name, and within one task by an argument."""
+
+from uuid import uuid4
+
+import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+
+from django_outbox.admin import call_search
+from django_outbox.models import AuditEntry
+from tests.integration.admin.conftest import LIST, browse, hidden
+from tests.support.databases import on_every_database
+from tests.support.stored_calls import in_outbox
+
+__all__ = ["browse"]
+SEARCH = f"{LIST}search/calls/?name=shop.mail"
+ADDRESS = "ada@example.org"
+
+
+@pytest.fixture
+def mail(durable):
+    return durable.task("shop.mail")(lambda *args, **kwargs: None)
+
+
+@pytest.fixture
+def support(browse):
+    return browse("view", "reveal", "reveal_arguments_outboxmessage")
+
+
+def found(page):
+    return [each.correlation_id for each, _ in page.context["found"]]
+
+
+@pytest.mark.parametrize("name", ["shop.mail", "mail", "gone.task"])
+def test_the_search_box_takes_the_name_of_a_task(mail, browse, name):
+    mail.delay()
+    in_outbox("gone.task")
+    page = browse("view").post(f"{LIST}search/", {"text": name}, follow=True)
+    [call] = page.context["cl"].result_list
+    assert call.topic.endswith(name)
+
+
+@on_every_database
+def test_whole_values_are_found_in_encrypted_arguments(durable, mail, support):
+    key = uuid4()
+    calls = [mail.delay(4711), mail.delay(to={"ids": ["customer_4711"]}), mail.delay(47110, key)]
+    durable.task("shop.other")(lambda _: None).delay(4711)
+    assert found(support.post(SEARCH, {"term": " 4711"})) == [calls[1].id, calls[0].id]
+    assert found(support.post(SEARCH, {"term": str(key).upper()})) == [calls[2].id]
+    assert found(support.post(SEARCH, {"term": ".*\0("})) == []
+
+
+def test_the_search_is_audited_without_its_term(mail, support, caplog):
+    mail.delay(ADDRESS)
+    with caplog.at_level("DEBUG"), CaptureQueriesContext(connection) as queries:
+        page = support.post(SEARCH, {"term": ADDRESS})
+    entry = AuditEntry.objects.get()
+    assert (entry.action, entry.selection, entry.count) == ("messages.search", "task shop.mail", 1)
+    assert ADDRESS not in f"{list(queries)} {caplog.text} {page.headers}"
+    assert page.text.count("example.org") == page.text.count(f'name="term" value="{ADDRESS}"')
+    assert "no-store" in page["Cache-Control"]
+
+
+@pytest.mark.parametrize("permission", ["reveal", "reveal_arguments_outboxmessage"])
+def test_the_search_needs_both_permissions(mail, browse, permission):
+    client = browse("view", permission)
+    assert client.post(SEARCH, {"term": "1"}).status_code == 403
+    assert SEARCH not in client.get(f"{LIST}?task=shop.mail").text
+
+
+@pytest.mark.parametrize(("limit", "value"), [("CALLS", 2), ("MATCHES", 2), ("SECONDS", 0)])
+def test_the_steps_find_each_call_once(mail, support, monkeypatch, limit, value):
+    monkeypatch.setattr(call_search, limit, value)
+    ids = [mail.delay(7).id for _ in range(5)]
+    pages = [support.post(SEARCH, {"term": "7"})]
+    while pages[-1].context["searched"].looked_to:
+        pages.append(support.post(SEARCH, hidden(pages[-1])))
+    assert len(pages) >= 3
+    assert [each for page in pages for each in found(page)] == ids[::-1]
+
+
+def _never():
+    pytest.fail("The search has unpickled an argument.")
+
+
+class Pickled:
+    def __reduce__(self):
+        return _never, ()
+
+
+def test_pickled_and_unreadable_calls_are_counted(durable, mail, support):
+    durable.app.conf.accept_content = ["json", "pickle"]
+    call = mail.apply_async([4711, Pickled()], serializer="pickle")
+    in_outbox()
+    page = support.post(SEARCH, {"term": "4711"})
+    searched = page.context["searched"]
+    assert (found(page), searched.shortened, searched.unreadable) == ([call.id], 1, 1)
