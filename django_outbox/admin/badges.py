@@ -39,6 +39,7 @@ def note_outcomes(messages: Iterable[OutboxMessage]) -> None:
             message.outcome = failed[0].progress
         elif own:
             outcome, cause = own[0].outcome, own[0].cause
+            message.delivery_attempts = own[0].attempts
             has_reason = outcome is Outcome.DISCARDED and cause in (Cause.STOPPED, Cause.EXPIRED)
             message.outcome = Progress(cause) if has_reason else outcome
         elif message.kind == Kind.DURABLE_TASK:  # Its delivery has been pruned.

@@ -336,6 +336,8 @@ class MessageList(ChangeList):
     def tabs(self) -> list[dict[str, Any]]:
         """Return a tab for each message state. The tabs' links keep the other filters."""
         states: list[Any] = [None, *(Outcome if has_outcomes() else MessageState)]
+        if has_outcomes() and self.selection.shown_state != Outcome.OTHER_KIND:
+            states.remove(Outcome.OTHER_KIND)  # The dashboard links to these rare messages.
         return [
             {
                 "label": _("all") if state is None else state.label,

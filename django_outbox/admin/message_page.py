@@ -250,7 +250,9 @@ def _headline(message: OutboxMessage, story: Story) -> tuple[SafeString, StrOrPr
     if task_of(message.topic):
         for each in story.receivers:
             if each.runs_tasks and each.progress in _OF_A_TASK:
-                top = badge(message) if each.delivery else badge_of(each.progress)
+                # A Django task's stored result can know more than a finished delivery.
+                is_open = each.delivery and not each.delivery.finished_at
+                top = badge(message) if is_open else badge_of(each.progress)
                 return top, _outcome_of_task(message, each)
     shown = shown_state(message)
     if isinstance(shown, Outcome) and shown not in (Outcome.HANDLED, Outcome.PUBLISHED):

@@ -45,7 +45,7 @@ class OutboxMessageAdmin(MessagesAdmin):
     personal data requires ``reveal_outboxmessage``.
     """
 
-    list_display = ("topic_and_id", "state", "aggregate", "timing", "attempts", "error")
+    list_display = ("topic_and_id", "state", "aggregate", "timing", "attempts_made", "error")
     list_display_links = ("topic_and_id",)
     list_per_page = 100
     list_max_show_all = 0
@@ -208,6 +208,11 @@ class OutboxMessageAdmin(MessagesAdmin):
         return format_html(
             '{}<span class="outbox-note">{}</span>', words % {"time": time}, as_element(moment)
         )
+
+    @admin.display(description=gettext_lazy("attempts"))
+    def attempts_made(self, message: OutboxMessage) -> int:
+        """Return the attempts of the delivery that gives the message its state, or else the relay's."""
+        return getattr(message, "delivery_attempts", message.attempts)
 
     @admin.display(description=gettext_lazy("last error"))
     def error(self, message: OutboxMessage) -> str:

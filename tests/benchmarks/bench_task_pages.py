@@ -22,6 +22,7 @@ django.setup()
 
 from django.contrib.auth.models import User
 from django.db import connection, connections
+from django.http import HttpResponse
 from django.test import Client, override_settings
 from django.test.utils import CaptureQueriesContext, setup_databases, teardown_databases
 from django.utils import timezone
@@ -40,6 +41,8 @@ PAGES = {
     "Dead messages": "?state=dead",
     "Due messages": "?state=ready",
     "Handled messages": "?state=handled",
+    "Confirm a requeue": "act/requeue/?state=dead",
+    "Confirm a discard": "act/discard/?state=waiting&task=shop.t1",
 }
 _DELIVERIES = """
 INSERT INTO django_outbox_delivery
@@ -52,7 +55,7 @@ def grow(calls: int, tasks: int, due: int) -> None:
     runner, _ = Destination.objects.get_or_create(name="celery-tasks")
     now, later = (
         connection.ops.adapt_datetimefield_value(timezone.now() + timedelta(days=days))
-        for days in (0, 1)
+        for days in (-0.01, 1)
     )
     payload = json.dumps({"queue_name": "q0", "call": "x" * 1000})
     call = {
@@ -77,13 +80,19 @@ def grow(calls: int, tasks: int, due: int) -> None:
         cursor.execute(f"{analyze} django_outbox_outboxmessage, django_outbox_delivery")
 
 
+def fetch(client: Client, path: str) -> HttpResponse:
+    if path.startswith("act/"):
+        return client.post(LIST + path, {"filters": path.partition("?")[2]})
+    return client.get(LIST + path)
+
+
 def measure(client: Client, rounds: int, verbose: bool) -> None:
     for name, path in PAGES.items():
         seconds = []
         for _ in range(rounds):
             began = time.perf_counter()
             with CaptureQueriesContext(connection) as queries:
-                assert client.get(LIST + path).status_code == 200
+                assert fetch(client, path).status_code == 200
             seconds.append(time.perf_counter() - began)
         print(f"  {name:<22}{min(seconds) * 1000:6.0f} ms, {len(queries)} queries", flush=True)
         for query in queries if verbose else ():

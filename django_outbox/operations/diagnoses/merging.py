@@ -61,6 +61,8 @@ def _cause_of(symptom: Diagnosis, diagnoses: Sequence[Diagnosis]) -> Diagnosis:
     codes = _CAUSES.get(symptom.code, ())
     for each in diagnoses if codes else ():
         is_related = each.code in codes and symptom.subject in ("", each.subject)
+        if symptom.task:  # Its queue has workers, and other tasks may be in other queues.
+            is_related &= each.task == symptom.task and each.code != "no_consumer"
         if is_related and each.level is not Level.INFO:
             return each
     return symptom

@@ -153,12 +153,21 @@ class AtDestination(NamedTuple):
     name: str
     error: str
     cause: str
+    attempts: int
 
 
 def outcomes_of(ids: Collection[UUID], alias: str) -> dict[UUID, list[AtDestination]]:
     """Return the outcomes of the deliveries of each message that has any, the worst first."""
     rows = _ranked().using(alias).filter(message_id__in=ids).order_by("rank", "id")
-    columns = ("message_id", "rank", "id", "destination__name", "last_error", "last_cause")
+    columns = (
+        "message_id",
+        "rank",
+        "id",
+        "destination__name",
+        "last_error",
+        "last_cause",
+        "attempts",
+    )
     found = defaultdict(list)
     for message_id, rank, *details in rows.values_list(*columns):
         found[message_id].append(AtDestination(_WORST_FIRST[rank], *details))

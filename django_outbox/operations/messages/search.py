@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from itertools import chain
+from math import inf
 from time import monotonic
 from typing import Any, NamedTuple
 
@@ -26,6 +28,8 @@ from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 ROWS_PER_QUERY = 100_000
 #: An index range with at most this many rows is read in a single query.
 AT_ONCE = 300_000
+#: The number of a search's candidates that one query checks.
+CANDIDATES_PER_QUERY = 10_000
 #: NEAR is the size of the id range at which the binary search for a timestamp stops. _AROUND is the
 #: safety margin that is added to the timestamp.
 NEAR = 1_000
@@ -108,6 +112,8 @@ class Search:
     """Whether the conditions of ``wanted`` use the headers."""
     reads_deliveries: bool = False
     """Whether they look up the deliveries of each message."""
+    candidates: Sequence[QuerySet[Any, Any]] = ()
+    """Queries for primary keys that include those of all wanted rows. They take the place of ``sources``."""
 
     def batches(
         self, *, newest_first: bool = False, most: int | None = None, seconds: float | None = None
@@ -162,16 +168,31 @@ class Search:
             database_for(self.wanted.db).reading_many() if self.reads_deliveries else nullcontext()
         )
 
+    def _candidate_ids(self) -> list[int] | None:
+        """Return the candidates in the range of the search, or None if it must scan instead."""
+        if not self.candidates:
+            return None
+        with self._reading():
+            found = [list(each[: AT_ONCE + 1]) for each in self.candidates]
+        if any(len(each) > AT_ONCE for each in found):
+            return None
+        return [pk for pk in set(chain(*found)) if pk and self.after < pk < (self.before or inf)]
+
     def _queries(self, *, newest_first: bool) -> Iterator[_CappedQuery]:
-        # Small index ranges are read in full from their start, without id bounds or a direction.
         alias = self.wanted.db
+        if (ids := self._candidate_ids()) is not None:
+            ids.sort(reverse=newest_first)
+            for start in range(0, max(len(ids), 1), CANDIDATES_PER_QUERY):
+                part = ids[start : start + CANDIDATES_PER_QUERY]
+                end = part[-1] if start + len(part) < len(ids) else None
+                yield _CappedQuery(bounds=Q(database_for(alias).has_pk_in(part or [0])), end=end)
+            return
+        # Small index ranges are read in full from their start, without id bounds or a direction.
         if self.sources:
             parts = [source.rows.order_by(*source.order, "id") for source in self.sources]
-            with self._reading():
-                are_small = _are_small(alias, parts)
+            are_small = _are_small(alias, parts)
             small = [rows[:AT_ONCE] for rows, fits in zip(parts, are_small, strict=True) if fits]
-            # A message can move from one source to another, so they are read together or not at all.
-            if small and (all(are_small) or not self.reads_deliveries):
+            if small:
                 yield _CappedQuery(small)
             if len(small) == len(parts):
                 return

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
 from django.db import connections
-from django.db.models import Q
+from django.db.models import OuterRef, Q, QuerySet, Subquery
 from django.utils.translation import gettext as _
 
 from django_outbox.databases import outbox_alias
@@ -166,6 +166,7 @@ class Selection:
             on_progress,
             reads_headers,
             reads_deliveries=bool(self.outcome) or self.with_delivery_errors,
+            candidates=() if sources else self._candidates(among),
         )
 
     def find(
@@ -351,8 +352,6 @@ class Selection:
             from django_outbox.operations.personal_data.index_tags import stored_tags
 
             return [IndexRows(messages.filter(index_tag__in=stored_tags(self.index_tags)))]
-        if self.outcome is not None:
-            return self._of_outcome(messages, self.outcome)
         if Status.PUBLISHED in statuses:
             return []
         # A postponed message may have no attempts. It is then among those that are not due yet.
@@ -369,16 +368,21 @@ class Selection:
             for status in sorted(statuses)
         ]
 
-    def _of_outcome(self, messages: OutboxMessageQuerySet, outcome: Outcome) -> list[IndexRows]:
-        deliveries = outcome.candidates()
-        if deliveries is None:
+    def _candidates(self, messages: OutboxMessageQuerySet) -> list[QuerySet[Any, Any]]:
+        """Return queries for the primary keys of the messages that may have the outcome."""
+        if self.outcome is None or (deliveries := self.outcome.candidates()) is None:
             return []
-        if self.task:
-            deliveries = deliveries.filter(calls_task(self.task))
-        delivered = messages.published().filter(message_id__in=deliveries.values("message_id"))
-        first, *others = outcome.in_outbox
+        first, *others = self.outcome.in_outbox
         own = Selection(statuses=frozenset({first.status}), state=None if others else first)
-        return [*own._sources(messages, is_tried=False), IndexRows(delivered, is_by_id=False)]
+        [unpublished] = own._sources(messages, is_tried=False)
+        # Not a join: the planner misjudges the number of deliveries, and may read them for each message.
+        pk = OutboxMessage.objects.filter(message_id=OuterRef("message_id")).values("pk")[:1]
+        of_task = calls_task(self.task) if self.task else Q()
+        # The outbox comes first, so that a message which is published meanwhile is not missed.
+        return [
+            unpublished.rows.order_by(*unpublished.order).values_list("pk", flat=True),
+            deliveries.using(messages.db).filter(of_task).values_list(Subquery(pk), flat=True),
+        ]
 
     def _pending(self, messages: OutboxMessageQuerySet, *, is_tried: bool = False) -> IndexRows:
         pending, state = messages.pending(), self.state

@@ -63,6 +63,7 @@ def act(client, path, form, **answers):
 @pytest.mark.parametrize("at_once", [1, 1000])
 def test_each_tab_lists_the_messages_that_have_its_badge(operator, calls, monkeypatch, at_once):
     monkeypatch.setattr(search, "AT_ONCE", at_once)
+    monkeypatch.setattr(search, "CANDIDATES_PER_QUERY", 2)
     calls["published"] = [make("published")]
     calls["unknown"] = in_outbox(status="published", published_at=timezone.now())
     states = {each: state for state, own in calls.items() for each in own}

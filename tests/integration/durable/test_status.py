@@ -9,6 +9,7 @@ from django.utils import timezone
 from django_outbox.contrib.prometheus.gauges import gauges
 from django_outbox.history.figures import Figures, Series
 from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.diagnoses.merging import by_cause
 from django_outbox.operations.monitoring.status import collect_status
 from tests.integration.admin.conftest import LIST, browse
 from tests.support.databases import on_every_database
@@ -102,3 +103,10 @@ def test_a_flood_is_listed_first_with_its_workers_and_rates(browse, others):
         row = next(each.flow for each in steps if each.kind == "task")
         assert (row.name, row.attached) == ("shop.news", 1)
         assert (row.handled_per_minute, row.failed_per_minute) == (30, 2)
+
+
+def test_a_queue_without_a_worker_does_not_explain_a_slow_one():
+    worker("celery@one", "mail")
+    for queue in ("mail", "unread"):
+        delivered(queue=queue, available_at=timezone.now() - HOUR)
+    assert len(by_cause(problems("no_consumer") + problems("consumer_behind"))) == 2
