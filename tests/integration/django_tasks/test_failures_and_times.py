@@ -80,7 +80,7 @@ def test_the_page_of_a_task_begins_with_the_state_of_the_task():
     ping.enqueue()
     failing, healthy = OutboxMessage.objects.order_by("id")
     Relay().run_once()
-    assert top_of(failing) == "waiting"
+    assert top_of(failing) == "ready"
     consume()
     assert (top_of(failing), top_of(healthy)) == ("retrying", "handled")
     use_up_attempts()

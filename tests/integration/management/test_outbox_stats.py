@@ -69,6 +69,7 @@ def test_json_has_the_documented_keys(database):
         "brokers",
         "flow",
         "deliveries",
+        "task_queues",
         "consumers",
         "problems",
     }
