@@ -1011,11 +1011,19 @@ class Lifecycle(DeliveryTable):
         return self._update(deliveries, ended & ~is_cancelled(), _REOPENED)
 
     def undo_discard(self, deliveries: QuerySet[Delivery]) -> int:
-        """Requeue discarded deliveries. One that was scheduled for later keeps its due time."""
+        """Requeue discarded deliveries. A transaction must be open.
+
+        One that has never started continues as it was: it keeps a later due time, and it does not count
+        as requeued, which would end its call's expiry and cancel a revoke.
+        """
         rows = deliveries.filter(State.DISCARDED.condition, ~is_cancelled())
         later = Q(~is_parked(), started_at=None, last_cause="", available_at__gt=DatabaseNow())
         values = {name: value for name, value in _REOPENED.items() if name != "available_at"}
-        return self._update(rows, State.DISCARDED.condition & later, values) + self.requeue(rows)
+        untried = rows.filter(started_at=None, last_cause="").select_for_update().order_by("id")
+        ids = list(untried.values_list("id", flat=True))
+        number = self._update(rows, State.DISCARDED.condition & later, values) + self.requeue(rows)
+        self._rows.filter(id__in=ids).update(requeues=F("requeues") - 1)
+        return number
 
     def reset(self, deliveries: QuerySet[Delivery]) -> int:
         """Requeue done deliveries as well as dead and discarded ones, for a replay.

@@ -10,6 +10,7 @@ from django_outbox.deliveries.lifecycle import CANCELLED
 from django_outbox.models import Delivery, Destination
 from django_outbox.operations.messages import search
 from django_outbox.operations.messages.outcomes import Outcome
+from django_outbox.relay.loop import Relay
 from tests.integration.admin.conftest import LIST, browse, hidden, make, to_the_end
 from tests.support.databases import on_every_database
 from tests.support.durable_shop import book, booked
@@ -145,6 +146,20 @@ def test_one_discard_is_undone_and_no_call_runs_twice(durable):
     run("outbox_requeue", "--task", "shop.pay", "--status", "discarded", "--error", "mistake")
     durable.later()
     assert booked() == [1, 3]
+
+
+def test_a_restored_call_keeps_its_expiry_and_its_revoke(durable):
+    pay = durable.task("shop.pay")(lambda amount: book(amount))
+    pay.apply_async([1], expires=-1)
+    pay.delay(2).revoke()
+    pay.delay(3)
+    Relay().drain()
+    run("outbox_discard", "--task", "shop.pay", "--status", "pending")
+    assert Delivery.objects.discarded().count() == 3
+    durable.shop.take()
+    run("outbox_requeue", "--task", "shop.pay", "--status", "discarded")
+    durable.later()
+    assert booked() == [3]
 
 
 def test_restoring_must_be_asked_for_and_permitted(browse):
