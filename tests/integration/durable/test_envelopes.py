@@ -1,22 +1,26 @@
 """Each call that may start has one envelope, and gets another only if that one is lost."""
 
+import threading
+import time
+from contextlib import closing
 from datetime import timedelta
 from uuid import uuid4
 
 import pytest
 from celery.bin.celery import celery as celery_command
 from click.testing import CliRunner
-from django.db import transaction
+from django.db import connection, transaction
 from django.db.models import F
 
 from django_outbox import enqueue
-from django_outbox.brokers.celery.durable import recovery, sending
+from django_outbox.brokers.celery.durable import claiming, recovery, sending
 from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, LARGEST_COPY, MARKER
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.outboxes import Outbox
 from django_outbox.models import Delivery, OutboxMessage, RelayProcess, WakeUpCount
 from django_outbox.signals import message_published
 from tests.support.celery_shop import PATH
-from tests.support.databases import on_every_database
+from tests.support.databases import on_every_database, on_postgresql_and_mysql
 from tests.support.durable_shop import book, booked, outcomes
 from tests.support.inline_worker import InlineWorker
 
@@ -177,6 +181,37 @@ def test_only_the_calls_that_a_limit_allows_are_in_the_queue(durable, options, o
         task.delay(amount)
     durable.worker.search(), durable.worker.search()
     assert kinds(durable.shop.take()).count(ENVELOPE) == offered
+
+
+@on_every_database
+def test_envelopes_keep_leaving_at_their_rate_while_earlier_ones_wait_in_the_queue(durable):
+    task = durable.task("shop.limited", max_rate="1/h")(book)
+    for amount in range(6):
+        task.delay(amount)
+    for _ in range(3):
+        WakeUpCount.objects.update(sent_at=DatabaseNow() - timedelta(minutes=40))
+        durable.worker.search(), durable.worker.search()
+    assert kinds(durable.shop.take()).count(ENVELOPE) == 3
+
+
+@on_postgresql_and_mysql
+def test_a_refused_call_is_given_back_although_its_row_is_locked(durable, pay):
+    def lock_briefly():
+        with closing(connection), transaction.atomic():
+            Delivery.objects.select_for_update().get()
+            is_locked.set()
+            time.sleep(0.5)
+
+    pay.delay(1)
+    durable.worker.search()
+    row, is_locked = Delivery.objects.get(), threading.Event()
+    offer = claiming.Offer(Outbox("default"), row.message_id, row.queue, 0, "", 0, uuid4())
+    attempt = claiming.claim(offer)
+    (other := threading.Thread(target=lock_briefly)).start()
+    assert is_locked.wait(30)
+    claiming.release(offer, attempt.lease.delivery)
+    other.join()
+    assert Delivery.objects.values_list("lease_token", "attempts").get() == (None, 0)
 
 
 @on_every_database

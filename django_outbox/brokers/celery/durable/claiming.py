@@ -108,7 +108,7 @@ def claim(offer: Offer, *, starts: bool = False) -> DurableAttempt | None:
     # Only a retry changes the message. Re-encryption does too, but the envelope's copy stays valid.
     is_replaced = delivery.was_attempted and offer.digest != digest_of(message.payload)
     if offer.digest and (is_replaced or offer.requeues != delivery.requeues):
-        store.release([delivery])
+        release(offer, delivery)
         return None
     return attempt_of(offer, delivery, message)
 
@@ -121,6 +121,13 @@ def attempt_of(offer: Offer, delivery: ClaimedDelivery, message: Message) -> Dur
     attempt = DurableAttempt(CONSUMER, message, leased)
     attempt.bookkeeping = offer.bookkeeping
     return attempt
+
+
+def release(offer: Offer, delivery: ClaimedDelivery) -> None:
+    """Give a claimed call back. If its row is locked, wait, or the call would wait for its lease to end."""
+    store = store_for(offer.outbox.database)
+    if store.release([delivery]):
+        store.undo_claim(offer.message_id, offer.token)
 
 
 def withdraw(offer: Offer) -> None:
@@ -153,7 +160,7 @@ def start(offer: Offer, attempt: DurableAttempt) -> bool:
         )
     if leased.services.admit(gate, own) and (delivery.is_started or store.start(own)):
         return True
-    store.release([delivery])
+    release(offer, delivery)
     leased.services.give_back([delivery])
     limiter.give_back()
     return False

@@ -204,7 +204,7 @@ class HeldCall:
         if attempt is None:
             self._follow()
         elif (ended := decide(attempt)) is None:
-            self._store.release([attempt.lease.delivery])
+            claiming.release(self.offer, attempt.lease.delivery)
         elif claiming.settle(attempt, ended):
             self._keeper.in_main_loop(partial(self._report, Report.of(ended)))
         return None

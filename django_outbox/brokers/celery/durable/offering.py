@@ -7,7 +7,7 @@ their envelope was lost. ``Delivery.offered_at`` is NULL for them. A claim reset
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Final
 
 from django.db.models import Q, QuerySet
@@ -16,6 +16,7 @@ from django_outbox.brokers.celery.durable.consumer import options_of_task
 from django_outbox.brokers.celery.durable.envelopes import LARGEST_COPY, Envelope
 from django_outbox.brokers.celery.durable.sending import is_behind, send_envelope
 from django_outbox.brokers.celery.project import project_app
+from django_outbox.brokers.celery.wakeups.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import (
     DatabaseNow,
@@ -39,8 +40,6 @@ MAY_START: Final = Q(State.DUE.condition, is_running=False)
 _BATCH: Final = 200
 #: The seconds after which a lane is read again if its calls were locked, or the sender was behind.
 _SOON: Final = 0.1
-#: A task with a rate has at most the envelopes for this many seconds in its queue.
-_AHEAD: Final = 5.0
 
 
 class Offering:
@@ -106,29 +105,25 @@ class Offering:
         quota, recount = quotas.filter(lane_offset=offset_of(lane)).first(), RECOUNT.total_seconds()
         if quota is None:
             return 1, recount
-        if (wait := (self.moment(quota.not_before) - now).total_seconds()) > 0:
-            return 0, wait
         task = project_app().tasks.get(quota.task)
         limits = options_of_task(task).limits if task else limits_of(quota)
         with self._store.claiming():
             first = self.pending_in(lane).filter(MAY_START).values_list("offered_at", flat=True)
-            offers = [self.moment(each) for each in first[: 2 * _BATCH] if each]
-        allowed, wait = _BATCH, recount
-        if limits.max_concurrency:
-            allowed = limits.max_concurrency - len(taken_places(quota)) - len(offers)
-        if (interval := limits.interval) and allowed > 0:
-            # In a long queue, the envelopes must keep their distance, or most of them would be refused.
-            earned = (
-                (now - max(offers)).total_seconds() / interval
-                if offers
-                else 1 + EARLY.total_seconds() / interval
-            )
-            room = min(max(int(_AHEAD / interval), 1), _BATCH) - len(offers)
-            allowed, wait = (
-                min(allowed, int(earned), room),
-                max(interval, 0.02) if room > 0 else recount,
-            )
-        return max(allowed, 0), wait
+            offers = sum(map(bool, first[: 2 * _BATCH]))
+        # In a long queue, an envelope must leave well before the rate allows its start.
+        is_held = quota.held_until and now < self.moment(quota.held_until)
+        sends_ahead = limits.interval and offers and not is_held
+        if (wait := (self.moment(quota.not_before) - now).total_seconds()) > 0 and not sends_ahead:
+            return 0, wait
+        places = limits.max_concurrency
+        room = (places - len(taken_places(quota)) if places else _BATCH) - offers
+        if room <= 0 or not limits.interval:
+            return max(room, 0), recount
+        # They arrive unevenly, and one that is too early is refused. So they leave at up to twice the rate.
+        pause = max(timedelta(seconds=limits.interval / 2), EARLY)
+        has_turn = take_turn(self._outbox.database, f"rate {lane.niceness} {lane.queue}", pause)
+        together = 1 + int(EARLY.total_seconds() / limits.interval)
+        return min(room, together) if has_turn or not offers else 0, pause.total_seconds()
 
     def _send(self, lane: Lane, ids: Sequence[int]) -> int:
         """Mark the deliveries as offered and send their envelopes, unless another process is doing so."""
