@@ -93,7 +93,7 @@ def follow_the_readme(project):
     # The README names each file in a comment, because a caption needs Sphinx.
     story = re.sub(r"```python\n# (.*)\n", r"```{code-block} python\n:caption: \1\n\n", story)
     story = re.sub(r"\$ python -m pip install .*\n", "", story)
-    set_up, _, rest = story.partition(f"$ {WORKER}\n$ {BEAT}\n```")
+    set_up, _, rest = story.partition(f"$ {WORKER}\n```")
     events, _, encryption = rest.partition("## Encrypt a field")
     project.reader.do(f"{set_up}```")
     project.python(call_tasks("purged"))
@@ -102,7 +102,6 @@ def follow_the_readme(project):
     project.run("python manage.py migrate")
     project.start("worker", WORKER)
     project.start("mail", MAIL_WORKER)
-    project.start("beat", BEAT)
     assert set(project.finished("purged").values()) == {1}
     project.python(ISSUE_INVOICE)
     wait_for_entries(project, ["A-1"])

@@ -53,13 +53,13 @@ def test_each_handler_is_in_its_requests_trace_and_nothing_else_is_traced(
     web = workers._run(["-m", APP], outbox, **environment)
     assert web.wait() == 0, web.text
     wait_until(lambda: len(noted("hook")) == 3, "the events are handled")
+    traces = [each["trace"] for each in noted("request")]
+    wait_until(lambda: {each["trace"] for each in noted("span")} >= set(traces), "spans are sent")
     ticks = len(noted("django_outbox.tasks.relay")) + 2
-    wait_until(lambda: len(noted("django_outbox.tasks.relay")) >= ticks, "the spans are sent")
+    wait_until(lambda: len(noted("django_outbox.tasks.relay")) >= ticks, "beat has ticked")
 
     requests = noted("request")
-    traces = [each["trace"] for each in requests]
     assert len(set(traces)) == len({each["request_id"] for each in requests}) == 3
     assert noted("handler") == noted("hook") == requests
     assert noted("error") == [{"trace": traces[1]}]
-    assert {each["trace"] for each in noted("span")} >= set(traces)
     assert [each["name"] for each in noted("span") if each["trace"] not in traces] == []

@@ -3,6 +3,8 @@
 import json
 import os
 import re
+import threading
+import time
 from pathlib import Path
 
 import structlog
@@ -45,14 +47,22 @@ def with_sentry(site):
     sentry_sdk.init(transport=sentry, **sampling)
     install()
 
-    @signals.task_prerun.connect(weak=False)
-    def flush(**kwargs):
-        for span in sentry.spans():
-            write("span", trace=span["trace_id"], name=span.get("name"))
-        for event in sentry.sent("event"):
-            if "exception" in event:
-                write("error", trace=event["contexts"]["trace"]["trace_id"])
-        sentry.items.clear()
+    def keep_flushing():
+        spans = events = 0
+        while True:
+            for span in sentry.spans()[spans:]:
+                write("span", trace=span["trace_id"], name=span.get("name"))
+                spans += 1
+            for event in sentry.sent("event")[events:]:
+                if "exception" in event:
+                    write("error", trace=event["contexts"]["trace"]["trace_id"])
+                events += 1
+            time.sleep(0.2)
+
+    @signals.worker_ready.connect(weak=False)
+    @signals.worker_process_init.connect(weak=False)
+    def start_flushing(**kwargs):
+        threading.Thread(target=keep_flushing, daemon=True).start()
 
     return site, lambda: sentry_sdk.get_traceparent()[:32]
 
@@ -111,7 +121,7 @@ app.steps["worker"].add(DjangoStructLogInitStep)
 example("Carry a request's id to its handlers")
 set_up = with_sentry if "sentry" in os.environ["CHILD_TRACER"] else with_opentelemetry
 site, current_trace = set_up(get_wsgi_application())
-signals.task_postrun.connect(lambda sender, **kwargs: write(sender.name), weak=False)
+signals.after_task_publish.connect(lambda sender, **kwargs: write(sender), weak=False)
 
 if __name__ == "__main__":
     for number in range(3):
