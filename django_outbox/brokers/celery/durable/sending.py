@@ -64,6 +64,7 @@ class _Sender:
         self._app: Any = None
         self._connection: Any = None
         self._producer: Any = None
+        self._options: dict[str, dict[str, Any]] = {}
 
     def add(self, letter: _Letter) -> None:
         with self._changed:
@@ -115,12 +116,17 @@ class _Sender:
                 self._app = app
                 self._connection = connection_with_timeout(app, _TIMEOUT, confirm_publish=False)
                 limit_amqp_waits(self._connection, _TIMEOUT)
-                self._producer = self._connection.Producer(auto_declare=False)
+                self._producer, self._options = self._connection.Producer(auto_declare=False), {}
             if self._connection.transport.driver_type == "amqp":
                 for each in letters:
                     self._publish(each, has_copy=is_first)
                 # Any answer shows that the connection works. Confirms would wait for the disk each time.
                 self._producer.channel.basic_qos(0, 0, False)
+                letters.clear()
+            elif is_first and len(letters) > 1 and hasattr(self._producer, "batch"):  # kombu 5.7
+                with self._producer.batch():
+                    for each in letters:
+                        self._publish(each, has_copy=True)
                 letters.clear()
             while letters:
                 self._publish(letters[0], has_copy=is_first)
@@ -138,7 +144,7 @@ class _Sender:
     def _publish(self, letter: _Letter, *, has_copy: bool) -> None:
         """Build the task message here, because ``send_task()`` would send Celery's signals for it."""
         __traceback_hide__ = True
-        job, content, conf = letter.job, letter.content, self._app.conf
+        job, content = letter.job, letter.content
         kwargs = WakeUp(job, max(time(), job.eta), hints=Hints(letter.since, searches=True)).kwargs
         if isinstance(content, Envelope):
             kwargs[ENVELOPE] = (content if has_copy else content._replace(payload=None))._asdict()
@@ -147,18 +153,24 @@ class _Sender:
         eta = datetime.fromtimestamp(job.eta, UTC).isoformat() if job.eta else None
         headers = {"task": WAKE_UP_TASK, "id": str(uuid4()), "eta": eta, "ignore_result": True}
         headers |= {"argsrepr": "()", "kwargsrepr": repr(content), "shadow": job.own_route}
-        name_project(headers)
-        # A queue that is not in the settings may have any definition, so only its workers declare it.
-        queue = self._app.amqp.queues.get(job.queue)
-        self._producer.publish(
-            ((), kwargs, {}),
-            routing_key=job.queue,
-            priority=job.priority,
-            headers=headers,
-            serializer=conf.task_serializer,
-            delivery_mode=conf.task_default_delivery_mode,
-            declare=[queue] if queue else [],
-        )
+        options = self._options_for(job.queue)
+        own = {"priority": job.priority, "headers": headers | options["headers"]}
+        self._producer.publish(((), kwargs, {}), **options | own)
+
+    def _options_for(self, name: str) -> dict[str, Any]:
+        """Return what all messages to this queue have in common. Reading Celery's settings is slow."""
+        if name not in self._options:
+            name_project(headers := dict[str, Any]())
+            # A queue that is not in the settings may have any definition, so only its workers declare it.
+            queue, conf = self._app.amqp.queues.get(name), self._app.conf
+            self._options[name] = {
+                "routing_key": name,
+                "headers": headers,
+                "serializer": conf.task_serializer,
+                "delivery_mode": conf.task_default_delivery_mode,
+                "declare": [queue.bind(self._producer.channel)] if queue else [],
+            }
+        return self._options[name]
 
 
 def _job(outbox: Outbox, queue: str, niceness: int, eta: float = 0.0) -> Job:
