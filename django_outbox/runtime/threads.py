@@ -18,6 +18,7 @@ from django.db import connections
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import without_pools
 from django_outbox.databases.errors import is_transient
+from django_outbox.databases.event_loops import hiding_event_loop
 from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.observers import untraced
 from django_outbox.runtime.stop import StopFlag
@@ -100,6 +101,7 @@ def start_thread(
                     return False
         return True
 
+    @hiding_event_loop()  # Under gevent, the thread would see the loop of any task.
     def run() -> None:
         if after and wait and wait(after):
             return

@@ -32,6 +32,7 @@ from tests.support.databases import (
     on_sqlite,
 )
 from tests.support.durable_shop import book, booked
+from tests.support.tenants import OWN_TABLES, tenant
 from tests.support.threads import wait_until
 
 __all__ = ["no_app_stays"]
@@ -238,6 +239,16 @@ def test_a_bypass_that_would_break_a_promise_is_refused(durable, promise):
     with marked_for_rollback(), pytest.raises(CallNotStored, match=promise):
         send_with_key(call, Unique("once")) if promise == "key" else call.delay()
     assert (durable.work(), booked()) == ([], [])
+
+
+@on_sqlite
+def test_a_call_in_a_tenants_own_outbox_is_not_sent_without_its_tenant(durable, task, settings):
+    settings.OUTBOX_TENANTS = OWN_TABLES
+    with tenant("acme"), marked_for_rollback():
+        with pytest.raises(CallNotStored, match="its tenant"):
+            task.delay(1)
+        task.apply_async([2], headers={"_schema_name": "acme"})
+    assert [each.decode()[0] for each in durable.shop.take()] == [[2]]
 
 
 @on_postgresql

@@ -13,6 +13,7 @@ from django_outbox.brokers.celery.durable import attempt, settling
 from django_outbox.models import Delivery, OutboxMessage
 from tests.support.databases import on_every_database, on_postgresql, on_postgresql_and_mysql
 from tests.support.durable_shop import book, booked, outcomes
+from tests.support.tenants import OWN_TABLES, active, tenant
 
 DONE, INTERRUPTED = ("done", ""), ("dead", "crashed")
 
@@ -61,6 +62,24 @@ def test_an_interrupted_call_says_so_and_fails_its_result(durable, error):
     assert "interrupted" in Delivery.objects.get().last_error
     with pytest.raises(WorkerLostError):
         result.get(timeout=1)
+
+
+def test_the_error_callback_of_a_lost_call_runs_in_the_tenant_of_its_outbox(durable, settings):
+    settings.OUTBOX_TENANTS, seen, crash = OWN_TABLES, [], once(SystemExit)
+    errback = durable.task("shop.undo")(lambda request, error, traceback: seen.append(active.get()))
+    with tenant("acme"):
+        durable.task("shop.pay")(lambda: crash()).apply_async(link_error=errback.s())
+    durable.work()
+    assert seen == ["acme"]
+
+
+def test_an_error_callback_is_stored_with_the_failure_so_that_a_crash_cannot_double_it(durable):
+    errback = durable.task("shop.undo")(lambda: book(1))
+    task = durable.task("shop.pay", on_failure=once())(lambda: 1 / 0)
+    task.apply_async(link_error=errback.si())
+    die(durable)
+    durable.later(), durable.later()
+    assert (booked(), statuses()) == ([1], ["dead", "done"])
 
 
 def test_the_repetitions_after_crashes_are_bounded(durable, outbox_settings):

@@ -310,7 +310,7 @@ class DurableAttempt(Attempt):
             )
         if outcome is Outcome.WAIT:
             failed = self._wait or self._unavailable(error)
-            return Ended(outcome, failed, failed.delay or self._backoff)
+            return Ended(outcome, failed, failed.delay or self._backoff, calls=run.held)
         failed = failures.failure_in_task(cause := failures.cause_of(error), self._database.alias)
         if outcome is Outcome.RETRY:
             now = datetime.now(UTC)

@@ -7,6 +7,7 @@ Celery reports it only if that has ended the call. So a duplicate changes no res
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from time import monotonic, time
 from typing import Any, Final, Protocol
@@ -235,7 +236,9 @@ class HeldCall:
         """Tell Celery and the dashboard how the call has ended, and offer the calls that waited for that."""
         request, cause = self.request, report.cause
         if request is not None:
-            with reporting(request):
+            # The error callbacks of a lost call belong to its tenant.
+            needs_tenant = self.offer.outbox.tenant and report.cause and not report.traced
+            with reporting(request), self.offer.bookkeeping() if needs_tenant else nullcontext():
                 self._tell_celery(request, report)
         self._end()
         task = self.envelope.topic.removeprefix(f"{DURABLE_TASKS}.")

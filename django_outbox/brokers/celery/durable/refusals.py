@@ -12,6 +12,7 @@ from django.db import Error as DatabaseError
 from django_outbox.brokers.celery import state
 from django_outbox.brokers.celery.calls.side_connection import on_usable_connection
 from django_outbox.brokers.celery.calls.storing import ORDER_KEY, NewCall
+from django_outbox.brokers.celery.durable.envelopes import outbox_in
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.exceptions import MessageTooLarge
@@ -59,3 +60,9 @@ def promises_of(task: Any, headers: Mapping[str, Any], *, has_key: bool) -> list
         "OUTBOX['CELERY']['SEAL']": outbox_settings().celery.seal,
     }
     return [name for name, is_asked in asked.items() if is_asked]
+
+
+def would_lose_tenant(headers: Mapping[str, Any]) -> bool:
+    """Return whether only its place in a tenant's own outbox would make the call run in that tenant."""
+    # tenant-schemas-celery adds this header.
+    return "_schema_name" not in headers and outbox_in(outbox_alias()).tenant is not None

@@ -87,14 +87,14 @@ class Run:
 
     @property
     def holds_calls(self) -> bool:
-        """Whether a call that is made now replaces or follows this one.
+        """Whether a call that is made now replaces or follows this one, as an error callback does.
 
         The body of a chord is not held back, because the result backend would not ask for it again,
         unless it would be rolled back otherwise.
         """
         if self.has_left_transaction:
             return True
-        if not self.has_returned:
+        if not self.has_returned and self.fault is None:
             return is_resending()
         is_free = not database_for(outbox_alias()).is_in_transaction
         return is_free and (self.is_making_steps or not self.request.get("chord"))

@@ -52,6 +52,10 @@ class Outgoing:
         """Send a call that cannot be stored to the broker, unless that would break a promise."""
         task, has_key = self.app.tasks.get(self.name), KEY_OPTION in self.options
         promises = refusals.promises_of(task, self.message.headers, has_key=has_key)
+        if reason is not Bypass.NO_SINGLE_QUEUE and refusals.would_lose_tenant(
+            self.message.headers
+        ):
+            promises.append("its tenant")
         # Celery would drop a task from the broker if its retry failed.
         if promises and not (state.is_resending() and current_run.get() is None):
             raise CallNotStored(self.name, explain(reason), promises)
