@@ -92,7 +92,7 @@ def open_snapshot():
 
 
 def history():
-    """Measure single events or calls, without beat, while the history grows."""
+    """Measure single events or calls, between two ticks, while the history grows."""
     start("worker", "-c2")
     handle(1)
     if RUN.situation == "snapshot":

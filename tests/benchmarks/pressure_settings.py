@@ -10,3 +10,5 @@ if _way != "plain":
     INSTALLED_APPS = [*INSTALLED_APPS, "django_outbox"]
 if _way == "durable":
     OUTBOX["CELERY"]["DURABLE"] = ["#"]
+if env.json("BENCH_RUN")["ages"]:
+    OUTBOX["CELERY"]["TICK"] = env.int("BENCH_TICK", 3600)
