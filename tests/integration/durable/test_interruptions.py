@@ -3,7 +3,7 @@
 from io import StringIO
 
 import pytest
-from celery import Task
+from celery import Task, chord, signals
 from celery.exceptions import Ignore, WorkerLostError
 from celery.signals import task_postrun
 from django.core.management import call_command
@@ -73,13 +73,49 @@ def test_the_error_callback_of_a_lost_call_runs_in_the_tenant_of_its_outbox(dura
     assert seen == ["acme"]
 
 
-def test_an_error_callback_is_stored_with_the_failure_so_that_a_crash_cannot_double_it(durable):
-    errback = durable.task("shop.undo")(lambda: book(1))
-    task = durable.task("shop.pay", on_failure=once())(lambda: 1 / 0)
-    task.apply_async(link_error=errback.si())
-    die(durable)
-    durable.later(), durable.later()
-    assert (booked(), statuses()) == ([1], ["dead", "done"])
+@pytest.mark.parametrize(("hook", "divisor"), [("on_success", 1), ("on_failure", 0)])
+def test_a_hooks_call_is_stored_at_once_and_in_the_tenant_that_it_names(
+    durable, settings, hook, divisor
+):
+    def notify_and_crash(*args):
+        with tenant("beta"):
+            notify.delay()
+        assert OutboxMessage.objects.count() == 2
+        raise SystemExit
+
+    settings.OUTBOX_TENANTS, seen = OWN_TABLES, []
+    notify = durable.task("shop.notify")(lambda: seen.append(active.get()))
+    with tenant("acme"):
+        durable.task("shop.pay", **{hook: notify_and_crash})(lambda: 1 / divisor).delay()
+    durable.work()
+    assert seen == ["beta"]
+
+
+@on_postgresql
+@pytest.mark.parametrize("sequel", ["body", "error callback", "error callback of the body"])
+def test_what_follows_a_task_waits_for_the_database_if_it_may_not_bypass_it(
+    durable, monkeypatch, sequel
+):
+    def end_in_outage():
+        connection.close()
+        monkeypatch.setitem(connection.settings_dict, "NAME", "missing_database")
+        assert sequel == "body"
+
+    def end_outage(sender, **kwargs):
+        connection.settings_dict["NAME"] = name
+
+    name, first = connection.settings_dict["NAME"], durable.task("shop.first")(end_in_outage).si()
+    last = durable.task("shop.last", atomic=True)(lambda: book(1)).si()
+    if sequel == "error callback":
+        first.on_error(last).delay()
+    else:
+        chord([first], last if sequel == "body" else first.clone().on_error(last)).delay()
+    signals.task_postrun.connect(end_outage)
+    try:
+        durable.work()
+    finally:
+        signals.task_postrun.disconnect(end_outage)
+    assert (booked(), statuses()[-1]) == ([1], "done")
 
 
 def test_the_repetitions_after_crashes_are_bounded(durable, outbox_settings):

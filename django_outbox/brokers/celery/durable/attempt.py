@@ -21,6 +21,7 @@ from django_outbox.brokers.celery.calls.storing import stored_call
 from django_outbox.brokers.celery.durable import compat, failures, request, rows
 from django_outbox.brokers.celery.durable.atomic import TaskTransaction, encoded_result
 from django_outbox.brokers.celery.durable.consumer import task_named_in
+from django_outbox.brokers.celery.durable.envelopes import outbox_in
 from django_outbox.brokers.celery.durable.installing import intercept_calls
 from django_outbox.brokers.celery.durable.outcomes import Ending, Facts, Outcome, outcome_of
 from django_outbox.brokers.celery.durable.run import (
@@ -189,7 +190,14 @@ class DurableAttempt(Attempt):
         message, fields, ended = self.message, arguments[2], None
         fields["delivery_info"]["redelivered"] = self._runs > 1
         steps = list(message.payload.get(rows.STEPS) or ())
-        run = Run(self.task, fields, self._invoke, self._runs_again, steps)
+        run = Run(
+            self.task,
+            fields,
+            self._invoke,
+            self._runs_again,
+            steps,
+            outbox_in(self._database.alias),
+        )
         work = Consuming(self.consumer.name, (message,))
         current_requests.set(self._requests)
         try:

@@ -27,6 +27,7 @@ from django_outbox.startup.lazy import on_use
 
 if TYPE_CHECKING:
     from django_outbox.brokers.celery.calls.storing import Captured, NewCall
+    from django_outbox.databases.outboxes import Outbox
 
 
 class NextCall(NamedTuple):
@@ -51,6 +52,8 @@ class Run:
     runs_again: Callable[[Run], bool]
     earlier_steps: list[str]
     """The tasks of the next steps that an earlier run has started, and that this one has yet to skip."""
+    outbox: Outbox
+    """Where the held calls will be stored."""
     has_begun: bool = False
     has_returned: bool = False
     returned: Any = field(default=None, repr=False)
@@ -87,17 +90,16 @@ class Run:
 
     @property
     def holds_calls(self) -> bool:
-        """Whether a call that is made now replaces or follows this one, as an error callback does.
+        """Whether a call that is made now replaces this one, or is its next step.
 
-        The body of a chord is not held back, because the result backend would not ask for it again,
-        unless it would be rolled back otherwise.
+        A hook's calls are stored at once, like the function's. So is the body of a chord, because the
+        result backend would not ask for it again. They are held only if they would be rolled back otherwise.
         """
         if self.has_left_transaction:
             return True
-        if not self.has_returned and self.fault is None:
+        if not self.has_returned:
             return is_resending()
-        is_free = not database_for(outbox_alias()).is_in_transaction
-        return is_free and (self.is_making_steps or not self.request.get("chord"))
+        return self.is_making_steps and not database_for(outbox_alias()).is_in_transaction
 
     def is_retried_by(self, name: str, message: Any) -> bool:
         """Return whether this task message is the first ``self.retry()`` of the running call."""

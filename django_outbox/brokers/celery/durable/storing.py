@@ -21,6 +21,7 @@ from django_outbox.brokers.celery.calls.storing import Captured, NewCall, captur
 from django_outbox.brokers.celery.calls.writing import has_transaction, write_call
 from django_outbox.brokers.celery.durable import refusals, transactions
 from django_outbox.brokers.celery.durable.beat import ending_beat_without_keys
+from django_outbox.brokers.celery.durable.envelopes import outbox_in
 from django_outbox.brokers.celery.durable.matching import is_durable, is_selected
 from django_outbox.brokers.celery.durable.queues import queue_of_call, urgency_of
 from django_outbox.brokers.celery.durable.results import note_uncommitted
@@ -124,7 +125,13 @@ def _store_if_durable(outgoing: Outgoing) -> bool:
     elif run is not None and is_held and keyed is None:
         run.hold(NextCall(call, new), is_retry=is_retry)
     else:
-        _write(outgoing, new)
+        try:
+            _write(outgoing, new)
+        except CallNotStored:
+            # After the function's end, a refusal would only be logged. The outcome waits for the database.
+            if keyed or not (run and run.has_ended and run.outbox == outbox_in(outbox_alias())):
+                raise
+            run.hold(NextCall(call, new), is_retry=False)
     return True
 
 
