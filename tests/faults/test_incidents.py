@@ -479,7 +479,7 @@ def test_the_broker_becomes_unreachable_while_nothing_is_sent(
         wait_until(is_all_well, "nothing is wrong again", every=0.1)
 
 
-def test_the_advice_tells_an_unread_queue_from_busy_workers_and_a_stopped_beat(woken, workers):
+def test_the_advice_tells_an_unread_queue_from_busy_workers_and_needs_no_beat(woken, workers):
     woken.worker("--concurrency", "1")
     woken.send("routed.changed", {})
     found = diagnosed("no_consumer", "error")
@@ -494,18 +494,8 @@ def test_the_advice_tells_an_unread_queue_from_busy_workers_and_a_stopped_beat(w
         return next((each.advice for each in diagnose(collect_status()) if each.code == code), "")
 
     ConsumerProcess.objects.update(started_at=F("started_at") - timedelta(minutes=2))
-    diagnosed("no_relay", "warning")
-    wait_until(lambda: "beat has stopped" in advice("no_relay"), "beat is blamed", every=0.1)
-    exported = workers.folder / "exported"
-    woken.app.send_task("reports.export", [str(exported)])
-    wait_until(
-        lambda: "reports.export" in diagnosed("no_relay", "warning").summary,
-        "the task is named",
-        every=0.2,
-    )
-    exported.touch()
-    woken.tick()
-    wait_until(lambda: "no_relay" not in problems(), "the tick has arrived", every=0.1)
+    wait_until(lambda: collect_status().relays_alive, "the worker has searched", every=0.1)
+    assert "no_relay" not in problems()
 
     released = workers.folder / "released"
     woken.send("order.changed", {"do": "wait", "file": str(released)}, {})

@@ -14,6 +14,7 @@ from io import StringIO
 
 import pytest
 from django.core.management import call_command
+from kombu import pools
 
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.models import Delivery, OutboxMessage
@@ -216,6 +217,10 @@ def open_site(database, redis_server, settings, monkeypatch, tmp_path):
         folder = tmp_path / ("durable" if is_durable else "celery")
         folder.mkdir()
         redis_server.client.flushall()
+        # The limit is global, and removing it would drop other tests' connections without closing them.
+        for pool in pools.connections.values():
+            pool.force_close_all(close_pool=False)
+        pools.set_limit(None)
         app = observed_app.make_app(redis_server.url, is_durable=is_durable, broker_pool_limit=None)
         monkeypatch.setattr(observed_app, "app", app, raising=False)
         settings.OUTBOX = DURABLE if is_durable else {}

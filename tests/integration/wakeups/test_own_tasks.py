@@ -112,7 +112,7 @@ def test_a_worker_warns_once_about_the_wake_ups_of_another_project(
 @pytest.mark.slow
 def test_a_worker_imports_the_passes_before_its_pool_forks(tmp_path, no_forks):
     code = "import sys, django_outbox.passes.main_process; print(*sys.modules)"
-    with small_project(tmp_path, "sqlite") as project:
+    with small_project(tmp_path, "sqlite", "django_outbox") as project:
         assert "django_outbox.passes.running" in project.run(code).split()
 
 
