@@ -48,7 +48,8 @@ class MongoDBServer:
             [
                 "mongod",
                 *("--dbpath", self._folder, "--port", str(self.port), "--bind_ip", "127.0.0.1"),
-                *("--nounixsocket", "--wiredTigerCacheSizeGB", "0.25", *replica_set),
+                # The server aborts a transaction that fills a tenth of its cache. 10,000 messages take 22 MB.
+                *("--nounixsocket", "--wiredTigerCacheSizeGB", "1", *replica_set),
                 *("--setParameter", "enableTestCommands=1"),  # for failing()
                 *("--setParameter", "diagnosticDataCollectionEnabled=false"),  # costs CPU when idle
             ],
