@@ -23,6 +23,7 @@ from django_outbox.databases.errors import (
     is_serialization_failure,
     lost_connection,
 )
+from django_outbox.databases.joining import Joinable
 from django_outbox.exceptions import is_interrupt
 from django_outbox.logs import Traceback, class_name, raised_at
 from django_outbox.logs.safety import get_logger
@@ -76,7 +77,8 @@ def effect_transaction(
             if is_outermost:
                 # Callbacks run in the order of their registration, so this one precedes the handler's.
                 database.connection.on_commit(note_commit)
-            yield handled
+            with Joinable(database):
+                yield handled
             if is_outermost and compat.commit_callbacks(database.connection) > 1:
                 compat.wrap_commit_callbacks(database.connection, 1, guard)
             if before_commit:

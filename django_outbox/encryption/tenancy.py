@@ -7,9 +7,9 @@ outbox. Projects import it from ``django_outbox.tenants``.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
 from typing import Any
 
@@ -216,3 +216,9 @@ def _reset(*, setting: str, **kwargs: Any) -> None:
 
 
 setting_changed.connect(_reset, dispatch_uid=__name__)
+
+
+def same_tenant() -> Callable[[], AbstractContextManager[object]]:
+    """Return a function whose block activates the present tenant later, or in another thread."""
+    hook = configured()
+    return nullcontext if hook is None else partial(hook.activate, hook.current())

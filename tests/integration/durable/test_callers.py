@@ -5,8 +5,10 @@ import os
 import threading
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
+from functools import partial
 
 import pytest
+from asgiref.sync import async_to_sync
 from celery import signals
 from celery.beat import Scheduler, Service
 from celery.contrib.django.task import DjangoTask
@@ -21,7 +23,7 @@ from django_outbox.brokers.celery.calls import side_connection
 from django_outbox.brokers.celery.durable import beat
 from django_outbox.contrib.celery import send_through_outbox, send_with_key
 from django_outbox.deliveries.destinations import store_consumers
-from django_outbox.exceptions import CallNotStored, MessageTooLarge
+from django_outbox.exceptions import CallNotStored, MessageTooLarge, RejectMessage
 from django_outbox.models import Destination, OutboxMessage
 from tests.support.celery_apps import no_app_stays
 from tests.support.databases import (
@@ -328,12 +330,63 @@ def test_the_signals_of_an_async_call_run_in_the_callers_thread(durable, task):
 
 @on_postgresql
 @pytest.mark.filterwarnings("ignore:.*before its transaction has committed")
-def test_an_async_call_beside_a_handlers_transaction_is_named(durable, task, caplog):
+def test_an_async_call_with_a_key_beside_a_handlers_transaction_is_named(durable, task, caplog):
     early_calls.watch_calls()
     task.delay(0)
-    durable.task("shop.atomic", atomic=True)(lambda: from_async(task.delay, 1).id).delay()
+
+    @durable.task("shop.atomic", atomic=True)
+    def atomic():
+        from_async(send_with_key, task.s(1), Unique("once"))
+
+    atomic.delay()
     durable.work()
     assert "sync_to_async" in events(caplog, "task_called_early")[0]
+
+
+@async_to_sync
+async def from_other_loop(function, *args):
+    return function(*args)
+
+
+def from_thread(function, *args):
+    return asyncio.run(asyncio.to_thread(function, *args))
+
+
+@on_every_database
+@pytest.mark.parametrize("caller", ["consumer", "atomic task", "direct call"])
+def test_the_async_calls_of_a_handler_commit_with_it(durable, task, caller, caplog):
+    early_calls.watch_calls()
+    too_long, fails = durable.shop.queue + "x" * 100, [False, True]
+
+    def handle(message):
+        for number, call in enumerate([from_async, from_other_loop, from_thread]):
+            call(task.delay, number)
+            with suppress(KeyError), transaction.atomic():
+                call(task.delay, 99)
+                raise KeyError
+        from_async(task.s(1).set(queue=too_long).delay)
+        if fails.pop():
+            raise RejectMessage("no")
+
+    if caller == "consumer":
+        durable.shop.task()(handle)
+        start = transaction.atomic(partial(enqueue, "order.paid"))
+    else:
+        atomic = durable.task("shop.atomic", atomic=True)(handle)
+        start = atomic if caller == "direct call" else atomic.delay
+    for expected in ([], [0, 1, 2]):
+        with suppress(RejectMessage):
+            start({})
+        assert (durable.work(), booked()) == ([], expected)
+        assert len(durable.shop.take(too_long)) == bool(expected)
+    assert events(caplog, "task_called_early") == []
+
+
+@on_postgresql
+def test_async_code_that_outlives_its_handler_stores_its_call_itself(durable, task):
+    context = durable.task("shop.atomic", atomic=True)(lambda: copy_context())()
+    context.run(from_async, task.delay, 1)
+    assert (durable.work(), booked()) == ([], [1])
 
 
 # Beat and other packages.

@@ -11,7 +11,7 @@ import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from queue import Empty, Queue
@@ -25,7 +25,7 @@ from django_outbox.databases import compat, database_for, outbox_alias
 from django_outbox.databases.connecting import may_have_ended
 from django_outbox.databases.event_loops import hiding_event_loop
 from django_outbox.databases.features import uses_sql
-from django_outbox.encryption.tenancy import configured
+from django_outbox.encryption.tenancy import same_tenant
 
 T = TypeVar("T")
 
@@ -58,13 +58,12 @@ def on_usable_connection(read: Callable[[], T]) -> T:
 def on_side_connection(work: Callable[[], T]) -> T:
     """Return ``work()``, which runs in the caller's context and tenant, but outside its transaction."""
     __traceback_hide__ = True
-    hook = configured()
-    tenant = None if hook is None else hook.current()
+    in_same_tenant = same_tenant()
     original = connections[outbox_alias()]
 
     def in_thread() -> T:
         _thread.connect_like(original)
-        with nullcontext() if hook is None else hook.activate(tenant):
+        with in_same_tenant():
             return work()
 
     return _thread.submit(partial(copy_context().run, in_thread)).result()

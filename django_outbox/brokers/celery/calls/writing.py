@@ -16,7 +16,7 @@ from django_outbox.databases.bookkeeping import are_shared, bookkeeping
 from django_outbox.databases.errors import is_transient, lost_connection
 from django_outbox.databases.features import has_one_writer
 from django_outbox.encryption.compat import is_in_test_case
-from django_outbox.encryption.tenancy import UnknownTenant, configured
+from django_outbox.encryption.tenancy import UnknownTenant, same_tenant
 from django_outbox.exceptions import MessageInProgress
 
 #: The seconds for which a write beside the caller's transaction waits for a lock. The caller may hold it.
@@ -75,10 +75,8 @@ def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Byp
             # A call with a key may wait for a lock, which must not delay the worker's leases.
             with nullcontext() if new.keyed else _without_connecting(database):
                 commit(may_reconnect=True)
-    except (
-        MessageInProgress,
-        UnknownTenant,
-    ):  # The caller's transaction has the lock or the tenant.
+    except (MessageInProgress, UnknownTenant):
+        # The caller's transaction has the lock or the tenant.
         return Bypass.UNUSABLE_TRANSACTION
     except DatabaseError as error:
         # A failed commit may have succeeded, so the call must not be sent as well.
@@ -94,7 +92,6 @@ def _without_connecting(database: Database) -> Iterator[None]:
     if database.connection.connection is not None or not are_shared():
         yield
         return
-    hook = configured()
-    in_same_tenant = nullcontext if hook is None else partial(hook.activate, hook.current())
+    in_same_tenant = same_tenant()
     with bookkeeping(database.alias), in_same_tenant():
         yield

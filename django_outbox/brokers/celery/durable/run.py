@@ -23,6 +23,7 @@ from django_outbox.brokers.celery.durable.session import only_wrappers
 from django_outbox.brokers.celery.state import is_resending
 from django_outbox.databases import database_for, outbox_alias, set_to
 from django_outbox.databases.compat import execute_wrappers
+from django_outbox.databases.joining import Joinable
 from django_outbox.startup.lazy import on_use
 
 if TYPE_CHECKING:
@@ -275,7 +276,7 @@ class _Surrounded:
             return run.call(own)
         is_durable = on_use("brokers.celery.durable.matching.is_durable")
         if is_atomic(self) and is_durable(self.app, self.name):
-            return in_transaction(database_for(outbox_alias()).atomic(), function)
+            return in_transaction(_atomic(), function)
         return function()
 
     def before_start(self, *args: Any, **kwargs: Any) -> Any:
@@ -297,6 +298,13 @@ class _Surrounded:
             if (run := _run_of(self)) and not isinstance(error, Retry):
                 run.has_used_up_retries = True
             raise
+
+
+@contextmanager
+def _atomic() -> Iterator[None]:
+    database = database_for(outbox_alias())
+    with database.atomic(), Joinable(database):
+        yield
 
 
 def in_transaction(transaction: Any, function: Callable[[], Any]) -> Any:

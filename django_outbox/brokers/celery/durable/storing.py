@@ -30,8 +30,10 @@ from django_outbox.brokers.celery.durable.waking import is_offered_at_once
 from django_outbox.brokers.celery.names import CHORD_TASK
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import has_keyring
-from django_outbox.databases import Database, database_for, outbox_alias
+from django_outbox.context import uncommitted_consumer
+from django_outbox.databases import Database, database_for, outbox_alias, set_to
 from django_outbox.databases.event_loops import hiding_event_loop, uses_greenlets
+from django_outbox.databases.joining import join
 from django_outbox.deliveries.fan_out import OFFERED
 from django_outbox.encryption.transactions import on_commit
 from django_outbox.exceptions import CallNotStored, MessageTooLarge
@@ -66,10 +68,22 @@ class Outgoing:
         """Send the message as Celery would have, but only after the commit if it needs that."""
         report_bypass(self.name, reason)
         database = database_for(outbox_alias())
+        after_commit = partial(on_commit, partial(self._send, None), database.alias)
+        if self.joins_handler(database, after_commit):
+            return
         if not (has_transaction(database) and self.needs_commit):
             self._send(self.producer)
         elif not database.must_roll_back:
-            on_commit(partial(self._send, None), database.alias)
+            after_commit()
+
+    def joins_handler(self, database: Database, write: Callable[[], object]) -> bool:
+        """Leave ``write`` with the handler if its async code makes this call, and return whether it does."""
+        return self.can_wait and not has_transaction(database) and join(database.alias, write)
+
+    @property
+    def can_wait(self) -> bool:
+        """Whether the call may be stored after it has returned. With a key, the caller gets an outcome."""
+        return KEY_OPTION not in self.options and not state.is_resending()
 
     @property
     def needs_commit(self) -> bool:
@@ -118,7 +132,9 @@ def _store_if_durable(outgoing: Outgoing) -> bool:
         outgoing.send_directly(reason)
         return True
     options = {key: value for key, value in outgoing.options.items() if key != KEY_OPTION}
-    call = capture(outgoing.send, outgoing.producer, name, message, options)
+    # A call that can join its handler's transaction needs no warning, even from async code.
+    with set_to(uncommitted_consumer, "") if outgoing.can_wait else nullcontext():
+        call = capture(outgoing.send, outgoing.producer, name, message, options)
     new = _row_of(outgoing, call, is_sequel=is_retry or bool(run and run.has_ended))
     if isinstance(new, Bypass):
         outgoing.bypass(new)
@@ -160,6 +176,8 @@ def _write(outgoing: Outgoing, new: NewCall) -> None:
     """Insert the row in the caller's transaction if that can take it, and otherwise in a new one."""
     __traceback_hide__ = True
     database = database_for(outbox_alias())
+    if outgoing.joins_handler(database, partial(new.write, database)):
+        return
     if not has_transaction(database):
         transactions.name_if_called_late(outgoing.name)
         _commit(outgoing, database, new)
@@ -168,9 +186,8 @@ def _write(outgoing: Outgoing, new: NewCall) -> None:
         transactions.watch_for_rollback(outgoing.app, database, outgoing.name)
     elif not outgoing.needs_commit:
         _commit(outgoing, database, new)
-    elif (
-        not database.must_roll_back
-    ):  # It is read-only. By its end, the producer is back in the pool.
+    elif not database.must_roll_back:
+        # The transaction is read-only. By its end, the producer is back in the pool.
         on_commit(partial(_commit, replace(outgoing, producer=None), database, new), database.alias)
     elif not state.is_for_commit.get():
         transactions.name_rolled_back(outgoing.name)
