@@ -24,7 +24,7 @@ from django_outbox.brokers.celery.durable import beat
 from django_outbox.contrib.celery import send_through_outbox, send_with_key
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.exceptions import CallNotStored, MessageTooLarge, RejectMessage
-from django_outbox.models import Destination, OutboxMessage
+from django_outbox.models import Delivery, Destination, OutboxMessage
 from tests.support.celery_apps import no_app_stays
 from tests.support.databases import (
     on_every_database,
@@ -126,6 +126,20 @@ def test_a_call_above_the_servers_limit_goes_to_the_broker(durable, measure, out
         measure.delay("x" * int(cursor.fetchone()[0] * 0.6))
         book(1)
     assert (durable.work(), booked()) == (["shop.measure"], [1])
+
+
+@on_mysql
+def test_an_atomic_step_whose_value_the_server_cannot_store_says_so(durable, measure):
+    @durable.task("shop.render", atomic=True)
+    def render():
+        book(1)
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT @@max_allowed_packet")
+            return "x" * int(cursor.fetchone()[0] * 0.6)
+
+    (render.s() | measure.s()).delay()
+    assert (durable.work(), booked()) == ([], [])
+    assert "MessageTooLarge" in Delivery.objects.get(status="dead", attempts=1).last_error
 
 
 def test_a_retry_and_next_steps_are_stored_whatever_their_size(durable, measure, outbox_settings):

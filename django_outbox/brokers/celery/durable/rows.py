@@ -20,6 +20,7 @@ from django_outbox.databases import Database
 from django_outbox.deliveries.fan_out import OFFERED
 from django_outbox.encryption.jwe import is_wrapper
 from django_outbox.models import OutboxMessage
+from django_outbox.producer.packed import refuse_unstorable
 
 #: The field of the payload which says that the call is revoked. It is one more than
 #: ``Delivery.requeues`` was at that time, so that a requeue cancels it.
@@ -37,7 +38,7 @@ class CallRow:
 
     def __init__(self, database: Database, message_id: UUID) -> None:
         self._rows = OutboxMessage.objects.using(database.alias).filter(message_id=message_id)
-        self._id = message_id
+        self._database, self._id = database, message_id
         locked = self._rows.select_for_update().values_list("topic", "payload")
         self._topic, self.payload = locked[0]
 
@@ -82,8 +83,12 @@ class CallRow:
         self._save({**fields, "call": changed})
 
     def _save(self, fields: dict[str, Any]) -> None:
+        __traceback_hide__ = True
         self.payload = {**self.payload, **fields}
-        self._rows.update(payload=self.payload, size=len(json.dumps(self.payload)))
+        text = json.dumps(self.payload)
+        if fields.get(HAS_RETURNED):  # A dropped connection would look like an outage.
+            refuse_unstorable(self._database, self._topic, text)
+        self._rows.update(payload=self.payload, size=len(text))
 
 
 def is_revoked(payload: Mapping[str, Any], requeues: int) -> bool:
