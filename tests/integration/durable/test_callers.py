@@ -169,6 +169,42 @@ def test_a_call_in_an_unusable_transaction_runs(durable, task, unusable):
     assert (durable.work(), booked()) == expected
 
 
+@on_postgresql_and_mysql
+def test_a_call_runs_after_its_transaction_has_lost_the_connection(durable, task):
+    is_mysql = connection.vendor == "mysql"
+    with transaction.atomic():
+        with suppress(DatabaseError):
+            execute(
+                "KILL CONNECTION_ID()"
+                if is_mysql
+                else "SELECT pg_terminate_backend(pg_backend_pid())"
+            )
+        task.delay(1)
+        task.delay_on_commit(2)
+        transaction.set_rollback(True)
+    assert (durable.work(), booked()) == ([], [1])
+
+
+@on_every_database
+@pytest.mark.parametrize("block", [marked_for_rollback, aborted, read_only, transaction.atomic])
+def test_a_call_can_be_revoked_in_any_transaction(durable, task, block, caplog):
+    result = task.delay(1)
+    with block():
+        result.revoke()
+    is_possible = connection.vendor != "sqlite" or block is transaction.atomic
+    assert ("revoked" in OutboxMessage.objects.get().payload) == is_possible
+    assert len(events(caplog, "revoke_failed")) == (not is_possible)
+
+
+@on_postgresql
+def test_delay_on_commit_without_a_transaction_needs_no_database(durable, task, monkeypatch):
+    connection.close()
+    with monkeypatch.context() as patched:
+        patched.setitem(connection.settings_dict, "NAME", "missing_database")
+        task.delay_on_commit(1)
+    assert durable.work() == ["shop.book"]
+
+
 @on_postgresql
 def test_a_read_only_transaction_keeps_its_changes_and_stays_read_only(durable, task):
     with transaction.atomic():

@@ -22,6 +22,8 @@ from django_outbox.brokers.celery.state import is_for_commit, resending
 from django_outbox.databases import database_for, outbox_alias, set_to
 from django_outbox.startup.lazy import on_use
 
+_is_durable = on_use("brokers.celery.durable.matching.is_durable")
+
 
 class _RetriesDirectly(Task):  # type: ignore[type-arg] # generic in the stubs only
     """A task class whose ``retry()`` and ``replace()`` bypass the outbox.
@@ -86,7 +88,7 @@ def uses_outbox(app: Any) -> bool:
 
 def is_for_outbox(app: Any, task: str) -> bool:
     """Return whether the task is durable, or belongs to an app that sends its calls through the outbox."""
-    return uses_outbox(app) or on_use("brokers.celery.durable.matching.is_durable")(app, task)
+    return uses_outbox(app) or _is_durable(app, task)
 
 
 def _is_stored_now(task: Any) -> bool:
@@ -99,11 +101,15 @@ def _is_stored_now(task: Any) -> bool:
     if task.app.conf.task_always_eager or not is_for_outbox(task.app, task.name):
         return False
     from django_outbox.brokers.celery.calls.bypass import reason_to_bypass
+    from django_outbox.brokers.celery.calls.side_connection import is_async
 
     is_in_transaction = database_for(outbox_alias()).is_in_transaction
     if transaction.get_connection().in_atomic_block and not is_in_transaction:
         return False  # The caller's transaction is in another database than the outbox.
-    return reason_to_bypass(task.app, str(task.name)) is None
+    # Without a transaction, Django's on_commit() would connect, and raise while the database is down.
+    # It also refuses async code, which cannot see the transaction of the view that has started it.
+    is_durable = _is_durable(task.app, task.name) and not is_async()
+    return reason_to_bypass(task.app, str(task.name), is_durable=is_durable) is None
 
 
 def acts_when_called(task: Any) -> bool:

@@ -20,7 +20,7 @@ from django_outbox.encryption.tenancy import UnknownTenant, same_tenant
 from django_outbox.exceptions import MessageInProgress
 
 #: The seconds for which a write beside the caller's transaction waits for a lock. The caller may hold it.
-_LOCK_TIMEOUT: Final = 2.0
+LOCK_TIMEOUT: Final = 2.0
 
 
 class _Row(Protocol):
@@ -35,6 +35,12 @@ def has_transaction(database: Database) -> bool:
     return database.is_in_transaction and not is_async()
 
 
+def can_write_beside(database: Database) -> bool:
+    """Return whether a second connection may commit while the caller's transaction is open."""
+    # A committed row would outlive a TestCase.
+    return not (has_one_writer(database.connection) or is_in_test_case(database.alias))
+
+
 def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Bypass | None:
     """Write the row in the caller's transaction, or else commit it. Return why that failed, or None.
 
@@ -42,8 +48,7 @@ def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Byp
     """
     __traceback_hide__ = True
     if is_beside:
-        # A committed row would outlive a TestCase.
-        if has_one_writer(database.connection) or is_in_test_case(database.alias):
+        if not can_write_beside(database):
             return Bypass.UNUSABLE_TRANSACTION
     elif has_transaction(database):
         new.write(database)
@@ -56,7 +61,7 @@ def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Byp
         was_open = database.connection.connection is not None
         try:
             with database.atomic():
-                with database.lock_timeout(_LOCK_TIMEOUT) if is_beside else nullcontext():
+                with database.lock_timeout(LOCK_TIMEOUT) if is_beside else nullcontext():
                     new.write(database)
                 is_written = True
         except DatabaseError as error:

@@ -14,13 +14,24 @@ from typing import Any
 
 from celery.worker import control
 from django.db import Error as DatabaseError
+from django.db.transaction import TransactionManagementError
 
-from django_outbox.brokers.celery.calls.side_connection import outside_event_loop
+from django_outbox.brokers.celery.calls.side_connection import (
+    on_side_connection,
+    outside_event_loop,
+)
+from django_outbox.brokers.celery.calls.writing import (
+    LOCK_TIMEOUT,
+    can_write_beside,
+    has_transaction,
+)
 from django_outbox.brokers.celery.durable.rows import CallRow
 from django_outbox.databases import database_for, lifecycle, outbox_alias, set_to
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.outboxes import Outbox
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.encryption.tenancy import UnknownTenant
+from django_outbox.exceptions import MessageInProgress
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import Kind
@@ -34,16 +45,33 @@ is_without_signal: ContextVar[bool] = ContextVar("django_outbox_without_signal",
 
 def revoke_stored(task_ids: Any, *, terminate: bool) -> None:
     """Revoke the unfinished calls with this id or these ids. With ``terminate``, stop running ones."""
+    database = database_for(outbox_alias())
+    revoke = partial(_revoke, _as_list(task_ids), terminate=terminate)
+    is_beside = has_transaction(database)
+    if is_beside and not database.must_roll_back and database.try_writing(revoke):
+        return
+
+    def beside() -> None:
+        with database.atomic(), database.lock_timeout(LOCK_TIMEOUT):
+            revoke()
+
     try:
-        outside_event_loop(partial(_revoke, _as_list(task_ids), terminate=terminate))
-    except DatabaseError as error:
-        if database_for(outbox_alias()).is_in_transaction:
-            raise
-        logger.warning(
-            "Stored calls could not be revoked (%s), so only the running workers will skip them.",
-            class_name(error),
-            extra={"event": "revoke_failed", "error": class_name(error)},
-        )
+        if not is_beside:
+            outside_event_loop(revoke)
+        elif can_write_beside(database):
+            on_side_connection(beside)
+        else:
+            _report(TransactionManagementError())
+    except (DatabaseError, MessageInProgress, UnknownTenant) as error:
+        _report(error)
+
+
+def _report(error: Exception) -> None:
+    logger.warning(
+        "Stored calls could not be revoked (%s), so only the running workers will skip them.",
+        class_name(error),
+        extra={"event": "revoke_failed", "error": class_name(error)},
+    )
 
 
 def _as_list(task_ids: Any) -> list[str]:
