@@ -12,7 +12,7 @@ from asgiref.sync import async_to_sync
 from celery import signals
 from celery.beat import Scheduler, Service
 from celery.contrib.django.task import DjangoTask
-from django.db import DatabaseError, connection, transaction
+from django.db import DatabaseError, connection, connections, transaction
 from django.db.backends.signals import connection_created
 from kombu import Queue
 from kombu.common import Broadcast
@@ -355,6 +355,27 @@ def test_async_calls_share_a_connection_that_is_closed_when_idle(durable, task, 
     wait_until(lambda: kept.connection is None, "the connection is closed")
     durable.work()
     assert booked() == [0, 1, 2, 3]
+
+
+@on_postgresql
+def test_a_thread_that_only_calls_tasks_keeps_no_connection_of_the_pool(durable, task):
+    original = connections["default"]
+    options = {**original.settings_dict["OPTIONS"], "pool": {"min_size": 1}}
+    pooled = {**original.settings_dict, "OPTIONS": options, "CONN_MAX_AGE": 0}
+
+    def call():
+        own = connections["default"] = type(original)(pooled, "default")
+        try:
+            task.delay(1)
+            assert own.connection is None
+            task.delay_on_commit(2).revoke()
+            assert own.connection is None
+        finally:
+            own.close_pool()
+
+    from_thread(call)
+    durable.work()
+    assert booked() == [1]
 
 
 @on_postgresql

@@ -24,6 +24,7 @@ from django_outbox.brokers.celery.calls.writing import (
     LOCK_TIMEOUT,
     can_write_beside,
     has_transaction,
+    returning_connection,
 )
 from django_outbox.brokers.celery.durable.rows import CallRow
 from django_outbox.databases import database_for, lifecycle, outbox_alias, set_to
@@ -57,7 +58,8 @@ def revoke_stored(task_ids: Any, *, terminate: bool) -> None:
 
     try:
         if not is_beside:
-            outside_event_loop(revoke)
+            with returning_connection():
+                outside_event_loop(revoke)
         elif can_write_beside(database):
             on_side_connection(beside)
         else:
