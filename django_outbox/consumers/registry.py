@@ -148,6 +148,8 @@ class Consumer:
     """The subclass of ``Attempt`` that runs a Django task or a Celery task, or None for a function."""
     is_celery_task: bool = False
     """Whether this stands for a Celery task, which ``outbox_consume`` runs only if it is named."""
+    task_name: str = field(default="", repr=False, kw_only=True)
+    """The name of that Celery task, which differs from ``name`` if it has a ``consumer_name``."""
     may_run_long: bool = field(default=False, repr=False)
     """Whether a call may outlast ``CONSUMER_TIMEOUT``, as that of a durable Celery task may."""
     _options: AttemptOptions = field(init=False, repr=False)

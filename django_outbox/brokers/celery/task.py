@@ -249,6 +249,7 @@ class ConsumerMixin:
             timeout=timeout,
             options_of=lambda _: options,
             is_celery_task=True,
+            task_name=self.name,
             on_give_up=on_give_up,
             max_concurrency=self.max_concurrency,
             max_rate=self.max_rate,

@@ -8,10 +8,11 @@ goes missing.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
+from typing import TypeVar
 
 from django_outbox.conf import DATABASE_PUBLISHER, LOCAL_PUBLISHER, OutboxSettings, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers
@@ -28,6 +29,8 @@ from django_outbox.publishers.broker import Bindings, Broker
 from django_outbox.publishers.registry import all_brokers, broker_of
 from django_outbox.transports.queues import ConsumedQueue, binding_matches
 
+_Target = TypeVar("_Target")
+
 
 class Gap(Enum):
     """The part of the configuration that is missing between a topic's producer and its consumer."""
@@ -41,7 +44,7 @@ class Gap(Enum):
     CONSUMER_OF_TOPIC = auto()
     """A queue has consumers, but it also receives a topic that none of them handles."""
     QUEUE_OF_CONSUMER = auto()
-    """A consumer handles a topic, but none of its queues is bound to that topic."""
+    """A consumer handles a topic, but neither a queue nor a publisher passes that topic to it."""
     EVENT_TYPE = auto()
     """A consumer handles a topic that matches no event type of this project."""
 
@@ -160,27 +163,58 @@ def _of_consumer(
     bound = [
         pattern for queue in queues if queue.readers((consumer,)) for pattern in queue.patterns
     ]
-    local = [
-        route.pattern
-        for route in settings.routes.routes
-        if route.kind in EVENT_KINDS
-        for alias in route.publishers
-        if settings.publishers[alias].backend in (LOCAL_PUBLISHER, DATABASE_PUBLISHER)
-    ]
     for pattern in consumer.patterns:
         if pattern.startswith((*DOCUMENT_PREFIXES, f"{DURABLE_TASKS}.")):
             continue  # Incoming webhooks and durable calls have neither a queue nor an event type.
-        if not any(overlap(pattern, each) for each in (*bound, *local)):
-            yield DeadEnd(
-                Gap.QUEUE_OF_CONSUMER,
-                f"The consumer {consumer.name!r} handles {pattern!r}, but none of its queues is"
-                " bound to that topic.",
-                "Add the consumer to the CONSUMERS of a queue in OUTBOX['TOPOLOGY'] or in a"
-                " Kafka publisher's settings, then run outbox_topology.",
-            )
+        is_bound = any(overlap(pattern, each) for each in bound)
+        if not is_bound and not _is_published_to(consumer, pattern, settings):
+            yield _unreached(consumer, pattern)
         if topics and not any(matches(pattern, topic) for topic in topics):
             yield DeadEnd(
                 Gap.EVENT_TYPE,
                 f"The consumer {consumer.name!r} handles {pattern!r}, which matches no event"
                 " type of this project. Either another service sends it, or it is misspelt.",
             )
+
+
+def _is_published_to(consumer: Consumer, pattern: str, settings: OutboxSettings) -> bool:
+    """Return whether a publisher passes a topic of the pattern to the consumer, without a binding."""
+    routes = [(each.pattern, each) for each in settings.routes.routes if each.kind in EVENT_KINDS]
+    for route in _first_matches(pattern, routes):
+        for alias in route.publishers:
+            publisher = settings.publishers[alias]
+            if publisher.backend in (LOCAL_PUBLISHER, DATABASE_PUBLISHER):
+                return True
+            tasks = publisher.options.get("TASKS")
+            if consumer.is_celery_task and isinstance(tasks, Mapping):
+                # The check of the publishers reports a key that is not a pattern.
+                called = _first_matches(pattern, ((str(key), tasks[key]) for key in tasks))
+                if any(name in (consumer.name, consumer.task_name) for name in called):
+                    return True
+    return False
+
+
+def _first_matches(pattern: str, rules: Iterable[tuple[str, _Target]]) -> Iterator[_Target]:
+    """Yield the targets of the rules that overlap the pattern, until they cover all its topics."""
+    earlier: list[str] = []
+    for rule, target in rules:
+        if overlap(rule, pattern) and not covers(earlier, pattern):
+            yield target
+        earlier.append(rule)
+
+
+def _unreached(consumer: Consumer, pattern: str) -> DeadEnd:
+    if consumer.is_celery_task:
+        problem = "no route sends that topic to the database or to this task"
+        hint = (
+            "Add a DatabasePublisher to the topic's route in OUTBOX['ROUTES'], or name the task in"
+            " the TASKS of the route's CeleryPublisher, which sends each event to one task."
+        )
+    else:
+        problem = "none of its queues is bound to that topic"
+        hint = (
+            "Add the consumer to the CONSUMERS of a queue in OUTBOX['TOPOLOGY'] or in a"
+            " Kafka publisher's settings, then run outbox_topology."
+        )
+    text = f"The consumer {consumer.name!r} handles {pattern!r}, but {problem}."
+    return DeadEnd(Gap.QUEUE_OF_CONSUMER, text, hint)
