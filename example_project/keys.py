@@ -1,7 +1,7 @@
 """Keys for trying the example on one machine: made once, kept in a file that git ignores.
 
 A service gets its keyrings from the environment, where whoever steals the database does not find them
-(docs/howto/encrypted-fields.md).
+(docs/encryption.md).
 """
 
 from __future__ import annotations

@@ -224,8 +224,13 @@ def _commands() -> Iterator[str]:
 
 def _settings() -> Iterator[str]:
     """The keys that stand in the reference, which tests of its own hold against the code."""
-    for page in ("settings", "encryption", "webhooks"):
-        text = (ROOT / "docs" / "reference" / f"{page}.md").read_text(encoding="utf-8")
+    for page, path in (
+        ("settings", "reference/settings.md"),
+        ("encryption", "reference/encryption.md"),
+        ("encryption", "howto/kms.md"),
+        ("webhooks", "howto/send-webhooks.md"),
+    ):
+        text = (ROOT / "docs" / path).read_text(encoding="utf-8")
         for key, default in re.findall(r"^\| `([A-Z_]+)` \|(?:[^|\n]*\| `(\{.*?\})`)?", text, re.M):
             yield f"setting {page} {key}"
             yield from (f"setting {page} {key} {each}" for each in re.findall(r'"(\w+)":', default))

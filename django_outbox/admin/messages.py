@@ -1,7 +1,7 @@
 """The admin for outbox messages: its list and its URL patterns.
 
 Messages cannot be edited. The list does not load payloads or count the whole table. See
-docs/howto/admin.md.
+docs/recovery.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The public import path of ``ConsumerTask`` and ``ConsumerMixin``. See docs/howto/celery.md."""
+"""The public import path of ``ConsumerTask`` and ``ConsumerMixin``. See docs/consumers.md."""
 
 from django_outbox.brokers.celery.task import ConsumerMixin, ConsumerTask
 

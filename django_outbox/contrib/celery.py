@@ -1,6 +1,6 @@
 """The Celery integration, for use in a project's ``celery.py`` and in its tasks.
 
-See docs/howto/celery.md and docs/howto/celery-calls.md.
+See docs/consumers.md and docs/howto/celery-calls.md.
 """
 
 from django_outbox.brokers.celery.app import OutboxCelery, send_through_outbox

@@ -9,9 +9,10 @@ import subprocess
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 import psycopg
+import pymysql
 
 from tests.support import forks
 from tests.support.pages import Reader
@@ -23,6 +24,10 @@ import os
 import environ
 
 DATABASES = {"default": environ.Env().db_url("DATABASE_URL")}
+if DATABASES["default"]["ENGINE"].endswith("mysql"):
+    import pymysql
+
+    pymysql.install_as_MySQLdb()
 INSTALLED_APPS += ["reports"]
 ALLOWED_HOSTS = ["*"]
 CELERY_BROKER_URL = os.environ["BROKER_URL"]
@@ -121,12 +126,26 @@ loop.settle = settle_late
 """
 
 
+def connect(database_url: str):
+    url = urlsplit(database_url)
+    if url.scheme != "mysql":
+        return psycopg.connect(database_url, autocommit=True)
+    return pymysql.connect(
+        host=url.hostname,
+        port=url.port,
+        user=url.username,
+        password=unquote(url.password or ""),
+        database=url.path[1:],
+        autocommit=True,
+    )
+
+
 class CeleryProject:
     def __init__(self, directory: Path, database_url: str, broker_url: str) -> None:
         self.directory = directory
         self.reader = Reader(directory, {"DATABASE_URL": database_url, "BROKER_URL": broker_url})
         self.is_on_rabbitmq = urlsplit(broker_url).scheme == "amqp"
-        self._database = psycopg.connect(database_url, autocommit=True)
+        self._database = connect(database_url)
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self.run("python -m django startproject shop .")
         self.reader.env["DJANGO_SETTINGS_MODULE"] = "shop.settings"
@@ -150,7 +169,8 @@ class CeleryProject:
         return self.reader.run(["python", "manage.py", "shell", "-v", "0", "-c", code])
 
     def query(self, sql: str) -> list:
-        cursor = self._database.execute(sql)
+        cursor = self._database.cursor()
+        cursor.execute(sql)
         return [row[0] for row in cursor] if cursor.description else []
 
     def start(self, name: str, line: str, **env: str) -> None:

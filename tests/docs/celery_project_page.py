@@ -12,34 +12,39 @@ from tests.support import services
 from tests.support.pages import DOCS
 from tests.support.small_project import own_database
 
-PAGE = (DOCS / "howto/celery-project.md").read_text()
+PAGE = (DOCS / "start.md").read_text()
 INSTALLATION = '$ python -m pip install "path/to/clone[celery]"\n'
 WORKER, BEAT = re.findall(r"^\$ (celery .*)", PAGE, re.MULTILINE)
 
-QUEUES = ("celery", "mail", "ledger", "ledger.dead")
-RETRY_QUEUES = tuple(f"ledger.retry.{seconds}s" for seconds in (1, 10, 60, 300))
+SUFFIXES = ("", ".dead", *(f".retry.{seconds}s" for seconds in (1, 10, 60, 300)))
+QUEUES = ("celery", "mail", *(name + each for name in ("ledger", "invoices") for each in SUFFIXES))
 ENTRIES = "SELECT number FROM ledger_entry"
 
 
 @pytest.fixture
 def project(request, tmp_path, django_db_blocker):
-    services.require(services.POSTGRESQL_URL, "PostgreSQL")
+    """A project on the broker that the parameter names, and on PostgreSQL unless it adds "+mysql"."""
+    broker_name, _, vendor = request.param.partition("+")
+    if vendor:
+        services.require(services.MYSQL_URL, "MariaDB")
+    else:
+        services.require(services.POSTGRESQL_URL, "PostgreSQL")
     (tmp_path / "project").mkdir()
     with ExitStack() as stack:
-        if request.param == "redis":
+        if broker_name == "redis":
             url = request.getfixturevalue("redis_server").url
         else:
             broker = request.getfixturevalue("rabbitmq")
             url = broker.url
             stack.callback(delete_queues, broker)
         stack.enter_context(django_db_blocker.unblock())
-        database_url = stack.enter_context(own_database("postgresql"))
+        database_url = stack.enter_context(own_database(vendor or "postgresql"))
         yield stack.enter_context(closing(CeleryProject(tmp_path / "project", database_url, url)))
 
 
 def delete_queues(broker):
     broker.disconnect()  # The connection has been idle.
-    for name in QUEUES + RETRY_QUEUES:
+    for name in QUEUES:
         broker.channel.queue_delete(name)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-PAGE = (Path(__file__).parents[2] / "docs/howto/encrypted-fields.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/encryption.md").read_text(encoding="utf-8")
 
 
 def example(path):

@@ -1,13 +1,13 @@
 """The examples of the guides to erasure, and a project that uses them."""
 
 import re
-from pathlib import Path
 
 from tests.integration.encryption.conftest import entry
+from tests.support.pages import DOCS
 from tests.support.small_project import SETTINGS
 
-DOCS = Path(__file__).parents[2] / "docs/howto"
-PAGE = (DOCS / "erase-a-person.md").read_text("utf-8")
+TEXT = (DOCS / "howto/erase-a-person.md").read_text("utf-8")
+PAGE, BACKUPS = TEXT.split("\n## Backups and copies of the database\n")
 EXAMPLE = r"```python\n# ([^\n]+)\n(.*?)```"
 EXAMPLES = dict(re.findall(EXAMPLE, PAGE, re.DOTALL))
 

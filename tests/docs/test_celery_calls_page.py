@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.support.pages import DOCS
+from tests.support.pages import DOCS, set_up
 from tests.support.small_project import SETTINGS, small_project
 
 PAGE = (DOCS / "howto/celery-calls.md").read_text("utf-8")
@@ -33,7 +33,7 @@ assert sent == {!r}, sent
 def test_only_the_relay_sends_calls_and_only_committed_ones(tmp_path):
     with small_project(tmp_path, "sqlite") as project:
         broker = 'CELERY_BROKER_URL = "memory://"\nimport project\n'
-        settings = SETTINGS + 'OUTBOX = {"CELERY": {}}\n'
+        settings = SETTINGS + set_up()
         project.write("settings.py", settings + FILES["project/settings.py"] + broker)
         for name in ("project/celery.py", "project/__init__.py"):
             project.write(name, FILES[name])

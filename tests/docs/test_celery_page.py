@@ -9,12 +9,11 @@ import sys
 
 import pytest
 
-from tests.support.pages import DOCS, Reader, section
+from tests.support.pages import DOCS, Reader, section, set_up
 from tests.support.tasks import PACKAGE
 
 SETTINGS = """
 INSTALLED_APPS = []
-OUTBOX = {}
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
 """
 MOVE = """
@@ -44,7 +43,7 @@ def test_calls_of_old_and_new_code_both_reach_the_new_task(tmp_path):
     Reader(tmp_path).do(text.replace("from django.tasks", f"from {PACKAGE}"))
     guide = (DOCS / "howto/django-tasks.md").read_text("utf-8")
     backend = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[0]
-    (tmp_path / "shop/settings.py").write_text(SETTINGS + backend)
+    (tmp_path / "shop/settings.py").write_text(SETTINGS + set_up() + backend)
     done = subprocess.run(
         [sys.executable, "-c", MOVE],
         cwd=tmp_path,

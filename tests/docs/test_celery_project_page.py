@@ -12,14 +12,13 @@ from tests.docs.celery_project import HOLDS
 from tests.docs.celery_project_page import (
     BEAT,
     ENTRIES,
-    PAGE,
     WORKER,
     enqueue,
     follow_the_page,
     project,
     wait_for_entries,
 )
-from tests.support.pages import DOCS, section
+from tests.support.pages import DOCS, opening, section, set_up
 
 __all__ = ["project"]
 
@@ -30,11 +29,20 @@ REMINDERS = "SELECT number FROM ledger_reminder"
 OPEN_DELIVERIES = "SELECT id FROM django_outbox_delivery WHERE status <> 'done'"
 FRESH_RELAY = "SELECT 1 FROM django_outbox_relayprocess WHERE seen_at > now() - interval '1 minute'"
 TAX_NUMBER = "123-45-6789"
-SETTING = 'OUTBOX = {"CELERY": {"APP": "shop.celery:app"}}\n'
 APP = '    "CELERY": {"APP": "shop.celery:app"},\n'
 NAME = 'name="ledger.book_invoice"'
 TOPICS = 'topics=["invoice.*"]'
-SECOND_TASK = re.search(r"@shared_task.*\ndef plan_reminder.*\n.*\n", PAGE)[0]
+REMINDER = """
+class Reminder(models.Model):
+    number = models.CharField(max_length=20)
+"""
+SECOND_TASK = """
+from ledger.models import Reminder
+
+@shared_task(base=EventTask, name="ledger.plan_reminder", topics=["invoice.issued"])
+def plan_reminder(message):
+    Reminder.objects.create(number=message.payload["number"])
+"""
 RELEASED_SETTINGS = """    "PUBLISHERS": {"default": {
         "BACKEND": "django_outbox.publishers.celery.CeleryPublisher",
         "APP": "shop.celery:app", "QUEUE": "ledger", "TASKS": {"invoice.*": "ledger.book_invoice"},
@@ -89,17 +97,17 @@ def follow_the_readme(project):
         project.append(f"{app}/models.py", models)
     project.append("shop/settings.py", 'INSTALLED_APPS += ["billing", "ledger"]\n')
     project.run("python manage.py makemigrations billing ledger")
-    story = (DOCS.parent / "README.md").read_text().partition("\n## Other set-ups")[0]
+    story = (DOCS.parent / "README.md").read_text().partition("\n## How it compares")[0]
+    story = story.partition("\n## Set it up")[2]
     # The README names each file in a comment, because a caption needs Sphinx.
     story = re.sub(r"```python\n# (.*)\n", r"```{code-block} python\n:caption: \1\n\n", story)
     story = re.sub(r"\$ python -m pip install .*\n", "", story)
-    set_up, _, rest = story.partition(f"$ {WORKER}\n```")
-    events, _, encryption = rest.partition("## Encrypt a field")
-    project.reader.do(f"{set_up}```")
+    events, _, rest = story.partition(f"$ {WORKER}\n```")
+    durable, _, encryption = rest.partition("## Encrypt a field")
+    project.reader.do(f"{events}```{durable}")
+    project.run("python manage.py migrate")
     project.python(call_tasks("purged"))
     project.run("celery -A shop purge --force")
-    project.reader.do(events)
-    project.run("python manage.py migrate")
     project.start("worker", WORKER)
     project.start("mail", MAIL_WORKER)
     assert set(project.finished("purged").values()) == {1}
@@ -115,8 +123,10 @@ def as_released(project, text):
     settings = RELEASED_SETTINGS + RELEASED_TOPOLOGY * project.is_on_rabbitmq
     migrate = "$ python manage.py migrate\n"
     return (
-        text.replace(SETTING, f'OUTBOX = {{\n    "SOURCE": "/shop",\n{settings}}}\n')
-        .replace(SECOND_TASK, "")
+        text.replace(
+            set_up(celery=True).partition("\n")[2],
+            f'OUTBOX = {{\n    "SOURCE": "/shop",\n{settings}}}\n',
+        )
         .replace("import add_periodic_tasks", "import add_consumer_queue, add_periodic_tasks")
         .replace("add_periodic_tasks(app)", RELEASED_SCHEDULE)
         .replace(f", {TOPICS}", "")
@@ -139,29 +149,27 @@ def outbox_stats(project, *, fails=False):
 
 
 @pytest.mark.parametrize(
-    ("project", "page", "consumers"),
+    ("recipe", "settings", "consumers"),
     [
-        ("redis", "relay-from-beat.md", CONSUMER),
-        ("redis", "celery.md", ""),
-        ("rabbitmq", "celery-publisher.md", ""),
+        # Without APP, no commit wakes the relay, so only beat can have started it.
+        (section("relay.md", "Run the relay from Celery beat"), "OUTBOX = {}\n", CONSUMER),
+        (opening("consumers.md"), "", ""),
     ],
-    indirect=["project"],
-    ids=["beat", "tasks", "publisher"],
+    ids=["beat", "tasks"],
 )
-def test_the_opening_recipe_of_a_guide_books_an_event(project, page, consumers):
+@pytest.mark.parametrize("project", ["redis"], indirect=True)
+def test_the_opening_recipe_of_a_guide_books_an_event(project, recipe, settings, consumers):
     project.run("python manage.py startapp ledger")
     project.append("shop/settings.py", 'INSTALLED_APPS += ["ledger"]\n')
     project.append("ledger/models.py", MODELS)
     project.run("python manage.py makemigrations ledger")
     project.append("ledger/consumers.py", consumers)
-    project.append("shop/settings.py", "OUTBOX = {}\n")
-    text = (DOCS / "howto" / page).read_text()
-    recipe, processes, _ = text.partition(f"$ {WORKER}\n$ {BEAT}\n")
-    assert processes
-    project.reader.do(f"{recipe}```")
+    project.reader.do(section("start.md", "Set up the outbox"))
+    project.append("shop/settings.py", settings)
+    project.reader.do(re.sub(r"\$ celery .*\n", "", recipe))
     project.python(enqueue("A-1"))
-    project.start("worker", WORKER)
-    project.start("beat", BEAT)
+    for line in re.findall(r"\$ (celery .*)", recipe):
+        project.start(line.split()[-1], line)
     wait_for_entries(project, ["A-1"])
     assert project.query(ENTRIES) == ["A-1"]
 
@@ -181,6 +189,9 @@ def test_events_take_effect_once_and_other_tasks_run_as_before(project):
     project.python(call_tasks("waiting"))
 
     rest = follow_the_page(project)
+    project.append("ledger/models.py", REMINDER)
+    project.append("ledger/tasks.py", SECOND_TASK)
+    project.run("python manage.py makemigrations ledger && python manage.py migrate")
     project.append("reports/tasks.py", HOLDS)
     project.start("worker", f"{WORKER} -l info")
     project.start("mail", MAIL_WORKER)

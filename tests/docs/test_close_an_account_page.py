@@ -6,7 +6,7 @@ from textwrap import indent
 import pytest
 
 from tests.integration.encryption.conftest import entry
-from tests.support.pages import DOCS, Reader
+from tests.support.pages import DOCS, Reader, section, set_up
 from tests.support.small_project import SETTINGS, small_project
 
 PAGE = (DOCS / "howto/close-an-account.md").read_text("utf-8")
@@ -14,6 +14,7 @@ EXAMPLES = dict(re.findall(r"python\n# ([^\n]+)\n(.*?)```", PAGE, re.DOTALL))
 CHECK_OF_THE_REPORT = re.search(r"```python\n(report = .*?)```", PAGE, re.DOTALL)[1]
 
 BARE = f"{SETTINGS}from pathlib import Path\nBASE_DIR, INSTALLED_APPS = Path(), []\n"
+BARE += f"{set_up()}INSTALLED_APPS += ['django_outbox.encryption']\n"
 SITE = """
 import django
 
@@ -269,12 +270,13 @@ def run_site(directory, scene, *, settings, models, closing, views):
 
 
 @pytest.mark.thorough
-def test_the_opening_recipe_needs_no_other_page(tmp_path):
+def test_the_opening_recipe_needs_only_the_set_up(tmp_path):
     reader = Reader(tmp_path, {"DJANGO_SETTINGS_MODULE": "shop.settings"})
     reader.run(["python", "-m", "django", "startproject", "shop", "."])
     reader.run(["python", "manage.py", "startapp", "accounts"])
+    reader.do(section("start.md", "Set up the keys"))
     with (tmp_path / "shop/settings.py").open("a") as settings:
-        settings.write(EXAMPLES["settings.py"])
+        settings.write(set_up() + EXAMPLES["settings.py"])
     (tmp_path / "accounts/models.py").write_text(EXAMPLES["accounts/models.py"])
     reader.do(PAGE.partition("\n## ")[0] + CLOSING)
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.pages import set_up
 from tests.support.ports import free_port
 from tests.support.small_project import SETTINGS, small_project
 
@@ -36,10 +37,9 @@ def test_the_consumer_runs_and_its_last_deliveries_survive_a_move_to_a_broker(tm
     lines = re.findall(r"^\$ python manage.py (outbox_(?:relay|consume)\b.*)$", PAGE, re.MULTILINE)
     lines = [re.sub(r" --processes \d+", "", line) for line in lines]  # It excludes --once.
     together, *separate = [f"$ {line} --once" for line in lines]
-    with small_project(tmp_path, "sqlite", "django_outbox", "shop") as project:
-        settings = SETTINGS + "OUTBOX = {}\n"
-        without_the_app = 'INSTALLED_APPS.remove("django_outbox")\n'
-        project.write("settings.py", settings + without_the_app + EXAMPLES["settings.py"])
+    with small_project(tmp_path, "sqlite", "shop") as project:
+        settings = SETTINGS + set_up()
+        project.write("settings.py", settings)
         project.write("shop/models.py", MODELS)
         project.write("shop/consumers.py", EXAMPLES["shop/consumers.py"])
         project.run(
@@ -48,6 +48,7 @@ def test_the_consumer_runs_and_its_last_deliveries_survive_a_move_to_a_broker(tm
             *(ENQUEUE, *separate, notes(2)),
             *(ENQUEUE, "$ outbox_relay --once", notes(2)),
         )
+        moving = RABBITMQ.replace("payment.#", "order.#").replace("ledger.payments", "notes")
         project.env["OUTBOX_BROKER_URL"] = f"amqp://guest:guest@127.0.0.1:{free_port()}/"
-        project.write("settings.py", settings + RABBITMQ + EXAMPLES["settings.py, while moving"])
+        project.write("settings.py", settings + moving)
         project.run("$ outbox_consume --once", notes(3))

@@ -12,7 +12,7 @@ from django.core.management import call_command
 from django_outbox.conf import settings_problems
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.models import Destination
-from tests.support.pages import section
+from tests.support.pages import section, set_up
 from tests.support.ports import free_port
 from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed, end, publish, to
 
@@ -21,9 +21,9 @@ PAGES = Path(__file__).parents[2] / "docs/howto"
 
 def settings_of_several_publishers(monkeypatch, url):
     [code] = re.findall(r"```python\n(.*?)```", (PAGES / "several-publishers.md").read_text(), re.S)
-    namespace = {"OUTBOX": {}}
+    namespace = {"INSTALLED_APPS": []}
     monkeypatch.setenv("OUTBOX_BROKER_URL", url)
-    exec(code, namespace)
+    exec(set_up() + code, namespace)
     return namespace["OUTBOX"]
 
 
@@ -56,9 +56,11 @@ def test_the_route_reaches_the_consumers_while_the_broker_is_down(database, sett
 
 def test_the_commands_do_what_the_page_says(database, outbox_settings):
     outbox_settings(PUBLISHERS=PUBLISHERS)
-    requeue = re.sub(r".* --id .*", "", (PAGES / "requeue.md").read_text())  # That id is made up.
+    headings = ("Requeue or discard failed messages", "Replay")
+    requeue = "".join(section("recovery.md", heading) for heading in headings)
+    requeue = re.sub(r".* --id .*", "", requeue)  # That id is made up.
     requeue = requeue.replace("invoice.paid", "order.cancelled")
-    page = requeue + section("howto/database-transport.md", "Remove a consumer or a pattern")
+    page = requeue + section("consumers.md", "Remove a consumer or a pattern")
     store_consumers([consumer("newsletter"), consumer("ledger", "order.#", "invoice.*")])
     publish(1)
     publish(2, topic="order.cancelled")

@@ -1,4 +1,4 @@
-"""The model and the API of docs/howto/encrypted-fields.md answer as the page says."""
+"""The model and the API of docs/encryption.md answer as the page says."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import re
 import pytest
 
 from tests.docs.encrypted_fields_page import PAGE, example
-from tests.support.pages import DOCS, Reader
+from tests.support.pages import Reader, opening, section, set_up_keys
 from tests.support.small_project import SETTINGS, small_project
 
 API = """
@@ -74,18 +74,19 @@ def test_the_api_answers_as_the_page_says(tmp_path, no_forks):
 def test_a_field_is_searched_and_its_key_is_rotated(tmp_path):
     with small_project(tmp_path, "sqlite", "crm") as project:
         bare = f"{SETTINGS}INSTALLED_APPS = ['crm']\n"
-        project.write("settings.py", bare + example("settings.py"))
+        project.write("settings.py", bare + set_up_keys())
         project.write("crm/models.py", example("crm/models.py"))
         project.write(
             "manage.py", "import django.core.management as m\nm.execute_from_command_line()"
         )
         del project.env["PATH"]
         reader = Reader(tmp_path, project.env)
-        reader.do(PAGE.partition("\n## ")[0])
+        generating = section("start.md", "Set up the keys").partition(set_up_keys())[2]
+        reader.do(generating + opening("encryption.md"))
         usage = re.search(r"```python\n(Customer.objects.create.*?)```", PAGE, re.DOTALL)[1]
         project.run(f"from crm.models import *\n{usage}")
 
-        reader.do((DOCS / "howto/rotate-keys.md").read_text("utf-8").partition("\n## ")[0])
+        reader.do(section("encryption.md", "Rotate keys"))
         _, project.env["OUTBOX_KEYRING"] = project.env["OUTBOX_KEYRING"].split()
         assert project.env["OUTBOX_KEYRING"].startswith("2027a:primary:")
         show = "from crm.models import *; print(Customer.objects.get(tax_id='123456789').tax_id)"

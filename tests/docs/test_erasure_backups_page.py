@@ -1,4 +1,4 @@
-"""The recipes of docs/howto/erasure-and-backups.md run with real copies of a database."""
+"""The recipes for backups in docs/howto/erase-a-person.md run with real copies of a database."""
 
 import re
 import shutil
@@ -8,13 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.erasure_page import CREATE, DOCS, EXAMPLE, UID, write_examples
+from tests.docs.erasure_page import BACKUPS, CREATE, EXAMPLE, UID, write_examples
 from tests.docs.erasure_page import EXAMPLES as ERASURE_EXAMPLES
 from tests.support.small_project import small_project
 
-PAGE = (DOCS / "erasure-and-backups.md").read_text("utf-8")
-EXAMPLES = dict(re.findall(EXAMPLE, PAGE, re.DOTALL))
-REFRESH = re.search(r"```sh\n(.*?)```", PAGE, re.DOTALL)[1]
+EXAMPLES = dict(re.findall(EXAMPLE, BACKUPS, re.DOTALL))
+REFRESH = re.search(r"```sh\n(.*?)```", BACKUPS, re.DOTALL)[1]
 MANAGE = "from django.core.management import execute_from_command_line as run; run()"
 ERASE = f"$ outbox_erase customer:{UID} --noinput"
 SHOW = "from crm.models import *; print('read', repr(Customer.objects.get().email))"

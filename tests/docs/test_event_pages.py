@@ -39,7 +39,7 @@ OUTBOX = {{"CELERY": {{"APP": "shop.celery:app"}}}}
 
 
 @pytest.mark.parametrize(
-    "page", ["howto/enqueue.md", "howto/event-types.md", "howto/cancel-and-debounce.md"]
+    "page", ["events.md", "howto/event-types.md", "howto/cancel-and-debounce.md"]
 )
 def test_the_examples_work_as_they_are_written(page: str, tmp_path: Path) -> None:
     reader = Reader(tmp_path, {"DJANGO_SETTINGS_MODULE": "shop.settings"})

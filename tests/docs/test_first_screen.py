@@ -4,16 +4,22 @@ import re
 from pathlib import Path
 
 import pytest
+from django.utils.text import slugify
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text("utf-8")
-LINKS = dict(re.findall(r"\[([^\]]+)\]\((docs/[^)#]+\.md)[^)]*\)", README))
+LINKS = {
+    words.lower(): (page, anchor)
+    for words, page, anchor in re.findall(r"\[([^\]]+)\]\((docs/[^)#]+\.md)#?([^)]*)\)", README)
+}
 SCREEN = 45
 #: The words of the README's link, and code that its page must show.
 RECIPES = {
-    "Run the relay from Celery beat": ["add_periodic_tasks(app)"],
-    "Handle events with Celery tasks": ['"APP"', "ConsumerTask", "topics=", "shop beat"],
-    "Encrypt a field and search it": ["KEYRINGS", "BlindIndexField(", "outbox_keys generate"],
+    "Run the relay from Celery beat": ["shop worker", "shop beat"],
+    "Send the event through RabbitMQ": ["CeleryPublisher", "outbox_topology", "outbox_relay"],
+    "Handle events with Celery tasks": ["ConsumerTask", "topics=", "shop worker"],
+    "Encrypt a field and search it": ["BlindIndexField(", "objects.get("],
+    "Set up the keys": ["KEYRINGS", "outbox_keys generate"],
     "Rotate keys": ["outbox_keys generate", "outbox_reencrypt"],
     "Requeue failed messages": ["outbox_dead_letters --requeue", "outbox_requeue"],
     "Run a nightly task": ["@task", "cron="],
@@ -22,21 +28,40 @@ RECIPES = {
 }
 
 
+def lines_from(page, anchor):
+    lines = (ROOT / page).read_text("utf-8").splitlines()
+    anchors = [slugify(line) if line.startswith("##") else "" for line in lines]
+    return lines[anchors.index(anchor) :]
+
+
+def test_the_first_screen_names_each_part_and_the_demo():
+    screen = README.partition("\n## ")[0]
+    names = ["OutboxMessage", "outbox_relay", "SKIP LOCKED", "ProcessedMessage", "ConsumerMixin"]
+    names += ["HMAC", "x-gdpr-sensitive", "outbox_demo"]
+    assert [name for name in names if name not in screen] == []
+    assert len(screen.splitlines()) <= SCREEN
+
+
+def test_every_section_that_the_readme_links_to_exists():
+    assert all(lines_from(page, anchor) for page, anchor in LINKS.values())
+
+
 @pytest.mark.parametrize("words", RECIPES)
 def test_a_recipe_is_one_link_away_and_on_the_first_screen(words):
-    screen = "\n".join((ROOT / LINKS[words]).read_text("utf-8").splitlines()[:SCREEN])
+    page, anchor = LINKS[words.lower()]
+    screen = "\n".join(lines_from(page, anchor)[:SCREEN])
     code = "".join(screen.split("```")[1::2])
     assert [each for each in RECIPES[words] if each not in code] == []
 
 
-@pytest.mark.parametrize("page", sorted(set(LINKS.values())))
+@pytest.mark.parametrize("page", sorted({page for page, _ in LINKS.values()}))
 def test_a_linked_page_has_no_block_that_only_sphinx_can_fill(page):
     directives = re.findall(r"^```\{([\w-]+)\}", (ROOT / page).read_text("utf-8"), re.MULTILINE)
     assert set(directives) <= {"code-block", "toctree"}
 
 
 def test_the_deployment_guide_links_to_every_file():
-    page = (ROOT / "docs/howto/deploy.md").read_text("utf-8")
+    page = (ROOT / "docs/production.md").read_text("utf-8")
     files = {each for each in (ROOT / "deploy").rglob("*") if each.is_file()}
-    linked = {ROOT / each for each in re.findall(r"\]\(\.\./\.\./(deploy/[^)]+)\)", page)}
+    linked = {ROOT / each for each in re.findall(r"\]\(\.\./(deploy/[^)]+)\)", page)}
     assert linked == files - {ROOT / "deploy/Dockerfile.dockerignore"}

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pages import CELERY_APP
+from tests.support.pages import CELERY_APP, set_up
 from tests.support.small_project import SETTINGS, small_project
 from tests.support.smtp import HAS_MAILERS, SmtpServer
 
@@ -86,7 +86,8 @@ def test_the_page_on_incoming_webhooks_without_aiohttp(tmp_path, no_forks):
     files, _ = read("receive-webhooks.md")
     with small_project(tmp_path, "sqlite") as project:
         project.env["STRIPE_WEBHOOK_SECRET"] = "whsec_example"
-        start = "import sys; sys.modules['aiohttp'] = None\nINSTALLED_APPS = ['shop']\n"
+        start = "import sys; sys.modules['aiohttp'] = None\n"
+        start += "INSTALLED_APPS = ['django_outbox.encryption', 'shop']\n" + set_up()
         files["settings.py"] = SETTINGS + start + files["settings.py"] + COURIER
         files["urls.py"] += 'urlpatterns.append(path("courier/", webhook_view("courier")))\n'
         for name, text in {**files, "shop/models.py": PAYMENT, "shop/app.py": CELERY_APP}.items():

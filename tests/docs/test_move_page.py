@@ -12,13 +12,14 @@ import pytest
 from pika.exceptions import ChannelClosedByBroker
 
 from tests.support.children import python_path
-from tests.support.pages import Reader, section
+from tests.support.pages import Reader, section, set_up
 from tests.support.pypi import DJANGO_CELERY_OUTBOX, pypi_packages
 from tests.support.rabbitmq import Broker, Node
 from tests.support.small_project import own_database
 from tests.support.threads import wait_until
 
 PAGE = "howto/move-from-another-outbox.md"
+SET_UP = f"```{{code-block}} python\n:caption: shop/settings.py (at the end)\n\n{set_up()}```\n"
 #: One of them brings a package of the name ``tests``.
 DJANGO_OUTBOX_PATTERN = (
     "django-outbox-pattern==3.2.1",
@@ -48,7 +49,6 @@ import environ
 
 env = environ.Env()
 DATABASES = {"default": env.db_url("DATABASE_URL")}
-OUTBOX = {}
 INSTALLED_APPS += ["shop"]
 ```
 """
@@ -125,11 +125,11 @@ def test_calls_of_tasks_that_wait_in_django_celery_outbox_arrive_once(
             "PYTHONPATH": python_path(pypi_packages(*DJANGO_CELERY_OUTBOX)),
         },
     )
-    reader.do(PROJECT.replace("OUTBOX = {}", 'OUTBOX = {"CELERY": {}}') + CALLS + CALL % (1, 2))
+    reader.do(PROJECT + CALLS + CALL % (1, 2))
     page, _, end = section(PAGE, "From django-celery-outbox").partition(
         "When `celery_outbox_stats`"
     )
-    reader.do(page + CALL % (3, 4))
+    reader.do(SET_UP + page + CALL % (3, 4))
     waiting = "SELECT count(*) FROM celery_outbox"
     with psycopg.connect(database_url, autocommit=True) as database:
         assert database.execute(waiting).fetchone() == (2,)
@@ -209,7 +209,7 @@ def test_events_that_wait_in_django_outbox_pattern_are_taken_over_and_reach_its_
         reader.running(subscribe),
     ):
         wait_until(lambda: has_queue(rabbitmq_node.broker, "shipping"), "it listens")
-        reader.do(section(PAGE, "From django-outbox-pattern, or a table of your own"))
+        reader.do(SET_UP + section(PAGE, "From django-outbox-pattern, or a table of your own"))
         reader.do(ORDER % "A-3" + RELAY)
         sent = "SELECT count(*) FROM django_outbox_outboxmessage WHERE message_id::text IN (SELECT msg_id FROM received)"
         wait_until(lambda: database.execute(sent).fetchone() == (3,), "all have arrived")

@@ -1,35 +1,78 @@
-"""A guide's settings can be pasted below those of the README."""
+"""The set-up is written once, and following one page never undoes another."""
 
 import re
 
 import pytest
 
-from tests.support.pages import DOCS
+from django_outbox.conf import outbox_settings, settings_problems
+from tests.support.pages import DOCS, set_up, set_up_keys
 
-BLOCK = re.compile(r"^```(?:\{code-block\} )?python\n(?::caption:.*?\n)?(.*?)^```", re.M | re.S)
-SETS_UP = re.compile(r"^ *(OUTBOX =|OUTBOX\[.PUBLISHERS.\] =|INSTALLED_APPS \+=)", re.M)
-#: These guides start from projects without the package.
-OTHER_PROJECTS = {"celery-project.md", "durable-tasks.md", "share-events.md"}
+BLOCK = re.compile(r"^```(?:\{code-block\} )?python\n(?::caption:.*?\n\n)?(.*?)^```", re.M | re.S)
+CHANGES = re.compile(r"^ *(OUTBOX\w*(?: =|\[|\.)|INSTALLED_APPS \+=)", re.M)
+ASSIGNS = re.compile(r"^ *OUTBOX(_ENCRYPTION)? =", re.M)
+#: These pages create new projects.
+OTHER_PROJECTS = {"share-events", "tutorial"}
+#: The values that a page exists to replace.
+REPLACED = {"kms": [f"/OUTBOX_ENCRYPTION/KEYRINGS/{ring}" for ring in ("default", "index")]}
 
 
 def settings_in(page):
-    return [code for code in BLOCK.findall(page.read_text("utf-8")) if SETS_UP.search(code)]
+    blocks = BLOCK.findall(page.read_text("utf-8"))
+    # A block that imports the settings is a separate module for tests.
+    return [code for code in blocks if CHANGES.search(code) and "settings import *" not in code]
 
 
-@pytest.mark.parametrize(
-    "code",
-    [
-        pytest.param(code, id=page.stem)
-        for page in sorted(DOCS.glob("howto/*.md"))
-        if page.name not in OTHER_PROJECTS
-        for code in settings_in(page)
-    ],
-)
-def test_the_celery_app_stays_and_no_app_is_installed_twice(code, monkeypatch, tmp_path):
-    for variable in re.findall(r'env[.\w]*\("(\w+)"\)', code):
-        monkeypatch.setenv(variable, "example")
+README = settings_in(DOCS.parent / "README.md")
+PAGES = {
+    page.stem: "".join(blocks)
+    for page in sorted(DOCS.rglob("*.md"))
+    if page.stem not in {"start", *OTHER_PROJECTS} and (blocks := settings_in(page))
+}
+PAGES["django-tasks"] = PAGES["rabbitmq"] + PAGES["django-tasks"]  # Its queue needs the broker.
+
+
+@pytest.fixture
+def paste(monkeypatch, tmp_path):
+    for variable in re.findall(r'environ\["(\w+)"\]', "".join(PAGES.values())):
+        monkeypatch.setenv(variable, "amqp://example")
     monkeypatch.setattr("django.conf.global_settings.STORAGES", {})  # A guide adds to it.
-    names = {"INSTALLED_APPS": [], "BASE_DIR": tmp_path, "CELERY_BROKER_URL": "memory://"}
-    exec("".join([*settings_in(DOCS.parent / "README.md"), code]), names)
-    assert names["OUTBOX"]["CELERY"]["APP"] == "shop.celery:app"
-    assert len(set(names["INSTALLED_APPS"])) == len(names["INSTALLED_APPS"])
+
+    def paste(*pages):
+        names = {"INSTALLED_APPS": [], "DATABASES": {"default": {}}, "DEBUG": True}
+        names |= {"BASE_DIR": tmp_path, "CELERY_BROKER_URL": "amqp://example"}
+        exec("".join([*README, *(PAGES[page] for page in pages)]), names)
+        assert len(set(names["INSTALLED_APPS"])) == len(names["INSTALLED_APPS"])
+        return {name: value for name, value in names.items() if name.startswith("OUTBOX")}
+
+    return paste
+
+
+def undone(before, after, path=""):
+    """Return the paths of the values that were removed or replaced."""
+    if isinstance(before, dict) and isinstance(after, dict):
+        return [it for key in before for it in undone(before[key], after.get(key), f"{path}/{key}")]
+    if isinstance(before, list) and isinstance(after, list):
+        return [path for each in before if each not in after]
+    return [] if before == after else [path]
+
+
+def test_only_the_set_up_assigns_the_settings_and_the_readme_repeats_it():
+    assert [page for page, code in PAGES.items() if ASSIGNS.search(code)] == []
+    repeated = [code.partition("\n")[2] for code in README if ASSIGNS.search(code)]
+    assert repeated == [set_up(celery=True), set_up_keys()]
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_a_page_only_adds_to_the_readme_and_to_any_other_page(page, paste):
+    for earlier in PAGES.keys() - {page}:
+        assert undone(paste(earlier), paste(earlier, page)) == REPLACED.get(page, []), earlier
+
+
+@pytest.mark.parametrize("page", sorted(PAGES.keys() - {"several-databases"}))
+def test_the_settings_are_valid_and_the_readme_still_gets_its_event(page, paste, settings):
+    pages = ["kafka", page] if page == "debezium" else [page]
+    settings.OUTBOX = paste(*pages)["OUTBOX"]
+    assert settings_problems() == []
+    [alias] = outbox_settings().routes.route_for("invoice.issued").publishers
+    tasks = settings.OUTBOX["PUBLISHERS"][alias].get("TASKS")
+    assert alias == "default" or tasks == {"invoice.*": "ledger.book_invoice"}

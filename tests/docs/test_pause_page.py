@@ -3,7 +3,6 @@
 import io
 import re
 import shlex
-from pathlib import Path
 
 import pytest
 from django.core.management import call_command
@@ -12,9 +11,9 @@ from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.operations.pauses import active_pauses
 from tests.support.deliveries import SETTINGS, book, booked, consume, send
+from tests.support.pages import section
 
-TEXT = (Path(__file__).parents[2] / "docs/howto/pause.md").read_text()
-PAGE = TEXT.partition("## Stop a running handler")[0]
+PAGE = section("recovery.md", "Pause work")
 
 
 @pytest.mark.slow

@@ -17,25 +17,25 @@ from django_outbox.consumers.registry import isolated_registry
 from django_outbox.messages.amqp import HEADERS_BYTES, bucket_of, header_problem
 from django_outbox.messages.cloudevents import ATTRIBUTES, PREFIXES
 from django_outbox.publishers.rabbitmq import RabbitMQPublisher
+from tests.support.pages import set_up
 
 ROOT = Path(__file__).parents[2]
-HOWTO = (ROOT / "docs/howto/rabbitmq.md").read_text("utf-8")
-REFERENCE = (ROOT / "docs/reference/rabbitmq.md").read_text("utf-8")
+PAGE = (ROOT / "docs/howto/rabbitmq.md").read_text("utf-8")
 WIRE = (ROOT / "docs/reference/wire-format.md").read_text("utf-8")
-OF_PUBLISHER = REFERENCE.partition("## Publisher options")[2].partition("\n#")[0]
+OF_PUBLISHER = PAGE.partition("## Publisher options")[2].partition("\n#")[0]
 ROWS = dict(re.findall(r"^\| `([A-Z_]+)` \| ([^|]+) \|", OF_PUBLISHER, re.MULTILINE))
 
 
 def test_the_first_screen_has_valid_settings_and_every_command(settings, monkeypatch):
-    screen = "\n".join(HOWTO.splitlines()[:45])
+    screen = "\n".join(PAGE.splitlines()[:45])
     monkeypatch.setenv("OUTBOX_BROKER_URL", "amqp://mq.example.com/billing")
-    shown = {"INSTALLED_APPS": [], "OUTBOX": {}}
-    exec(re.findall(r"```python\n(.*?)```", screen, re.DOTALL)[0], shown)
+    shown = {"INSTALLED_APPS": []}
+    exec(set_up() + re.findall(r"```python\n(.*?)```", screen, re.DOTALL)[0], shown)
     settings.OUTBOX = shown["OUTBOX"]
     with isolated_registry():
-        consumer("invoice.issued", name="ledger.invoices")(lambda message: None)
+        consumer("payment.received", name="ledger.payments")(lambda message: None)
         assert settings_problems() == []
-        assert topology().work_queue("ledger").patterns == ("invoice.issued",)
+        assert topology().work_queue("ledger").patterns == ("payment.received",)
     commands = re.findall(r"manage.py (\w+)", screen)
     assert commands == ["migrate", "outbox_topology", "outbox_relay", "outbox_consume"]
 
@@ -54,12 +54,12 @@ def test_the_defaults_are_the_real_ones(key):
 def test_the_longest_publish_is_the_one_that_is_promised():
     publisher = RabbitMQPublisher("default", {"URL": "amqp://mq", "EXCHANGE": "events"})
     assert publisher._options.longest_publish == 29
-    assert "29 s" in REFERENCE
+    assert "29 s" in PAGE
     assert f"{DEFAULT_CONFIRM_TIMEOUT.total_seconds():.0f} s" in ROWS["CONFIRM_TIMEOUT"]
 
 
 def test_the_urls_shown_can_be_read():
-    shown = re.findall(r"amqps?://[\w.:@/%-]+[\w]", HOWTO + REFERENCE)
+    shown = re.findall(r"amqps?://[\w.:@/%-]+[\w]", PAGE)
     assert len(shown) >= 3
     for url in shown:
         assert read_connection_options({"URL": url.replace(":port", "")}, "X")[1] == [], url

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.pages import set_up
 from tests.support.small_project import SETTINGS, small_project
 from tests.support.tasks import PACKAGE
 
@@ -36,7 +37,7 @@ ScheduleTiming.objects.filter(name="sales-report").update(next_due=F("next_due")
 @pytest.mark.thorough
 def test_the_schedules_are_discovered_and_their_tests_pass(tmp_path):
     with small_project(tmp_path, "sqlite") as project:
-        settings = SETTINGS + "INSTALLED_APPS = []\nOUTBOX = {}\n"
+        settings = SETTINGS + "INSTALLED_APPS = []\n" + set_up()
         files = {"shop/settings.py": settings, "shop/tests.py": TESTS}
         for path, text in FILES:
             files[path] = files.get(path, "") + text.replace("django.tasks", PACKAGE)

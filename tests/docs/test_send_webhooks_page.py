@@ -10,17 +10,16 @@ from django_outbox import webhooks
 from django_outbox.webhooks.conf import WebhookSettings, webhook_settings
 from django_outbox.webhooks.outgoing.policy import ErrorClass
 from tests.support.children import python_path
-from tests.support.pages import DOCS, Reader, section
+from tests.support.pages import DOCS, Reader, section, set_up
 from tests.support.ports import free_port
 from tests.support.threads import wait_until
 
-PAGE = "reference/webhooks.md"
+PAGE = "howto/send-webhooks.md"
 SOURCE = "".join(path.read_text("utf-8") for path in Path(webhooks.__file__).parent.rglob("*.py"))
 SETTINGS = """
 SECRET_KEY = "x"
 DEBUG = USE_TZ = True
-INSTALLED_APPS = []
-OUTBOX = {}
+INSTALLED_APPS = ["django_outbox.encryption", "shop"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
 OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": "a:primary:8Yl8zn+4Wk3sQ7YxqJq1sPpF0nM3l0Jv9aB2yS5xTtA="}}
 """
@@ -99,11 +98,11 @@ def test_the_how_to(tmp_path):
     for package in ("mysite", "shop"):
         (tmp_path / package).mkdir()
         (tmp_path / package / "__init__.py").touch()
-    (tmp_path / "mysite/settings.py").write_text(SETTINGS)
+    (tmp_path / "mysite/settings.py").write_text(f"{SETTINGS}\n{set_up()}")
     (tmp_path / "manage.py").write_text(MANAGE)
     env = {"DJANGO_SETTINGS_MODULE": "mysite.settings", "PYTHONPATH": python_path(DOCS.parent)}
     reader = Reader(tmp_path, env)
-    blocks = reader.do((DOCS / "howto/send-webhooks.md").read_text("utf-8"))
+    blocks = reader.do((DOCS / PAGE).read_text("utf-8"))
     [verify] = [each.text for each in blocks if "standardwebhooks" in each.text]
     for name, code in {
         "verify.py": verify,

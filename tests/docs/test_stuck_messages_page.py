@@ -21,7 +21,7 @@ from tests.testapp.models import LedgerEntry
 __all__ = ["plant", "workers"]
 
 PAGE = (Path(__file__).parents[2] / "docs/howto/stuck-messages.md").read_text("utf-8")
-RECIPE = (Path(__file__).parents[2] / "docs/howto/requeue.md").read_text("utf-8")
+RECIPE = (Path(__file__).parents[2] / "docs/recovery.md").read_text("utf-8")
 LIST, SHOW, REQUEUE, DISCARD = re.findall(
     r"^\$ python manage.py (outbox_dead_letters.*)$", RECIPE, re.M
 )

@@ -7,7 +7,7 @@ import psycopg
 import pytest
 
 from tests.support import forks
-from tests.support.pages import DOCS, Reader
+from tests.support.pages import Reader, section
 from tests.support.small_project import RUN, SETTINGS, small_project
 from tests.support.tasks import PACKAGE
 from tests.support.threads import wait_until
@@ -107,7 +107,7 @@ def test_each_member_and_each_final_task_takes_effect_once(tmp_path, django_db_b
         project.env["APPS"] = "django_outbox,shop"
         project.write("settings.py", SETTINGS + OUTBOX)
         project.write("shop/prices.py", PRICES)
-        page = (DOCS / "howto/task-groups.md").read_text("utf-8")
+        page = section("howto/django-tasks.md", "Run a task when others have finished")
         Reader(tmp_path).do(page.replace("django.tasks", PACKAGE).replace("minutes=1", "seconds=1"))
         project.write("shop/models.py", (tmp_path / "shop/models.py").read_text() + MODELS)
         project.write("shop/tasks.py", (tmp_path / "shop/tasks.py").read_text() + STEPS)

@@ -4,11 +4,11 @@ import re
 
 import pytest
 
-from tests.support.pages import DOCS
+from tests.support.pages import DOCS, section, set_up
 from tests.support.small_project import SETTINGS, small_project
 from tests.support.tasks import PACKAGE
 
-PAGE = (DOCS / "howto/task-locks-and-deadlines.md").read_text("utf-8")
+PAGE = section("howto/django-tasks.md", "Locks and deadlines")
 GUIDE = (DOCS / "howto/django-tasks.md").read_text("utf-8")
 BACKEND = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)[0]
 FILES = dict(re.findall(r":caption: (\S+).*?\n\n(.*?)```", PAGE, re.DOTALL))
@@ -28,7 +28,7 @@ assert has_expired
 @pytest.mark.thorough
 def test_the_recipe_runs_the_locked_tasks_and_not_the_late_one(tmp_path):
     with small_project(tmp_path, "sqlite") as project:
-        settings = SETTINGS + 'INSTALLED_APPS = ["shop"]\nOUTBOX = {}\n' + BACKEND
+        settings = SETTINGS + 'INSTALLED_APPS = ["shop"]\n' + set_up() + BACKEND
         project.write("settings.py", settings)
         project.write("shop/tasks.py", FILES["shop/tasks.py"].replace("django.tasks", PACKAGE))
         output = project.run("$ migrate", SESSION, *COMMANDS, RESULT)

@@ -59,7 +59,7 @@ def test_the_example_tests_pass_with_the_keys_of_the_page(tmp_path):
         "Test one consumer",
         "Test delayed work",
     )
-    text = "\n".join(section("howto/test-your-code.md", heading) for heading in headings)
+    text = "\n".join(section("testing.md", heading) for heading in headings)
     reader = Reader(tmp_path)
     reader.do(text)
     assert "3 passed" in reader.run(["pytest", "ledger"])

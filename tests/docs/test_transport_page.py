@@ -6,27 +6,27 @@ from importlib import import_module
 
 import pytest
 
-from tests.support.pages import DOCS, Reader
+from tests.support.pages import DOCS, Reader, set_up
 
-PROJECT = """
+PROJECT = f"""
 ```console
 $ django-admin startproject mysite .
 ```
 
-```{code-block} python
+```{{code-block}} python
 :caption: mysite/settings.py (at the end)
 
-INSTALLED_APPS = ["django_outbox", "mysite"]
+INSTALLED_APPS = ["mysite"]
 ROOT_URLCONF = None
-OUTBOX = {}
+{set_up()}
 ```
 
-```{code-block} python
+```{{code-block}} python
 :caption: mysite/consumers.py
 
 from django_outbox.consumers import consumer
 
-@consumer("invoice.issued", name="ledger")
+@consumer("order.placed", name="ledger")
 def book(message):
     print("booked", message.payload["number"])
 ```
@@ -43,20 +43,20 @@ from django.db import transaction
 from django_outbox import enqueue
 
 with transaction.atomic():
-    enqueue("invoice.issued", {"number": 7})
+    enqueue("order.placed", {"number": 7})
 ```
 
 ```console
 $ python manage.py shell -c "import issue"
 $ python manage.py outbox_relay --once
-$ python manage.py outbox_consume --publisher default
+$ python manage.py outbox_consume --publisher redis
 ...booked 7
 ```
 
 ```{code-block} python
 :caption: mysite/settings.py (at the end)
 
-OUTBOX["PUBLISHERS"]["default"]["BACKEND"] = "redis_operations.ManagedPublisher"
+OUTBOX["PUBLISHERS"]["redis"]["BACKEND"] = "redis_operations.ManagedPublisher"
 ```
 
 ```console
@@ -64,7 +64,7 @@ $ python manage.py shell -c "import issue"
 $ python manage.py outbox_relay --once
 $ python manage.py outbox_stats --json
 ..."transport": "redis"...
-$ python manage.py outbox_consume --publisher default
+$ python manage.py outbox_consume --publisher redis
 ...booked 7...
 ```
 """

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.thorough, pytest.mark.timeout(900)]
 
 
 def test_the_tutorial_works_as_it_is_written(tmp_path: Path) -> None:
-    done = Reader(tmp_path, {"DJANGO_SETTINGS_MODULE": "shop.settings"}).follow("tutorial.md")
+    done = Reader(tmp_path, {"DJANGO_SETTINGS_MODULE": "shop.settings"}).follow("howto/tutorial.md")
     assert {"python", "pycon", "console"} == {block.language for block in done}
 
 

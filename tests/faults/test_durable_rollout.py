@@ -1,4 +1,4 @@
-"""The steps of "Turn it on and off under traffic" in docs/howto/durable-tasks.md, with real workers."""
+"""The steps of "Turn it on and off under traffic" in docs/durable-tasks.md, with real workers."""
 
 import re
 import signal

@@ -163,6 +163,22 @@ def section(page: str, heading: str) -> str:
     return text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
 
 
+def opening(page: str) -> str:
+    """Return the text of a page before its first section."""
+    return (DOCS / page).read_text(encoding="utf-8").partition("\n## ")[0]
+
+
+def set_up(*, celery: bool = False) -> str:
+    """Return the settings to which every guide adds, as a reader with or without Celery writes them."""
+    code = next(_blocks(section("start.md", "Set up the outbox"))).text
+    return code if celery else re.sub(r' *"CELERY": .*\n', "", code)
+
+
+def set_up_keys() -> str:
+    """Return the settings for encryption, which read the keys from the environment."""
+    return next(_blocks(section("start.md", "Set up the keys"))).text
+
+
 def _blocks(text: str) -> Iterator[Block]:
     for found in _BLOCK.finditer(text):
         yield Block(found["language"], found["caption"] or "", found["text"])

@@ -33,7 +33,7 @@ class KombuTaskSender:
     """Sends task messages through kombu one at a time, and treats each completed send as confirmed.
 
     Brokers such as Redis offer no stronger confirmation. If they crash, they lose the messages that
-    they have not written to disk. See docs/reference/celery-messages.md.
+    they have not written to disk. See docs/howto/celery-publisher.md.
     """
 
     def __init__(self, app: Celery, timeout: float) -> None:

@@ -257,7 +257,7 @@ if hasattr(os, "register_at_fork"):
 class RabbitMQPublisher(ConfirmingPublisher):
     """Publishes outbox messages to a RabbitMQ topic exchange.
 
-    Its options are described in docs/reference/rabbitmq.md.
+    Its options are described in docs/howto/rabbitmq.md.
     """
 
     outbox_broker: ClassVar[str] = "django_outbox.brokers.rabbitmq.broker.RabbitMQBroker"

@@ -30,7 +30,7 @@ from tests.support.threads import elsewhere, wait_until
 
 __all__ = ["plant"]
 
-PAGE = (Path(__file__).parents[3] / "docs/reference/rabbitmq.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/howto/rabbitmq.md").read_text("utf-8")
 ROWS = re.findall(r"^\| `(outbox_\w+)`.*?\|(.*?)\|(.*?)\|(.*?)\|$", PAGE, re.MULTILINE)
 RIGHTS = {command: cells for command, *cells in ROWS}
 

@@ -26,7 +26,7 @@ from django_outbox.publishers.registry import all_brokers, is_own_transport, pub
 
 _CURE: Final = (
     "set OUTBOX['CELERY']['APP'], call add_periodic_tasks(app), give each consumer task its topics,"
-    " and remove the CeleryPublisher. See docs/howto/celery.md."
+    " and remove the CeleryPublisher. See docs/howto/celery-publisher.md."
 )
 
 
@@ -367,7 +367,7 @@ def repeated_on_sqs(task: str, others: int) -> checks.Warning:
 def invalid_task(task: str, problem: str) -> checks.Warning:
     return checks.Warning(
         f"The consumer task {task!r} cannot handle any event, because an option is invalid: {problem}",
-        hint="Correct the task's options. See docs/reference/celery.md.",
+        hint="Correct the task's options. See docs/consumers.md.",
         id="django_outbox.W201",
     )
 

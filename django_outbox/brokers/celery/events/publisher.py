@@ -311,7 +311,7 @@ class TaskPublisher(ABC):
 
 
 class CeleryPublisher(TaskPublisher):
-    """Publishes each event as a Celery task message. See docs/reference/celery-messages.md."""
+    """Publishes each event as a Celery task message. See docs/howto/celery-publisher.md."""
 
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
         """Parse the options, and raise ``ImproperlyConfiguredOutbox`` listing any invalid ones."""

@@ -1,0 +1,95 @@
+"""The core pages, followed in one project on MariaDB and RabbitMQ."""
+
+import re
+
+import pytest
+
+from tests.docs.celery_project_page import (
+    ENTRIES,
+    enqueue,
+    follow_the_page,
+    project,
+    wait_for_entries,
+)
+from tests.support.pages import opening, section
+
+__all__ = ["project"]
+
+pytestmark = [
+    pytest.mark.thorough,
+    pytest.mark.timeout(600),
+    pytest.mark.parametrize("project", ["rabbitmq+mysql"], indirect=True),
+]
+
+RECIPE, PROCESSES = section("relay.md", "Send events through RabbitMQ to a Celery task").split(
+    "Then start the relay"
+)
+RELAY, WORKER, REMOVE = re.findall(r"^\$ (.+)", PROCESSES, re.MULTILINE)
+DESTROYING, PRUNING = section("encryption.md", "Disable or destroy a key").split("\n### ")
+[DESTROY] = re.findall(r"^\$ (.+)", DESTROYING, re.MULTILINE)
+NO_WAIT = "from django_outbox.encryption import rotation\nrotation.NOTICED_AFTER = 0\n"
+A_MINUTE_PASSES = """
+UPDATE django_outbox_outboxmessage
+SET created_at = created_at - INTERVAL 1 MINUTE, available_at = available_at - INTERVAL 1 MINUTE,
+    published_at = published_at - INTERVAL 1 MINUTE
+"""
+CHECK = "python manage.py check --deploy --tag django_outbox"
+
+
+def test_an_invoice_goes_through_rabbitmq_and_outlives_its_first_key(project, rabbitmq):
+    issuing, searching = follow_the_page(project).split("A moment later")
+    project.reader.do(opening("durable-tasks.md") + RECIPE)
+    assert "no issues" in project.run(CHECK)
+
+    # No worker is running yet, so only the command can publish the event and its duplicate.
+    project.start("relay", RELAY)
+    project.reader.do(issuing)
+    published = "SELECT id FROM django_outbox_outboxmessage WHERE status = 'published'"
+    project.wait_until(lambda: project.query(published), "the event is published")
+    project.stop("relay")
+    project.run("python manage.py outbox_replay --all && python manage.py outbox_relay --once")
+    rabbitmq.disconnect()  # The connection has been idle.
+    assert rabbitmq.count("invoices") == 2
+    project.start("worker", f"{WORKER} -c 1 -l info")
+    project.wait_until(lambda: "'duplicate'" in project.log("worker"), "the duplicate is skipped")
+    project.reader.do(searching)
+    assert project.query(ENTRIES) == ["A-1"]
+    project.run(REMOVE)
+    assert "no issues" in project.run(f"{CHECK} --database default")
+    assert "Problems" not in project.run("python manage.py outbox_stats")
+    project.stop("worker")
+
+    project.reader.do(section("encryption.md", "Rotate keys"))
+    assert "django_outbox.outboxmessage.payload" in project.run(DESTROY, fails=True)
+    project.query(A_MINUTE_PASSES)
+    project.append("billing/events.py", NO_WAIT)
+    project.reader.do(PRUNING.replace(DESTROY, f"{DESTROY} > destroyed"))
+    entry = (project.directory / "destroyed").read_text().split()[-1]
+    assert entry.startswith("2026a:destroyed:")
+    _, new = project.reader.env["OUTBOX_KEYRING"].split()
+    project.reader.env["OUTBOX_KEYRING"] = f"{entry} {new}"
+    project.run("python manage.py outbox_keys status")
+    project.reader.do(searching)
+    project.start("worker", f"{WORKER} -c 1")
+    project.python(enqueue("A-2"))
+    wait_for_entries(project, ["A-2"])
+
+
+def test_the_checks_name_only_a_task_that_the_recipe_does_not_reach(project):
+    renamed = 'consumer_name="ledger.book", topics='
+    follow_the_page(project, lambda text: text.replace("topics=", renamed))
+    project.reader.do(RECIPE)
+    project.append("shop/settings.py", 'fallback = OUTBOX["ROUTES"].pop()\n')
+    assert "no issues" in project.run(CHECK)
+
+    project.append("shop/settings.py", 'OUTBOX["ROUTES"].append(fallback)\n')
+    project.append(
+        "ledger/tasks.py", re.findall(r"```python\n(.*?)```", opening("retries.md"), re.S)[0]
+    )
+    [warning] = re.findall(r"W018.*", project.run(CHECK))
+    assert "'tax_office.report'" in warning
+
+    project.append(
+        "shop/settings.py", 'OUTBOX["ROUTES"][0][1]["publisher"] = ["default", "invoices"]\n'
+    )
+    assert "no issues" in project.run(CHECK)
