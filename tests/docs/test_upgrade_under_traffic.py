@@ -7,6 +7,7 @@ import pytest
 from tests.support import services
 from tests.support.busy_shop import Deployment, busy_shop
 from tests.support.previous_release import (
+    BEFORE_DURABLE_TASKS,
     OLDER_RELEASE,
     RELEASE,
     ROOT,
@@ -90,6 +91,17 @@ options = {"topics": ["invoice.*"]} if settings.STEP >= 2 else {}
 @shared_task(base=EventTask, bind=True, name="ledger.book_invoice", **options)
 def book_invoice(self, message):
     book(message)
+"""
+BOOKING_IN_A_TASK = """
+from types import SimpleNamespace
+from shop import booking
+
+@shared_task(atomic=True, autoretry_for=[RuntimeError], default_retry_delay=1)
+def book_later(payload):
+    booking.book(SimpleNamespace(payload=payload))
+
+def book(message):
+    book_later.delay(dict(message.payload))
 """
 DURABLE_SETTINGS = """
 if DEPLOYMENT.startswith("new"):
@@ -204,6 +216,22 @@ def test_old_and_new_celery_workers_share_one_queue(broker, request, shop, relea
         assert "unregistered task" not in log
 
 
+@pytest.mark.parametrize(
+    ("broker", "vendor"),
+    [("redis_server", "postgresql"), pytest.param("rabbitmq", "mysql", marks=pytest.mark.deep)],
+)
+def test_each_durable_call_runs_once(broker, request, shop, release, commit):
+    url = request.getfixturevalue(broker).url
+    install_celery(shop, url, release, 5, 'OUTBOX["CELERY"]["DURABLE"] = ["#"]', BOOKING_IN_A_TASK)
+
+    upgrade_and_roll_back(shop, release, commit)
+
+    shop.assert_booked_once()
+    calls = "SELECT DISTINCT status FROM django_outbox_delivery WHERE topic LIKE 'durable-task.%'"
+    shop.wait(lambda: shop.query(calls) == [("done",)], "all calls are done")
+
+
+@pytest.mark.parametrize("commit", [BEFORE_DURABLE_TASKS])
 def test_durable_calls_that_a_rollback_leaves_behind_run_after_the_next_upgrade(
     redis_server, shop, release
 ):
@@ -227,7 +255,7 @@ def test_durable_calls_that_a_rollback_leaves_behind_run_after_the_next_upgrade(
     wait_for_calls(*left_behind)
 
     shop.deploy(old)
-    shop.run(new, *rollback_commands(RELEASE))
+    shop.run(new, "$ migrate django_outbox 0028")
     shop.run(old, MAKE_CALLS_DUE, "$ migrate", "$ outbox_prune")
     shop.wait_for_traffic()
     wait_for_calls(*left_behind)

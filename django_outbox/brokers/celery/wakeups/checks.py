@@ -69,7 +69,7 @@ def check_without_setting(app: Any) -> Iterator[CheckMessage]:
     for name, task in sorted(app.tasks.items()):
         if getattr(task, "topics", None):
             problem = "has topics, but OUTBOX['CELERY']['APP'] is not set"
-            yield no_events(name, problem, 'Add OUTBOX = {"CELERY": {"APP": "shop.celery:app"}}.')
+            yield no_events(name, problem, 'Add "CELERY": {"APP": "shop.celery:app"} to OUTBOX.')
 
 
 def _has_celery_publisher() -> bool:
