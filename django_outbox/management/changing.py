@@ -22,8 +22,7 @@ from django_outbox.management.arguments import (
     not_empty,
 )
 from django_outbox.management.dead_deliveries import order_warning, requeue_warnings
-from django_outbox.messages.routing import TASK_CONSUMERS
-from django_outbox.models import Destination, DestinationKind, Status
+from django_outbox.models import Destination, Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
 from django_outbox.operations.messages.changes import DISCARD, REQUEUE, RESTORE, Action, Changed
@@ -52,10 +51,9 @@ class ChangingCommand(ActionCommand):
             type=not_empty,
             metavar="NAME",
             help="Change this consumer's deliveries on the database transport, instead of outbox"
-            " messages. With --task, it is not needed. The name django-tasks selects the calls of all"
-            " Django tasks, and celery-tasks those of all durable tasks."
-            " For a publisher of a route with"
-            " several, it is publisher:ALIAS.",
+            " messages. For Django tasks, the name is django-tasks, and for durable tasks celery-tasks."
+            " To include a task's calls that are still in the outbox, use --task without this option."
+            " For a publisher of a route with several, it is publisher:ALIAS.",
         )
 
     def run(self, selection: Selection, progress: ProgressLine, options: dict[str, Any]) -> None:
@@ -66,9 +64,18 @@ class ChangingCommand(ActionCommand):
             if self.action is REQUEUE and (overtaken := count_overtaken(selection.messages())):
                 self.stdout.write(order_warning(overtaken))
             super().run(selection, progress, options)
+            if self.action is RESTORE:
+                self.stdout.write(
+                    "In the outbox, only the calls of tasks can be restored. The discard of an event"
+                    " or a mail that was never published is final."
+                )
             return
         selected = SelectedDeliveries(self.action, selection, destinations)
         calls = self._in_outbox(selection, destinations[0], options)
+        if calls and options["consumer"] and self.action is not RESTORE:
+            # Scripts rely on --consumer to leave scheduled and paused calls alone.
+            self._mention_calls(calls)
+            calls = None
         which, logged = f"({selection.describe()})", described(selection)
         if options["task"] and not options["topic"]:
             which = f"of {', '.join(options['task'])} ({replace(selection, topics=()).describe()})"
@@ -117,13 +124,13 @@ class ChangingCommand(ActionCommand):
         """Return the consumers or the publisher whose deliveries the options select."""
         if options["consumer"] is not None:
             return [consumer_named(options["consumer"].strip())]
-        return list(filter(_runs_tasks, operable_destinations())) if options["task"] else []
+        return [it for it in operable_destinations() if it.runs_tasks] if options["task"] else []
 
     def _in_outbox(
         self, selection: Selection, destination: Destination, options: dict[str, Any]
     ) -> Search | None:
         """Return a search for the selected calls without a delivery, or None unless tasks are selected."""
-        if not _runs_tasks(destination):
+        if not destination.runs_tasks:
             return None
         own = is_call(destination.name) if options["consumer"] else Q()
         return selection.search(self.action.takes, own, is_tried=self.action.is_for_tried)
@@ -145,6 +152,13 @@ class ChangingCommand(ActionCommand):
             self.stdout.write(line)
         if running := selected.running():
             self.stdout.write(f"Would skip {_in_words(running, calls)} that a handler is running.")
+
+    def _mention_calls(self, calls: Search) -> None:
+        if number := sum(len(batch.matches) for batch in calls.batches()):
+            self.stdout.write(
+                f"Calls in the outbox that also match: {number:,}. This command does not change them."
+                f" To {self.action.name} them, run it again without --consumer, and with --task NAME."
+            )
 
     def _mention_deliveries(self, selection: Selection) -> None:
         """Say which deliveries match the same filters, because their messages count as published."""
@@ -174,10 +188,6 @@ class ChangingCommand(ActionCommand):
                     f"Dead deliveries that also match: {number:,}. This command does not change them."
                     f" Run outbox_dead_letters --{self.action.name} with the same filters."
                 )
-
-
-def _runs_tasks(destination: Destination) -> bool:
-    return destination.kind == DestinationKind.CONSUMER and destination.name in TASK_CONSUMERS
 
 
 def _in_words(number: int, calls: Search | None) -> str:

@@ -10,6 +10,7 @@ from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.columns import ExactCharField, UnicodeTextField
 from django_outbox.databases.indexes import VendorIndex
+from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.models.features import DATABASE_FEATURES
 
 
@@ -50,6 +51,11 @@ class Destination(models.Model):
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"
+
+    @property
+    def runs_tasks(self) -> bool:
+        """Whether it is the consumer of all Django tasks, or that of all durable tasks."""
+        return self.kind == DestinationKind.CONSUMER and self.name in TASK_CONSUMERS
 
 
 class DeliveryStatus(models.TextChoices):

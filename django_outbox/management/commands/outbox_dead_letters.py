@@ -208,10 +208,12 @@ class Command(OutboxCommand):
             return ()
         groups = fault_groups(stores.deliveries.everywhere(selection, queues))
         is_detailed = options["verbosity"] > 1 or bool(options["queue"] or selection.aggregate_id)
-        if groups:
-            self._write(lines(dead_deliveries.table(groups, is_complete=is_detailed)))
+        if not groups:
+            return queues
+        self._write(lines(dead_deliveries.table(groups, is_complete=is_detailed)))
         if is_detailed or len({each.name for each in groups}) <= _NAMED:
-            return () if groups else queues
+            self._write(lines(["", "The same deliveries with their ids, by --queue:"]))
+            return ()
         self._write("To list the messages of a consumer, add --queue NAME.")
         return queues
 

@@ -114,11 +114,11 @@ def test_discarding_a_dead_event_leaves_it_to_its_other_consumers(operator, is_t
 
 
 @on_every_database
-@pytest.mark.parametrize("way", ["admin", "", "--consumer celery-tasks"])
+@pytest.mark.parametrize("way", ["admin", "command"])
 def test_a_backlog_is_discarded_and_restored(operator, calls, way):
     Delivery.objects.running().delete()
     others = delivered("shop.mail.other") + in_outbox("shop.mail.other")
-    before, task = listed(operator), ["--task", "shop.mail", *way.split()]
+    before, task = listed(operator), ["--task", "shop.mail"]
     if way == "admin":
         form = {"filters": operator.get(TASK).context["backlog_filters"]}
         assert act(operator, "act/discard/", form).number == 7
@@ -132,6 +132,26 @@ def test_a_backlog_is_discarded_and_restored(operator, calls, way):
     else:
         assert " 7 calls" in run("outbox_requeue", *task, "--status", "discarded")
     assert listed(operator) == before | dict.fromkeys(calls["paused"] + calls["retrying"], "ready")
+
+
+@pytest.mark.parametrize("which", ["--all", "--task=shop.mail"])
+def test_a_consumers_discard_leaves_the_calls_in_the_outbox_and_counts_them(operator, which):
+    due = delivered()
+    in_outbox(number=2, available_at=timezone.now() + HOUR)
+    in_outbox(is_paused=True)
+    said = run("outbox_discard", "--consumer=celery-tasks", "--status=pending", which)
+    assert "also match: 3." in said
+    assert "Discarded 1 delivery" in said
+    assert list(listed(operator, "state=discarded")) == due
+    run("outbox_discard", "--task=shop.mail", "--status=pending")
+    assert " 4 calls" in run(
+        "outbox_requeue", "--consumer=celery-tasks", "--status=discarded", which
+    )
+
+
+def test_the_command_says_why_it_does_not_restore_an_event():
+    make("discarded")
+    assert "is final" in run("outbox_requeue", "--all", "--status=discarded")
 
 
 def test_one_discard_is_undone_and_no_call_runs_twice(durable):
@@ -196,3 +216,12 @@ def test_the_commands_count_interrupted_calls(command):
     delivered(number=2, status="dead", last_cause="crashed")
     delivered(status="dead", last_cause="raised")
     assert "selection: 2." in run(*command.split(), "--task", "shop.mail", "--dry-run")
+    said = run(*command.split(), "--task", "shop.mail")
+    assert said.index("selection: 2.") < said.index("Requeued 3")
+
+
+def test_the_list_of_dead_letters_says_that_it_repeats_the_summary():
+    [call] = delivered(status="dead")
+    summary, details = run("outbox_dead_letters").split("The same deliveries")
+    assert "task shop.mail" in summary
+    assert str(call.message_id) in details
