@@ -116,7 +116,7 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
     ]
     related = _related(steps, step, reader)
     context: dict[str, Any] = {
-        "title": f"{step.label} {name}",
+        "title": step.label if step.runs_tasks else f"{step.label} {name}",
         "subject": step,
         "patterns": patterns,
         "problems": [

@@ -34,9 +34,9 @@ from django_outbox.operations.messages.outcomes import Outcome, has_delivery, ha
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.messages.story import running_time
-from django_outbox.operations.messages.task_names import task_of
+from django_outbox.operations.messages.task_names import all_calls_of, task_of
 from django_outbox.operations.monitoring.figures import COUNTED, Count
-from django_outbox.operations.monitoring.tallies import LABELS, TASK
+from django_outbox.operations.monitoring.tallies import LABELS, TASK, due_since
 
 #: The number of deliveries on one page.
 PER_PAGE = 50
@@ -190,6 +190,9 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
     blocking = blockers(links, found)
     events = events_of(admin, request, (each.message_id for each in found))
     heading, column = _TIMES.get(state, _CREATED)
+    times = {each.pk: getattr(each, column) for each in found}
+    if state == "due" and _has_calls(step):
+        times |= Delivery.objects.using(rows.db).filter(pk__in=times).values_list("pk", due_since())
     group = next((it for it in groups if (it.state, it.fault.key) == (state, key)), None)
     figure = step.figures.get(state)
     total = figure and figure.count
@@ -218,7 +221,7 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
                 "delivery": each,
                 "title": task_of(each.topic) or each.topic,
                 "url": links.message(each.message_id),
-                "at": getattr(each, column),
+                "at": times[each.pk],
                 "event": events.get(each.message_id),
                 "fault": Fault.parse(each.fault),
                 "blocker": blocking.get(each.pk),
@@ -244,9 +247,9 @@ def _calls_in_outbox(
     admin: MessagesAdmin, request: HttpRequest, step: Step, state: str
 ) -> QuerySet[Any] | None:
     """Return a task's calls in this list that have no delivery, or None if there are none."""
-    if step.kind != TASK or state not in WITH_OUTBOX:
+    if not _has_calls(step) or state not in WITH_OUTBOX:
         return None
-    selection = Selection(state=WITH_OUTBOX[state], task=step.name)
+    selection = replace(_calls_of(step), state=WITH_OUTBOX[state])
     rows = selection.messages(admin.get_queryset(request)).order_by(*selection.index_order)
     if state == "discarded":  # A cancelled call may have a delivery, which is already listed.
         rows = rows.filter(~has_delivery(Q()))
@@ -264,8 +267,18 @@ def _line_of_call(links: Links, call: Any, state: str) -> dict[str, Any]:
     }
 
 
-def _filters(task: Step, outcome: str) -> str:
-    return query_string(Selection(outcome=Outcome(outcome), task=task.name))
+def _has_calls(step: Step) -> bool:
+    return step.kind == TASK or step.runs_tasks
+
+
+def _calls_of(step: Step) -> Selection:
+    if step.runs_tasks:
+        return Selection(topics=(all_calls_of(step.name),))
+    return Selection(task=step.name)
+
+
+def _filters(step: Step, outcome: str) -> str:
+    return query_string(replace(_calls_of(step), outcome=Outcome(outcome)))
 
 
 def _has_backlog(step: Step) -> bool:

@@ -23,6 +23,7 @@ from django_outbox.models import (
     RelayProcess,
     StoredResponse,
 )
+from django_outbox.models.processes import relay_label
 
 # Relay processes. Each relay updates its own row every few seconds.
 
@@ -30,7 +31,7 @@ from django_outbox.models import (
 class RelayProcessAdmin(ReadOnlyAdmin[RelayProcess]):
     """The admin that lists the relay processes with their status and message counts."""
 
-    list_display = ("name", "is_at_work", "started_at", "seen_at", "topics", "published", "dead")
+    list_display = ("label", "is_at_work", "started_at", "seen_at", "topics", "published", "dead")
     ordering = ("-seen_at",)
     fields = (
         *("name", "is_at_work", "version", "topics", "started_at", "seen_at", "stopped_at"),
@@ -41,6 +42,11 @@ class RelayProcessAdmin(ReadOnlyAdmin[RelayProcess]):
     def get_queryset(self, request: HttpRequest) -> Any:
         """Return the relays from the primary database, annotated with ``is_alive``."""
         return RelayProcess.objects.using(outbox_alias()).with_is_alive()
+
+    @admin.display(description=_("name"), ordering="name")
+    def label(self, relay: RelayProcess) -> str:
+        """Return the relay's name, as the dashboard shows it."""
+        return relay_label(relay.name)
 
     @admin.display(description=_("running"), boolean=True)
     def is_at_work(self, relay: Any) -> bool:

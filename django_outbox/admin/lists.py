@@ -11,11 +11,15 @@ from urllib.parse import urlencode
 from django import forms
 from django.contrib.admin.views.main import ChangeList
 from django.core.exceptions import ValidationError
+from django.db import connections
+from django.db.models import Subquery
 from django.http import HttpRequest, QueryDict
+from django.utils.functional import cached_property
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.admin.badges import note_outcomes
 from django_outbox.causes import CAUSE_LENGTH
+from django_outbox.databases.features import uses_sql
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.logs.times import local
 from django_outbox.messages.routing import form_problem, pattern_regex
@@ -295,6 +299,8 @@ class MessageList(ChangeList):
         if self.found is not None:
             self.queryset = messages
             page = messages.filter(pk__in=list(cast("Keys", page))).order_by("-id")
+            if self.found.looked_to is not None and uses_sql(connections[messages.db]):
+                page = page.annotate(looked_back_to=Subquery(self._last_scanned()[:1]))
         self.result_list = with_state(cast("OutboxMessageQuerySet", page))
         note_outcomes(self.result_list)
 
@@ -322,15 +328,19 @@ class MessageList(ChangeList):
             return ""
         return query_string(self.selection, before=self.found.looked_to)
 
-    @property
+    @cached_property
     def looked_back_to(self) -> datetime | None:
         """Return the creation time of the oldest message that an incomplete search has scanned, or
         None if the search was complete.
         """
         if self.found is None or self.found.looked_to is None:
             return None
-        last = self.root_queryset.filter(pk=self.found.looked_to)
-        return last.values_list("created_at", flat=True).first()
+        with_page = (getattr(each, "looked_back_to", None) for each in self.result_list)
+        return next(with_page, None) or self._last_scanned().first()
+
+    def _last_scanned(self) -> QuerySet[Any, datetime]:
+        last = self.root_queryset.filter(pk=self.found and self.found.looked_to)
+        return last.values_list("created_at", flat=True)
 
     @property
     def tabs(self) -> list[dict[str, Any]]:

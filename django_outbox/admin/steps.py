@@ -37,7 +37,13 @@ from django_outbox.operations.monitoring.figures import Count, Subject
 from django_outbox.operations.monitoring.flow import CONSUMER, PUBLISHER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.stats import PauseSeen, Stats
 from django_outbox.operations.monitoring.status import collect_status
-from django_outbox.operations.monitoring.tallies import LABELS, STATES, TASK, Tallies
+from django_outbox.operations.monitoring.tallies import (
+    LABELS,
+    STATES,
+    TASK,
+    Tallies,
+    with_all_calls,
+)
 
 OUTBOX: Final = "outbox"
 _LETTERS: Final = "dead_letters"
@@ -104,6 +110,8 @@ class Step(Subject):
     failures_url: str = ""
     run_by: str = ""
     """The consumer that runs a task."""
+    shared: dict[str, int] = field(default_factory=dict)
+    """How many of the messages in each state another step counts too, so that totals must skip them."""
 
     @property
     def consumer(self) -> str:
@@ -285,7 +293,9 @@ def _of_flow(row: FlowRow, stats: Stats, links: Links) -> Step:
     if row.queue:
         return step
     if tallies := stats.tallies.get((row.kind, row.name)):
-        step.figures, step.has_deliveries = _of_tallies(tallies, links), True
+        step.figures = _of_tallies(with_all_calls(stats.tallies, tallies), links)
+        step.shared = {state: step.number(state) - it.count.number for state, it in tallies.items()}
+        step.has_deliveries = True
         return step
     if row.kind == "outgoing":
         step.url = links.model("django_outbox_webhooks.endpoint")
@@ -298,6 +308,9 @@ def _of_flow(row: FlowRow, stats: Stats, links: Links) -> Step:
         "retrying": Figure("retrying", row.retrying, url),
         "dead": Figure("dead", row.dead, letters),
     }
+    if row.kind == QUEUE:  # The broker also counts the envelopes of durable calls.
+        calls = sum(it.calls["due"].count.number for it in stats.task_queues if it.name == row.name)
+        step.shared = {"due": min(calls, step.number("due"))}
     if row.running is not None:
         step.figures["running"] = Figure("running", Count(row.running), url)
     if row.transport == "celery" and celery_app_path():
@@ -371,7 +384,8 @@ def totals(steps: Sequence[Step], links: Links) -> list[Figure]:
             if state in step.figures and not step.is_part and _is_measured(step, state)
         }.values()
         is_estimate = any(each.count is None or each.count.is_estimate for each in own)
-        number, filled = sum(each.number for each in own), [each for each in own if each.number]
+        number = sum(each.number for each in own) - sum(it.shared.get(state, 0) for it in steps)
+        filled = [each for each in own if each.number]
         is_unknown = not number and any(each.count is None for each in own)
         url = filled[0].url if len(filled) == 1 else ""
         count = None if is_unknown else Count(number, is_estimate)

@@ -24,6 +24,13 @@ BEAT_RELAY = "Celery beat"
 _ALIVE = models.Q(stopped_at=None, seen_at__gt=DatabaseNow() - SILENCE)
 
 
+def relay_label(name: str) -> str:
+    """Return the name that people see for a relay. Celery's workers share beat's row, even without beat."""
+    if outbox_settings().celery.app:
+        return name.replace(BEAT_RELAY, str(_("Celery workers")), 1)
+    return name
+
+
 def _relay_is_alive() -> Q:
     # The relay task is silent between its runs, and ALERT_LAG is how long a message may wait for one.
     settings = outbox_settings()

@@ -58,9 +58,9 @@ def running():
     return {**lease, "is_running": True, "attempts": 1, "started_at": timezone.now()}
 
 
-def worker(name, *queues):
+def worker(name, *queues, **figures):
     """Store the heartbeat of a Celery worker."""
     report = {"transport": "database", "consumer": "celery-tasks", "celery_name": name}
-    report |= {"celery_queue": queues[0], "celery_queues": queues}
+    report |= {"celery_queue": queues[0], "celery_queues": queues, **figures}
     process = f"host:{ConsumerProcess.objects.count()}"
     ConsumerProcess.objects.create(name=process, reports=[report], is_connected=True)

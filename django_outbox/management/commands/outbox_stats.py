@@ -6,13 +6,16 @@ import json
 import textwrap
 from argparse import ArgumentParser
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from time import sleep
 from typing import Any, Final
 
 from django.core.management.base import CommandError
 from django.db import connections
 
+from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias, serving
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.logs.text import printable
@@ -23,11 +26,12 @@ from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import diagnose, headline, overdue
 from django_outbox.operations.diagnoses.merging import by_cause
 from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.monitoring.backlog import delivery_row
 from django_outbox.operations.monitoring.flow import FlowRow
 from django_outbox.operations.monitoring.outboxes import left_out, left_out_note, unreadable
 from django_outbox.operations.monitoring.stats import FailureGroup, Stats
 from django_outbox.operations.monitoring.status import collect_status
-from django_outbox.operations.monitoring.tallies import LABELS
+from django_outbox.operations.monitoring.tallies import LABELS, with_all_calls
 from django_outbox.runtime.visiting import read_each
 
 #: The exit code if a message or an external request has waited longer than --max-age.
@@ -117,7 +121,9 @@ class Command(OutboxCommand):
                 if name:
                     self.stdout.write(lines(["", f"Database {name}:"]))
                 self.stdout.write(
-                    stats_text(each) if isinstance(each, Stats) else unreadable(name, each).summary
+                    stats_text(each, options["max_age"])
+                    if isinstance(each, Stats)
+                    else unreadable(name, each).summary
                 )
             if omitted:
                 self.stdout.write(lines(["", *_wrapped(left_out_note(omitted), 0)]))
@@ -146,9 +152,10 @@ def _fail_if_too_old(stats: Stats, max_age: timedelta, prefix: str) -> None:
 _WIDTH: Final = 80
 
 
-def stats_text(stats: Stats) -> str:
-    """Return the statistics as text for a terminal."""
-    parts = (_head, _problems, _counts, _failures, _relays, _flow, _queues, _deliveries, _consumers)
+def stats_text(stats: Stats, max_age: timedelta | None = None) -> str:
+    """Return the statistics as text for a terminal. A wait above ``max_age`` is among its problems."""
+    problems = partial(_problems, max_age=max_age)
+    parts = (_head, problems, _counts, _failures, _relays, _flow, _queues, _deliveries, _consumers)
     return lines([line for part in parts for line in part(stats)])
 
 
@@ -160,7 +167,8 @@ def _wrapped(text: str, indent: int) -> list[str]:
 
 def _head(stats: Stats) -> Iterator[str]:
     yield f"Outbox at {with_zone(stats.taken_at)}"
-    due = stats.oldest_due
+    waits = [stats.oldest_due, *(each["due"].oldest for each in stats.tallies.values())]
+    due = max((each for each in waits if each is not None), default=None)
     yield f"  oldest due    {'nothing is due' if due is None else f'{in_words(due)} ago'}"
     rate = stats.published_per_minute
     yield f"  published     {'not known: rows are deleted' if rate is None else f'{rate:,.0f} a minute'}"
@@ -169,8 +177,8 @@ def _head(stats: Stats) -> Iterator[str]:
         yield f"  latency       {median} median, {p99} p99"
 
 
-def _problems(stats: Stats) -> Iterator[str]:
-    found = diagnose(stats)
+def _problems(stats: Stats, max_age: timedelta | None) -> Iterator[str]:
+    found = diagnose(stats, max_age=max_age and min(max_age, outbox_settings().alert_age))
     yield ""
     yield "Problems" if found else headline(found)[1]
     for problem in by_cause(found):
@@ -184,6 +192,8 @@ def _problems(stats: Stats) -> Iterator[str]:
 
 def _counts(stats: Stats) -> Iterator[str]:
     yield ""
+    if stats.tallies:
+        yield "In the outbox, before any consumer or task"
     for state in MessageState:
         yield f"{stats.counts[state]!s:>14}  {state.label:<10}  {state.meaning}"
 
@@ -214,7 +224,7 @@ def _relays(stats: Stats) -> Iterator[str]:
     alive = stats.relays_alive
     yield f"Relays: {len(alive) or 'none'} running"
     for relay in alive:
-        yield f"  {relay.name}, since {with_zone(relay.started_at)}"[:_WIDTH]
+        yield f"  {relay.label}, since {with_zone(relay.started_at)}"[:_WIDTH]
         for alias, reason in relay.open_breakers.items():
             yield from _wrapped(f"{alias} is down: {reason}", 4)
 
@@ -232,7 +242,16 @@ def _flow(stats: Stats) -> Iterator[str]:
     for row in stats.flow:
         where = f"on the queue {row.queue}" if row.queue else row.transport
         yield from _wrapped(f"{row.kind} {row.name} ({where}) {row.paused}", 2)
-        yield _COLUMNS.format(*_figures(row))
+        yield _COLUMNS.format(*_figures(_with_all_calls(row, stats)))
+    if any(row.failed_per_minute for row in stats.flow):
+        yield "  failed/min is the recent rate of failed attempts, including retried ones."
+
+
+def _with_all_calls(row: FlowRow, stats: Stats) -> FlowRow:
+    if not (row.runs_tasks and (own := stats.tallies.get((row.kind, row.name)))):
+        return row
+    whole = delivery_row(with_all_calls(stats.tallies, own))
+    return replace(row, backlog=whole.backlog, oldest=whole.oldest)
 
 
 def _figures(row: FlowRow) -> Iterator[str]:
@@ -257,6 +276,8 @@ def _queues(stats: Stats) -> Iterator[str]:
         due, running = (each.calls[state].count for state in ("due", "running"))
         wait = f", the oldest for {in_words(each.wait)}" if due.number else ""
         yield from _wrapped(f"{each.name}: {running} running, {due} due{wait}", 2)
+        if held := [f"{count} {label}" for label, count in each.not_due]:
+            yield from _wrapped(f"also waiting: {', '.join(held)}", 4)
         yield from _wrapped(f"workers: {', '.join(each.workers) or 'none'}", 4)
 
 
@@ -264,6 +285,7 @@ def _deliveries(stats: Stats) -> Iterator[str]:
     found = [
         (each, used)
         for each in stats.tallies.values()
+        if not each.runs_tasks  # Its tasks are listed.
         if (used := [(state, tally) for state, tally in each.items() if tally.count.number])
     ]
     found.sort(key=lambda each: -sum(tally.count.number for _, tally in each[1]))
@@ -283,5 +305,6 @@ def _consumers(stats: Stats) -> Iterator[str]:
         yield ""
         yield f"Consumer processes: {len(alive) or 'none'} running"
     for each in alive:
-        yield from _wrapped(f"{each.name}, {each.state}: {', '.join(each.consumes)}", 2)
+        name = f"{each.celery_name} ({each.name})" if each.celery_name else each.name
+        yield from _wrapped(f"{name}, {each.state}: {', '.join(each.consumes)}", 2)
         yield f"    {each.handled:,} handled, {each.failed:,} failed since {with_zone(each.started_at)}"

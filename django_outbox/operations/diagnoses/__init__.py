@@ -55,6 +55,7 @@ CONDITIONS: tuple[Condition, ...] = (
     consuming.unknown_to_workers,
     durable.task_unknown,
     consuming.consumer_behind,
+    durable.queue_behind,
     at_limit,
     deliveries.postponed,
     publishing.relay_missing,

@@ -10,13 +10,14 @@ from typing import Final
 
 from django.utils.translation import gettext as _
 
-from django_outbox.conf import outbox_settings
+from django_outbox.conf import has_durable_setting, outbox_settings
 from django_outbox.consumers.activity import RELAY_READER, Report
 from django_outbox.logs.times import in_words
-from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMERS
-from django_outbox.operations.monitoring.flow import FlowRow
+from django_outbox.messages.routing import DURABLE_CONSUMER
+from django_outbox.operations.monitoring.figures import Subject
+from django_outbox.operations.monitoring.flow import FlowRow, rate_per_minute
 from django_outbox.operations.monitoring.stats import Stats
-from django_outbox.operations.monitoring.task_queues import TaskQueue, task_queues
+from django_outbox.operations.monitoring.task_queues import TaskQueue
 from django_outbox.startup.lazy import on_use
 
 #: A worker that has run for this long, and for two ticks, should have searched for work.
@@ -33,13 +34,15 @@ def wakes_workers() -> bool:
     return bool(outbox_settings().celery.app)
 
 
-def _readers(stats: Stats, consumer: str = "") -> list[Report]:
+def _readers(stats: Stats, consumer: str = "", queue: str = "") -> list[Report]:
     """Return the reports of the connected workers that get the wake-ups of a consumer, or of the relay.
 
-    For durable tasks, they are the workers of the queue in which a call has waited longest.
+    With ``queue``, they are the workers that run its durable calls.
     """
-    if queue := _slowest_queue(stats, consumer):
-        return [each for each in readers_of_calls(stats, queue) if each.celery_queue]
+    if queue:
+        return [
+            it for each in stats.consumers for it in each.reports_on_calls(queue) if it.celery_queue
+        ]
     return [
         report
         for process in stats.consumers
@@ -49,23 +52,9 @@ def _readers(stats: Stats, consumer: str = "") -> list[Report]:
     ]
 
 
-def _slowest_queue(stats: Stats, consumer: str) -> str:
-    """Return the queue with workers in which a durable call has waited longest, or "" for other consumers."""
-    queue = slowest_queue(stats) if consumer == DURABLE_CONSUMER else None
-    return queue.name if queue else ""
-
-
-def slowest_queue(stats: Stats) -> TaskQueue | None:
-    """Return the queue with workers in which a call has waited longest, without tasks at their limit."""
-    limited = {(each.kind, each.name) for each in stats.limited}
-    free = {key: each for key, each in stats.tallies.items() if key not in limited}
-    queues = task_queues(free, stats.consumers)
-    return next((each for each in queues if each.workers and each.calls["due"].count.number), None)
-
-
-def readers_of_calls(stats: Stats, queue: str) -> list[Report]:
-    """Return the reports of the connected workers that run the durable calls of this Celery queue."""
-    return [report for process in stats.consumers for report in process.reports_on_calls(queue)]
+def unread_queues(stats: Stats) -> list[TaskQueue]:
+    """Return each Celery queue with due calls that no connected worker reads."""
+    return [it for it in stats.task_queues if it.calls["due"].count.number and not it.workers]
 
 
 def advice_for_unread_calls(stats: Stats, queue: str) -> str:
@@ -101,6 +90,10 @@ def advice_without_worker(stats: Stats, consumer: str = "") -> str:
         )
     if any(each.state == "disconnected" for each in stats.consumers):
         return _("A Celery worker cannot reach its broker. Check the broker. No messages are lost.")
+    if not consumer and (unread := unread_queues(stats)):  # Any worker also runs the relay.
+        return advice_for_unread_calls(stats, unread[0].name)
+    if consumer in ("", DURABLE_CONSUMER) and has_durable_setting():
+        return _("Start Celery workers for the queues of your tasks. No messages are lost.")
     queues = on_use("brokers.celery.wakeups.routes.queue_names")(consumer)
     if not queues:
         return _("Start a Celery worker. No messages are lost.")
@@ -117,9 +110,9 @@ def advice_without_worker(stats: Stats, consumer: str = "") -> str:
     return advice % {"names": ", ".join(map(repr, queues)), "list": ",".join(queues)}
 
 
-def cause_if_busy(stats: Stats, consumer: str = "") -> str:
+def cause_if_busy(stats: Stats, consumer: str = "", queue: str = "") -> str:
     """Return a sentence that names the slowest task, if all workers of a consumer or the relay are busy."""
-    readers = _readers(stats, consumer)
+    readers = _readers(stats, consumer, queue)
     if not readers or not all(each.busy_for for each in readers):
         return ""
     running = {name: seconds for each in readers for name, seconds in each.busy_with.items()}
@@ -128,9 +121,11 @@ def cause_if_busy(stats: Stats, consumer: str = "") -> str:
     if not stats.tallies:  # They are more exact, but the basic health check does not read them.
         for report in (it for each in workers for it in each.reports if it.consumer):
             running[report.consumer] = max(report.running_for, running.get(report.consumer, 0))
-    for each in stats.tallies.values():
-        is_served = each.consumer in served and each.name not in TASK_CONSUMERS
-        if is_served and (age := each["running"].oldest):
+    read = {name for each in readers for name in each.celery_queues}
+    durable = [task for each in stats.task_queues if each.name in read for task in each.tasks]
+    others = [it for it in stats.tallies.values() if not (it.is_durable or it.runs_tasks)]
+    for each in (*durable, *others):
+        if each.consumer in served and (age := each["running"].oldest):
             running[each.name] = age.total_seconds()
     name = max(running, key=running.__getitem__, default="")
     if running.get(name, 0) >= _BRIEFLY:
@@ -153,7 +148,9 @@ def _advice_if_busy(readers: list[Report], queue: str = "") -> str:
 
 def why_no_relay(stats: Stats) -> tuple[str, str]:
     """Return a sentence that says why the relay task is not running, and what to do."""
-    if not (readers := _readers(stats)):
+    readers = _readers(stats)
+    # Workers that report their name make ticks whichever queue they read.
+    if not readers and not any(it.celery_name for it in stats.consumers if it.state == "running"):
         return _("No Celery worker is running the relay."), advice_without_worker(stats)
     if cause := cause_if_busy(stats):
         return cause, _advice_if_busy(readers)
@@ -190,26 +187,44 @@ def overload(stats: Stats, row: FlowRow) -> tuple[str, str] | None:
         return None
     if on_use("brokers.celery.wakeups.jobs.has_rate_limit")(row.name):
         return None
+    return _overloaded(rate, readers[0].celery_queue)
+
+
+def _overloaded(rate: float, queue: str) -> tuple[str, str]:
     cause = _("Its Celery workers are overloaded, and handle %s of them a minute.")
     advice = _(
         "Add worker processes for the queue '%s', make the handler faster, or route other work to a"
         " queue of its own. More processes do not help if most messages belong to one aggregate."
     )
-    queue = _slowest_queue(stats, row.name) or readers[0].celery_queue
     return cause % f"{max(round(rate), 1):,}", advice % queue
 
 
-def advice_if_behind(stats: Stats, consumer: str) -> str:
+def why_queue_is_behind(stats: Stats, queue: TaskQueue, lag: timedelta) -> tuple[str, str]:
+    """Return a sentence and advice about a queue whose calls wait. Each is empty if it is not known.
+
+    Only the queue's own workers count. If they have finished nothing lately, they are blocked.
+    """
+    patience = min(lag, _STUCK).total_seconds()
+    readers = _readers(stats, queue=queue.name)
+    working = [it for it in readers if (it.last_result_ago or 0) < patience]
+    rate = sum(rate_per_minute(it.recently_handled, it) for it in working)
+    succeeds = sum(it.recently_handled - it.recently_failed for it in working) > 0
+    if succeeds and queue.calls["due"].count.number > rate * _BACKLOG_MINUTES:
+        return _overloaded(rate, queue.name)
+    return cause_if_busy(stats, queue=queue.name), advice_if_behind(stats, queue.calls, queue.name)
+
+
+def advice_if_behind(stats: Stats, consumer: Subject, queue: str = "") -> str:
     """Return what to do if a consumer is behind, or an empty string if Celery does not explain that."""
-    if not (readers := _readers(stats, consumer)):
+    if not (readers := _readers(stats, consumer.name, queue)):
         return ""
-    if advice := _advice_if_busy(readers, _slowest_queue(stats, consumer)):
+    if advice := _advice_if_busy(readers, queue):
         return advice
     if not stats.relays_alive:
         return why_no_relay(stats)[1]
     if advice := advice_if_ticks_are_rare(outbox_settings().alert_lag):
         return advice
-    if consumer in TASK_CONSUMERS:
+    if consumer.runs_tasks:
         return ""
     return _(
         "Its Celery workers have idle processes. Check whether the task's"

@@ -17,7 +17,7 @@ from django_outbox.deliveries.lifecycle import State
 from django_outbox.logs.times import in_words, with_zone
 from django_outbox.messages.routing import matches
 from django_outbox.operations.advice import advice_for
-from django_outbox.operations.diagnoses import celery, deliveries, durable
+from django_outbox.operations.diagnoses import celery, deliveries
 from django_outbox.operations.diagnoses.absence import Absence, fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.limits import waits_only_for_limits
@@ -110,7 +110,7 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     for row in _with_backlog(stats):
         if row.attached != 0 or row.kind == PUBLISHER or row.is_missing:
             continue
-        if row.is_durable and durable.unread_queues(stats):
+        if row.is_durable and celery.unread_queues(stats):
             continue  # Each queue is reported by itself.
         waiting, last = _waiting(row), row.last_process
         if _is_unserved(row, stats, limits):
@@ -122,7 +122,9 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         else:
             continue
         summary = _("No process is consuming '%(name)s', so new messages will wait.")
-        if waiting.number:
+        if row.is_durable:
+            summary = _("No Celery worker is running the durable tasks, so their calls will wait.")
+        elif waiting.number:
             summary = ngettext(
                 "No process is consuming '%(name)s', and %(number)s message is waiting.",
                 "No process is consuming '%(name)s', and %(number)s messages are waiting.",
@@ -342,20 +344,14 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """
     none = timedelta(0)
     for row in _with_backlog(stats):
+        if row.is_durable:
+            continue  # Each queue is reported by itself.
         if _is_unserved(row, stats, limits) or waits_only_for_limits(row, stats, limits.lag):
             continue
         oldest = row.oldest or none
-        queue = celery.slowest_queue(stats) if row.is_durable else None
-        if row.is_durable:  # A queue without a worker has its own diagnosis.
-            oldest = queue.wait if queue else none
         is_explained = row.attached == 0 or row.cause == Cause.SERVICE_DOWN
         stuck_for = none if is_explained else row.without_progress or none
-        if queue and oldest > limits.lag:
-            summary = _(
-                "The queue '%(name)s' is falling behind: its calls wait for %(time)s, and '%(task)s'"
-                " has the most."
-            ) % {"name": queue.name, "time": in_words(oldest), "task": queue.tasks[0].name}
-        elif oldest > limits.lag:
+        if oldest > limits.lag:
             summary = _("'%(name)s' is falling behind: its messages wait for %(time)s.")
             summary %= {"name": row.name, "time": in_words(oldest)}
         elif stuck_for > limits.lag:
@@ -370,10 +366,13 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         if row.kind == CONSUMER:
             cause, advice = celery.overload(stats, row) or (
                 celery.cause_if_busy(stats, row.name),
-                celery.advice_if_behind(stats, row.name) or advice,
+                celery.advice_if_behind(stats, row) or advice,
             )
             summary = f"{summary} {cause}".rstrip()
         if row.is_django_task:
+            due = {it.name: it["due"].count.number for it in tasks_of(stats.tallies, row.name)}
+            if any(due.values()):
+                summary += " " + _("'%s' has the most due calls.") % max(due, key=due.__getitem__)
             advice += " " + _("Also check that every task queue has a worker.")
         if row.kind == PUBLISHER:
             advice = _(
@@ -383,8 +382,6 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         is_late = max(oldest, stuck_for) > limits.age
         level = Level.ERROR if is_late else Level.WARNING
         place = _place(row, _waiting_state(row, stats))
-        if queue:
-            place |= {"task": queue.tasks[0].name, "state": "due"}
         yield Diagnosis("consumer_behind", level, row.name, summary, advice, button, **place)
 
 

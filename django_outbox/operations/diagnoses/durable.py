@@ -1,4 +1,4 @@
-"""Detect the calls of durable tasks that no running worker can run.
+"""Detect the calls of durable tasks that wait for a worker, or that no running worker can run.
 
 Such a call never becomes a dead letter, so nothing else would tell an operator of it.
 """
@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_outbox.logs.times import in_words
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.diagnoses import celery
 from django_outbox.operations.diagnoses.absence import Absence
@@ -18,17 +19,12 @@ from django_outbox.operations.diagnoses.deliveries import naming
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import WAITING, tasks_of
-from django_outbox.operations.monitoring.task_queues import TaskQueue
-
-
-def unread_queues(stats: Stats) -> list[TaskQueue]:
-    """Return each Celery queue with due calls that no connected worker reads."""
-    return [it for it in stats.task_queues if it.calls["due"].count.number and not it.workers]
+from django_outbox.operations.monitoring.task_queues import task_queues
 
 
 def queue_unread(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report each Celery queue that has due calls, but no worker. A short wait may be a restart."""
-    for unread in unread_queues(stats):
+    for unread in celery.unread_queues(stats):
         queue, due = unread.name, unread.calls["due"]
         former = (it for it in stats.consumers if any(queue in r.celery_queues for r in it.reports))
         is_outage = Absence(due.oldest, next(former, None), stats.taken_at).is_outage(limits)
@@ -47,6 +43,35 @@ def queue_unread(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             Button(_("View the processes"), "django_outbox.consumerprocess"),
             consumer=DURABLE_CONSUMER,
             task=tasks[0] if len(tasks) == 1 else "",
+            state="due",
+        )
+
+
+def queue_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each Celery queue whose workers let calls wait, unless a task's limit explains that."""
+    limited = {(each.kind, each.name) for each in stats.limited}
+    free = {key: each for key, each in stats.tallies.items() if key not in limited}
+    for queue in task_queues(free, stats.consumers):
+        if not queue.workers or queue.wait <= limits.lag:
+            continue
+        task = queue.tasks[0].name
+        summary = _(
+            "The queue '%(name)s' is falling behind: its calls wait for %(time)s, and '%(task)s'"
+            " has the most."
+        ) % {"name": queue.name, "time": in_words(queue.wait), "task": task}
+        cause, advice = celery.why_queue_is_behind(stats, queue, limits.lag)
+        otherwise = _(
+            "Check whether a task hangs or fails. Otherwise, add workers for the queue '%s'."
+        )
+        yield Diagnosis(
+            "consumer_behind",
+            Level.ERROR if queue.wait > limits.age else Level.WARNING,
+            DURABLE_CONSUMER,
+            f"{summary} {cause}".rstrip(),
+            advice or otherwise % queue.name,
+            Button(_("View the processes"), "django_outbox.consumerprocess"),
+            consumer=DURABLE_CONSUMER,
+            task=task,
             state="due",
         )
 

@@ -32,6 +32,11 @@ def runner_of(topic: str) -> str:
     return next((name for name, prefix in _PREFIXES.items() if topic.startswith(prefix)), "")
 
 
+def all_calls_of(consumer: str) -> str:
+    """Return the topic pattern of all calls that this consumer runs."""
+    return f"{_PREFIXES[consumer]}#"
+
+
 def is_call(*consumers: str) -> Q:
     """Return a filter for the messages or deliveries that call a task of these consumers, or of any."""
     return Q(

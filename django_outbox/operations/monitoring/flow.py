@@ -314,7 +314,7 @@ def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
     if row.transport != "database" and not any(each.handled or each.failed for each in reports):
         # A broker stores no failures, so those of the previous process count until there is a new result.
         failure = next((each for _, each in found if each.handled or each.failed), worst)
-    handled = sum(_per_minute(each.recently_handled, each) for each in reports)
+    handled = sum(rate_per_minute(each.recently_handled, each) for each in reports)
     stuck_for = _stuck_for(row, reports)
     waiting = sum(count.number for count in (row.backlog, row.retrying) if count)
     # In an ordered queue, a failing message blocks the others while the worker looks idle. If it is
@@ -375,13 +375,14 @@ def _rate(found: _Reported, now: datetime, number: Callable[[Report], int]) -> f
     """
     rate = count = 0.0
     for process, report in found:
-        rate += _per_minute(number(report), report) * process.is_alive
+        rate += rate_per_minute(number(report), report) * process.is_alive
         left = 60 if process.is_alive else max(60 - (now - process.seen_at).total_seconds(), 0)
         count += number(report) * min(left / max(report.window, 1), 1)
     return round(max(rate, count), 2)
 
 
-def _per_minute(number: int, report: Report) -> float:
+def rate_per_minute(number: int, report: Report) -> float:
+    """Return the rate of something that has happened so often in the window of this report."""
     return round(60 * number / max(report.window, _SHORTEST_WINDOW), 2)
 
 

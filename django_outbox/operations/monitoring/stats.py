@@ -36,6 +36,7 @@ from django_outbox.models import (
     Pause,
     RelayProcess,
 )
+from django_outbox.models.processes import relay_label
 from django_outbox.operations.messages.states import MessageState, blocking_the_oldest
 from django_outbox.operations.monitoring.figures import (
     COUNTED,
@@ -298,6 +299,11 @@ class RelaySeen(ProcessSeen):
     def is_task(self) -> bool:
         """Return whether this stands for the runs of the relay task instead of for a process."""
         return self.name == BEAT_RELAY
+
+    @property
+    def label(self) -> str:
+        """Return the name that people see."""
+        return relay_label(self.name)
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,10 +24,11 @@ from django.db.models import (
     OuterRef,
     Q,
     QuerySet,
+    Subquery,
     Value,
     When,
 )
-from django.db.models.functions import Coalesce, Concat, Least, Left
+from django.db.models.functions import Coalesce, Concat, Greatest, Least, Left
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
@@ -43,9 +44,11 @@ from django_outbox.models import (
     DeliveryStatus,
     Destination,
     DestinationKind,
+    OutboxMessage,
     Pause,
     PauseKind,
 )
+from django_outbox.operations.messages.task_names import is_call
 from django_outbox.operations.monitoring import figures
 from django_outbox.operations.monitoring.figures import Count, Subject, in_seconds
 
@@ -81,6 +84,8 @@ _DONE: Final = 1_000
 _EXAMPLES: Final = 5_000
 #: Deliveries with at least this many attempts are in the same cohort.
 MANY_ATTEMPTS: Final = 3
+#: A delivery that was created this long after its message was published comes from a replay.
+_SETTLING: Final = timedelta(seconds=10)
 _KINDS: Final = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
 _Rows: TypeAlias = QuerySet[Any, Any]
 
@@ -115,6 +120,8 @@ class Cohort:
     """The ``Cause`` of the last attempt that has a result."""
     task_queue: str = ""
     """The queue of a task's calls."""
+    is_in_outbox: bool = False
+    """Whether they are calls that have no delivery yet."""
     number: int
     age: timedelta
     since_first_attempt: timedelta
@@ -211,6 +218,13 @@ def tasks_of(tallies: Mapping[tuple[str, str], Tallies], consumer: str) -> list[
     return [each for each in tallies.values() if each.run_by == consumer]
 
 
+def with_all_calls(tallies: Mapping[tuple[str, str], Tallies], own: Tallies) -> Tallies:
+    """Return ``own``, together with the calls in the outbox if it is a consumer that runs tasks."""
+    tasks = tasks_of(tallies, own.name) if own.runs_tasks else []
+    waiting = (each for task in tasks for each in task.cohorts if each.is_in_outbox)
+    return replace(own, cohorts=(*own.cohorts, *waiting))
+
+
 def _states_of(state: str, *, is_paused: bool) -> tuple[State, ...]:
     # A delivery that a worker has only prefetched still waits.
     waiting = (State.DUE, State.CLAIMED)
@@ -254,6 +268,24 @@ def task_name(topic: str, queue: str) -> str:
     """Return the name of the task that a delivery with this topic and task queue runs."""
     is_durable = topic.startswith(f"{DURABLE_TASKS}.")
     return topic.removeprefix(f"{DURABLE_TASKS}." if is_durable else f"{DJANGO_TASKS}.{queue}.")
+
+
+def due_in_outbox() -> Greatest:
+    """Return an expression for the time since which an outbox message has been due, and not paused."""
+    return Greatest("available_at", Coalesce("requeued_at", "available_at"))
+
+
+def due_since() -> Coalesce:
+    """Return an expression for a delivery's due time. A call's first wait began in the outbox.
+
+    The relay cannot store that time in ``available_at``, because workers search only from the last
+    due time that they have seen.
+    """
+    is_not_replayed = Q(published_at=None) | Q(published_at__gte=OuterRef("created_at") - _SETTLING)
+    message = OutboxMessage.objects.filter(is_not_replayed, message_id=OuterRef("message_id"))
+    earlier = Least("available_at", Subquery(message.values_list(due_in_outbox())[:1]))
+    is_new = Q(is_call(), started_at=None, requeues=None, available_at__lte=F("created_at"))
+    return Coalesce(Case(When(is_new, then=earlier)), "available_at")
 
 
 def _consumer_pauses(alias: str) -> QuerySet[Pause]:
@@ -436,7 +468,9 @@ def _cohorts(
         groups = oldest_of_groups(connection, parts, _KEY, "since", _AGGREGATES, large)
     rows = [dict(zip(columns, row, strict=True)) for row in groups]
     tried = [row for row in rows if row["first_attempt"] or row["cause"] or row["tries"]]
-    examples = _examples(alias, [row["id"] for row in tried if row["state"] != State.DONE])
+    named = [row["id"] for row in tried if row["state"] != State.DONE]
+    due = {row["id"] for row in rows if row["task_topic"] and row["state"] == State.DUE}
+    examples, due_times = _details(alias, named, due)
     found: dict[int, dict[str, list[Cohort]]] = defaultdict(lambda: defaultdict(list))
     for row in rows:
         cohort = Cohort(
@@ -448,7 +482,7 @@ def _cohorts(
             cause=row["cause"],
             task_queue=row["task_queue"],
             number=row["number"],
-            age=age(row["since"]),
+            age=max(age(row["since"]), age(due_times.get(row["id"]))),
             since_first_attempt=age(row["first_attempt"]),
             since_last_attempt=age(row["last_attempt"]),
             example=examples.get(row["id"]),
@@ -457,8 +491,13 @@ def _cohorts(
     return found, sum(row["number"] for row in rows if row["has_blocked_status"])
 
 
-def _examples(alias: str, ids: Sequence[int]) -> dict[int, Example]:
+def _details(
+    alias: str, named: Sequence[int], due: Collection[int]
+) -> tuple[dict[int, Example], dict[int, datetime]]:
+    """Return the examples with the ids in ``named``, and the due times of the deliveries in ``due``."""
     # The query runs even without ids, so that the number of queries never depends on the data.
-    rows = Delivery.objects.using(alias).filter(id__in=ids[:_EXAMPLES] or [0])
-    columns = ("id", "message_id", "topic", "attempts", "leased_by", Left("last_error", 200))
-    return {pk: Example(*details) for pk, *details in rows.values_list(*columns)}
+    rows = Delivery.objects.using(alias).filter(id__in=[*named, *due][:_EXAMPLES] or [0])
+    columns = ("message_id", "topic", "attempts", "leased_by", Left("last_error", 200))
+    found = {pk: rest for pk, *rest in rows.values_list("id", due_since(), *columns)}
+    examples = {pk: Example(*found[pk][1:]) for pk in named if pk in found}
+    return examples, {pk: found[pk][0] for pk in due if pk in found}

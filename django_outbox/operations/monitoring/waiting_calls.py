@@ -12,7 +12,6 @@ from datetime import datetime, timedelta
 from django.db import connections
 from django.db.models import Case, Count, Min, Q, TextField, Value, When
 from django.db.models.fields.json import KT
-from django.db.models.functions import Coalesce, Greatest
 
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.parking import is_parked
@@ -22,7 +21,7 @@ from django_outbox.models import OutboxMessage
 from django_outbox.operations.messages.task_names import is_call, runner_of, task_of
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import Stats
-from django_outbox.operations.monitoring.tallies import TASK, Cohort, Tallies
+from django_outbox.operations.monitoring.tallies import TASK, Cohort, Tallies, due_in_outbox
 
 
 def with_calls_in_outbox(stats: Stats, alias: str) -> Stats:
@@ -56,8 +55,7 @@ def _cohorts(alias: str, calls: Q, now: datetime) -> Iterator[tuple[str, Cohort]
             When(kind=Kind.DURABLE_TASK, then=KT("payload__queue_name")), output_field=TextField()
         ),
     )
-    due_since = Greatest("available_at", Coalesce("requeued_at", "available_at"))
-    since = Min(Case(When(is_due, then=due_since), default="created_at"))
+    since = Min(Case(When(is_due, then=due_in_outbox()), default="created_at"))
     groups = rows.values_list("topic", "queue", "state").annotate(number=Count("id"), since=since)
     for topic, queue, state, number, oldest in groups:
         in_topic = topic.removeprefix(f"{DJANGO_TASKS}.").removesuffix(f".{task_of(topic)}")
@@ -65,6 +63,7 @@ def _cohorts(alias: str, calls: Q, now: datetime) -> Iterator[tuple[str, Cohort]
             state=State(state),
             attempts=0,
             task_queue=str(queue or in_topic),
+            is_in_outbox=True,
             number=number,
             age=max(now - as_moment(oldest, connections[alias]), timedelta(0)),
             since_first_attempt=timedelta(0),

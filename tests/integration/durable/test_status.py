@@ -1,16 +1,27 @@
 """The status says which queue and which task is behind, wherever the calls are stored."""
 
 import json
+from dataclasses import replace
+from io import StringIO
 
 import pytest
-from django.core.management import CommandError
+from django.core.management import CommandError, call_command
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
+from django_outbox.admin import lists
+from django_outbox.admin import steps as admin_steps
 from django_outbox.contrib.prometheus.gauges import gauges
 from django_outbox.history.figures import Figures, Series
+from django_outbox.management.commands.outbox_stats import stats_text
+from django_outbox.models import BEAT_RELAY, Delivery, OutboxMessage, RelayProcess
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.diagnoses.merging import by_cause
+from django_outbox.operations.monitoring.figures import Count
+from django_outbox.operations.monitoring.flow import FlowRow
 from django_outbox.operations.monitoring.status import collect_status
+from django_outbox.relay.loop import Relay
 from tests.integration.admin.conftest import LIST, browse
 from tests.support.databases import on_every_database
 from tests.support.history import store, this_minute
@@ -110,3 +121,102 @@ def test_a_queue_without_a_worker_does_not_explain_a_slow_one():
     for queue in ("mail", "unread"):
         delivered(queue=queue, available_at=timezone.now() - HOUR)
     assert len(by_cause(problems("no_consumer") + problems("consumer_behind"))) == 2
+
+
+def test_the_text_names_the_wait_for_which_max_age_fails(outbox_settings):
+    outbox_settings(ALERT_LAG=7200, ALERT_AGE=7200)
+    worker("celery@one", "mail")
+    RelayProcess.objects.create(name=BEAT_RELAY, features="deliveries")
+    delivered(available_at=timezone.now() - HOUR)
+    assert "Nothing is stuck" in run("outbox_stats")
+    with pytest.raises(CommandError):
+        call_command("outbox_stats", "--max-age=5m", stdout=(output := StringIO()))
+    assert "oldest due    1 h" in output.getvalue()
+    assert "error    The queue 'mail'" in output.getvalue()
+
+
+@on_every_database
+def test_a_call_keeps_its_age_when_it_gets_its_delivery(durable, browse):
+    def wait():
+        return collect_status(with_brokers=False).task_queues[0].wait
+
+    durable.task("shop.mail")(lambda: None).delay()
+    OutboxMessage.objects.update(available_at=timezone.now() - HOUR * 2)
+    Relay().drain()
+    assert Delivery.objects.count() == 1
+    assert wait() > HOUR
+    [line] = browse("view").get(f"{LIST}consumers/task/?name=shop.mail").context["lines"]
+    assert line["at"] == OutboxMessage.objects.get().available_at
+    run("outbox_discard", "--task=shop.mail", "--status=pending")
+    run("outbox_requeue", "--task=shop.mail", "--status=discarded")
+    assert wait() < HOUR
+
+
+@pytest.mark.parametrize("column", ["requeued_at", "published_at"])
+def test_the_time_before_a_resume_or_a_replay_is_no_wait(column):
+    delivered()
+    then = timezone.now() - HOUR * 2
+    time = timezone.now() if column == "requeued_at" else then
+    OutboxMessage.objects.update(available_at=then, **{column: time})
+    assert collect_status(with_brokers=False).task_queues[0].wait < HOUR
+
+
+def test_without_workers_the_advice_names_only_the_queue_that_has_calls():
+    assert "-Q" not in problems("no_relay")[0].advice
+    in_outbox(available_at=timezone.now() - HOUR)
+    [problem] = by_cause(diagnose(collect_status(with_brokers=False)))
+    assert "-Q mail." in problem.first.advice
+    worker("celery@one", "mail")
+    assert "-Q" not in problems("no_relay")[0].advice
+
+
+def test_each_queue_that_is_behind_is_judged_by_its_own_workers():
+    now = timezone.now()
+    for queue, hours, idle in [("mail", 3, 0.1), ("reports", 2, 40)]:
+        worker(f"celery@{queue}", queue, busy_for=90, recently_handled=60, last_result_ago=idle)
+        delivered(f"shop.{queue}", 20, queue, available_at=now - HOUR * hours)
+        delivered(f"shop.long_{queue}", 1, queue, last_attempted_at=now - HOUR * hours, **running())
+    overloaded, blocked = (each.summary for each in problems("consumer_behind"))
+    assert "overloaded, and handle 60 " in overloaded
+    assert "busy, and 'shop.long_reports'" in blocked
+
+
+def test_a_queue_shows_every_call_that_waits(browse):
+    delivered(number=2, attempts=1, available_at=timezone.now() + HOUR)
+    in_outbox(number=3, is_paused=True)
+    assert "also waiting: 2 retrying, 3 paused" in run("outbox_stats")
+    assert "<div>2 retrying</div>" in browse("view").get(f"{LIST}dashboard/").text
+
+
+def test_all_durable_tasks_add_up_and_no_call_is_in_a_total_twice(browse, monkeypatch):
+    own = delivered(number=2) + in_outbox("shop.news", 3)
+    stats, client = collect_status(with_brokers=False), browse("view", "discard")
+    with_one_plain_call = FlowRow(kind="queue", name="mail", transport="celery", backlog=Count(6))
+    stats = replace(stats, flow=(*stats.flow, with_one_plain_call))
+    monkeypatch.setattr(admin_steps, "collect_status", lambda: stats)
+    page = client.get(f"{LIST}dashboard/").context
+    [due] = [each.figures["due"] for each in page["steps"] if each.runs_tasks]
+    assert (due.number, page["totals"][0].number) == (5, 6)
+    assert stats_text(stats).partition("celery-tasks (database)")[2].split()[0] == "5"
+    page = client.get(due.url).context
+    assert [line["event"] for line in page["lines"]] == own
+    asked = client.post(f"{LIST}act/discard/", {"filters": page["message_filters"]})
+    assert asked.context["preview"].number == 5
+
+
+def test_the_workers_relay_is_not_called_beat_except_in_json(browse):
+    RelayProcess.objects.create(name=BEAT_RELAY, features="deliveries")
+    for text in (run("outbox_stats"), browse("view").get(f"{LIST}dashboard/").text):
+        assert ("Celery workers" in text, BEAT_RELAY in text) == (True, False)
+    assert json.loads(run("outbox_stats", "--json"))["relays"][0]["name"] == "Celery beat"
+
+
+def test_a_list_says_how_far_it_has_looked_without_another_query(browse, monkeypatch):
+    own, client, numbers = delivered(number=3), browse("view"), []
+    for most in (10, 10, 2):
+        monkeypatch.setattr(lists, "COUNTED", most)
+        with CaptureQueriesContext(connection) as queries:
+            page = client.get(f"{LIST}?state=ready")
+        numbers.append(len(queries))
+    assert page.context["cl"].looked_back_to == own[1].created_at
+    assert numbers[1] == numbers[2]
