@@ -63,6 +63,7 @@ from django_outbox.operations.messages.deliveries import (
     change_deliveries,
     was_interrupted,
 )
+from django_outbox.operations.messages.failed import failures_among
 from django_outbox.operations.messages.outcomes import (
     Outcome,
     deciding_deliveries,
@@ -485,6 +486,9 @@ def confirmation_page(
         "counts_all": seen.has_rest or "count_all" in request.POST,
         "named": among.filter(pk__in=chosen.ids).order_by("id")[:NAMED] if chosen.ids else [],
         "overtaken": overtaken,
+        "failed_elsewhere": len(failures_among(among.filter(pk__in=chosen.ids)))
+        if chosen.ids and action.action in (REQUEUE, DISCARD)
+        else 0,
         "from_task": _task_of_origin(request),
         "form": form or ReasonForm(),
         "back": _back(admin, request, chosen),

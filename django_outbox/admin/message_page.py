@@ -213,6 +213,9 @@ _OF_A_TASK = {
     Progress.DISCARDED: gettext_lazy("The task will not run again."),
 }
 _OF_A_DURABLE_TASK = {
+    Progress.HANDLED: gettext_lazy(
+        "The task has finished: it has returned, or raised Ignore or an exception in its throws."
+    ),
     Progress.RETRYING: gettext_lazy("The task waits for a retry."),
     Progress.BLOCKED: gettext_lazy("The task waits for an earlier call with its order header."),
 }

@@ -351,8 +351,8 @@ def _by_step(diagnoses: Sequence[Diagnosis]) -> dict[tuple[str, str], list[Diagn
     """Return the problems by the kind and name of their step. The kind is "" if it is not known."""
     found = defaultdict(list)
     for each in diagnoses:
-        if each.task:
-            found[TASK, each.task].append(each)
+        for task in {each.task, *each.affected_tasks} - {""}:
+            found[TASK, task].append(each)
         if (each.consumer or each.subject) and not each.code.startswith("broker_"):
             for name in {each.consumer, each.subject} - {""}:
                 found["", name].append(each)

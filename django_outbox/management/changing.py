@@ -58,6 +58,7 @@ class ChangingCommand(ActionCommand):
 
     def run(self, selection: Selection, progress: ProgressLine, options: dict[str, Any]) -> None:
         self.action = self._action_for(selection)
+        selection = replace(selection, is_for_undo=self.action is RESTORE)
         destinations = self._destinations(options)
         if not destinations:
             self._mention_deliveries(selection)

@@ -67,6 +67,8 @@ class Diagnosis:
     """The state of those deliveries, which is one of ``tallies.STATES``, or an empty string."""
     message: UUID | None = field(default=None, kw_only=True)
     """The id of the message to look at first. It is not public."""
+    affected_tasks: tuple[str, ...] = field(default=(), kw_only=True)
+    """The tasks that share the problem, such as those whose calls wait in one queue."""
 
     def as_json(self) -> dict[str, str]:
         """Return the diagnosis, without its button, as a JSON-serialisable dictionary."""

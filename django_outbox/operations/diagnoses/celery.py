@@ -187,11 +187,11 @@ def overload(stats: Stats, row: FlowRow) -> tuple[str, str] | None:
         return None
     if on_use("brokers.celery.wakeups.jobs.has_rate_limit")(row.name):
         return None
-    return _overloaded(rate, readers[0].celery_queue)
-
-
-def _overloaded(rate: float, queue: str) -> tuple[str, str]:
     cause = _("Its Celery workers are overloaded, and handle %s of them a minute.")
+    return _overloaded(cause, rate, readers[0].celery_queue)
+
+
+def _overloaded(cause: str, rate: float, queue: str) -> tuple[str, str]:
     advice = _(
         "Add worker processes for the queue '%s', make the handler faster, or route other work to a"
         " queue of its own. More processes do not help if most messages belong to one aggregate."
@@ -210,7 +210,10 @@ def why_queue_is_behind(stats: Stats, queue: TaskQueue, lag: timedelta) -> tuple
     rate = sum(rate_per_minute(it.recently_handled, it) for it in working)
     succeeds = sum(it.recently_handled - it.recently_failed for it in working) > 0
     if succeeds and queue.calls["due"].count.number > rate * _BACKLOG_MINUTES:
-        return _overloaded(rate, queue.name)
+        cause = _(
+            "Its Celery workers are overloaded, and handle %s calls a minute in all their queues."
+        )
+        return _overloaded(cause, rate, queue.name)
     return cause_if_busy(stats, queue=queue.name), advice_if_behind(stats, queue.calls, queue.name)
 
 

@@ -457,6 +457,7 @@ def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             advice_for(cause, name)
             or _("Fix the cause, then requeue or discard the dead letters."),
             Button(_("Requeue or discard"), view="dead_letters", query={"queue": queue}),
+            affected_tasks=tuple(each.name for each in tasks),
             **(deliveries.naming(tallies, latest) if tallies and latest else {}),
         )
 

@@ -44,6 +44,7 @@ def queue_unread(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             consumer=DURABLE_CONSUMER,
             task=tasks[0] if len(tasks) == 1 else "",
             state="due",
+            affected_tasks=tuple(tasks),
         )
 
 
@@ -72,6 +73,7 @@ def queue_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             Button(_("View the processes"), "django_outbox.consumerprocess"),
             consumer=DURABLE_CONSUMER,
             task=task,
+            affected_tasks=tuple(it.name for it in queue.tasks if it["due"].count.number),
             state="due",
         )
 

@@ -154,10 +154,20 @@ class SelectedDeliveries:
         if Status.PENDING in selection.statuses:
             statuses += [DeliveryStatus.PENDING, DeliveryStatus.BLOCKED]
         own = Selection(
-            topics=selection.topics, error=selection.error, message_ids=selection.message_ids
+            topics=selection.topics,
+            error=selection.error,
+            is_for_undo=selection.is_for_undo,
+            message_ids=selection.message_ids,
         )
         found: Q = own.common_filter(alias, time="finished_at")
-        of_message = replace(selection, statuses=frozenset(), topics=(), error="", message_ids=())
+        of_message = replace(
+            selection,
+            statuses=frozenset(),
+            topics=(),
+            error="",
+            is_for_undo=False,
+            message_ids=(),
+        )
         if of_message != Selection():
             found &= Q(Exists(of_message.messages().filter(message_id=OuterRef("message_id"))))
         rows = Delivery.objects.using(alias)

@@ -1,4 +1,4 @@
-"""Find out, for a whole list of messages at once, which of them have failed behind a broker.
+"""Find out, for a whole list of messages, which have failed behind a broker or at a webhook endpoint.
 
 ``story.py`` says everything about one message, but needs several queries for each.
 """
@@ -11,8 +11,10 @@ from contextlib import suppress
 from typing import NamedTuple
 from uuid import UUID
 
+from django.apps import apps
 from django.db import Error as DatabaseError
 from django.db.models import Q
+from django.utils.translation import gettext as _
 
 from django_outbox.consumers.inbox import InboxCache, inbox_alias, inbox_for
 from django_outbox.consumers.registry import consumer_named, is_registered
@@ -22,6 +24,8 @@ from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.models import (
     DeadLetterStatus,
     Delivery,
+    DeliveryStatus,
+    DestinationKind,
     FailureOutcome,
     OutboxMessage,
     ProcessedMessage,
@@ -44,12 +48,26 @@ def failures_among(messages: Iterable[OutboxMessage]) -> dict[UUID, list[Failure
     """Return the failures of each published message that has any, with the dead ones first."""
     ids = {each.message_id for each in messages if each.status == Status.PUBLISHED}
     found = defaultdict[UUID, list[Failure]](list)
-    failures = list[tuple[UUID, Failure]]()
+    failures = list(_at_endpoints(ids))
     with suppress(DatabaseError):  # The list must work while an inbox's own database is down.
         failures += _on_brokers(ids) if ids else ()
     for message_id, failure in failures:
         found[message_id].append(failure)
     return {message_id: sorted(own) for message_id, own in found.items()}
+
+
+def _at_endpoints(ids: Collection[UUID]) -> Iterator[tuple[UUID, Failure]]:
+    """Yield the failures of webhooks. Their endpoints and errors need other permissions, so none is named."""
+    if not (ids and apps.is_installed("django_outbox.webhooks") and has_deliveries(outbox_alias())):
+        return
+    # A running attempt is already counted, although it has not failed.
+    has_failed = Q(attempts__gt=1) | Q(attempts=1, is_running=False)
+    failed = Q(status=DeliveryStatus.DEAD) | Q(has_failed, status=DeliveryStatus.PENDING)
+    rows = Delivery.objects.using(outbox_alias()).filter(failed, message_id__in=ids)
+    rows = rows.exclude(destination__kind__in=DestinationKind.values)
+    for message_id, status in rows.values_list("message_id", "status").distinct():
+        progress = Progress.DEAD if status == DeliveryStatus.DEAD else Progress.RETRYING
+        yield message_id, Failure(progress, _("webhook"), str(progress.label))
 
 
 def _deliveries(ids: Collection[UUID]) -> list[tuple[UUID, str]]:
@@ -91,11 +109,11 @@ def _has_inbox_in_cache(name: str) -> bool:
 
 def _handled(pairs: Collection[tuple[UUID, str]]) -> set[tuple[UUID, str]]:
     """Return those pairs of a message id and a consumer's name that are in an inbox."""
-    names = {name for _, name in pairs}
+    names = {name for _id, name in pairs}
     aliases = {
         inbox_alias(consumer_named(name)) if is_registered(name) else alias_for(ProcessedMessage)
         for name in names
     }
-    wanted = Q(consumer__in=names, message_id__in={message_id for message_id, _ in pairs})
+    wanted = Q(consumer__in=names, message_id__in={message_id for message_id, _name in pairs})
     inboxes = [ProcessedMessage.objects.using(alias).filter(wanted) for alias in aliases]
     return {row for each in inboxes for row in each.values_list("message_id", "consumer")}

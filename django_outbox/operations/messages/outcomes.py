@@ -106,7 +106,9 @@ _MEANINGS: Final = {
     Outcome.READY: _("Waits for a relay or a worker."),
     Outcome.IN_FLIGHT: _("A worker is running it, or a relay is publishing it."),
     Outcome.PAUSED: _("Waits until a pause ends."),
-    Outcome.HANDLED: _("Its task, or all of its consumers on the database, have succeeded."),
+    Outcome.HANDLED: _(
+        "Its task, or all of its consumers on the database, have finished without an unexpected error."
+    ),
     Outcome.DISCARDED: _("Discarded, cancelled, stopped or expired."),
 }
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime
@@ -65,6 +66,8 @@ class Selection:
     """Topic patterns in the same syntax as in routes. A message must match at least one."""
     error: str = ""
     """Text that ``last_error`` must contain, ignoring case."""
+    is_for_undo: bool = False
+    """Whether ``error`` matches only whole words, and only the latest of the reasons for a discard."""
     with_delivery_errors: bool = False
     """Whether ``error`` also matches the last error of a message's deliveries."""
     since: datetime | None = None
@@ -213,7 +216,7 @@ class Selection:
         if self.task:
             found &= calls_task(self.task)
         if self.error:
-            found &= Q((f"{error}__icontains", self.error))
+            found &= self._has_error(error)
         if self.cause:
             found &= Q((cause, self.cause))
         if self.message_ids:
@@ -318,11 +321,18 @@ class Selection:
             **{name: readers[name](v) if name in readers else v for name, v in values.items()}
         )
 
+    def _has_error(self, column: str) -> Q:
+        if self.is_for_undo:
+            words = rf"(?<!\w){re.escape(self.error)}(?!\w)"
+            in_error, in_last_line = rf"(^|\n)(?!discarded: )[^\n]*{words}", rf"{words}[^\n]*$"
+            return Q((f"{column}__iregex", f"{in_error}|{in_last_line}"))
+        return Q((f"{column}__icontains", self.error))
+
     def _conditions(self) -> Iterator[Q]:
         """Yield a condition for each filter. Raise ``ValueError`` if a topic pattern is invalid."""
         yield replace(self, error="").common_filter(outbox_alias(), time="created_at")
         if self.error:
-            has_error = Q(last_error__icontains=self.error)
+            has_error = self._has_error("last_error")
             yield has_error | has_delivery(has_error) if self.with_delivery_errors else has_error
         if self.index_tags:
             from django_outbox.operations.personal_data.index_tags import has_one_of

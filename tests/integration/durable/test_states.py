@@ -168,6 +168,36 @@ def test_one_discard_is_undone_and_no_call_runs_twice(durable):
     assert booked() == [1, 3]
 
 
+@on_every_database
+def test_a_reason_restores_only_the_calls_that_were_last_discarded_for_it(operator):
+    def discard(reason):
+        run("outbox_discard", "--task=shop.mail", "--status=pending", "--reason", reason)
+
+    def restore(reason):
+        run("outbox_requeue", "--task=shop.mail", "--status=discarded", "--error", reason)
+        return set(listed(operator, "state=waiting"))
+
+    for reason in ("OPS-12", "DEVOPS-1", "wrong price (OPS-1)"):
+        own = delivered() + in_outbox()
+        discard(reason)
+    assert restore("ops-1") == set(own)
+    discard("fraud")
+    assert not restore("price (OPS-1)")
+    failed = delivered(status="discarded", last_error="KeyError in a.py\ndiscarded: later")
+    assert restore("KeyError") == set(failed)
+
+
+@pytest.mark.parametrize(("status", "state"), [("dead", "dead"), ("pending", "retrying")])
+def test_an_event_that_fails_at_a_webhook_endpoint_is_not_green(operator, status, state):
+    event, to = make("published"), Destination.objects.create(kind="webhook", name="1")
+    failure = {"status": status, "attempts": 1, "last_error": "only for some"}
+    Delivery.objects.create(destination=to, message_id=event.message_id, **failure)
+    assert listed(operator) == {event: state}
+    assert "only for some" not in operator.get(LIST).text
+    asked = operator.post(f"{LIST}act/requeue/", {"_selected_action": event.pk})
+    assert asked.context["failed_elsewhere"] == 1
+
+
 def test_a_restored_call_keeps_its_expiry_and_its_revoke(durable):
     pay = durable.task("shop.pay")(lambda amount: book(amount))
     pay.apply_async([1], expires=-1)

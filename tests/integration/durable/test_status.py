@@ -220,3 +220,14 @@ def test_a_list_says_how_far_it_has_looked_without_another_query(browse, monkeyp
         numbers.append(len(queries))
     assert page.context["cl"].looked_back_to == own[1].created_at
     assert numbers[1] == numbers[2]
+
+
+@pytest.mark.parametrize("problem", [{"queue": "unread"}, {"queue": "mail"}, {"status": "dead"}])
+def test_a_shared_problem_marks_each_of_its_tasks(browse, problem):
+    worker("celery@one", "mail")
+    delivered("shop.fine", status="done")
+    for task in ("shop.a", "shop.b"):
+        delivered(task, available_at=timezone.now() - HOUR, **problem)
+    steps = browse("view").get(f"{LIST}consumers/?state=problems").context["steps"]
+    levels = {each.name: each.level for each in steps if each.kind == "task"}
+    assert levels == {"shop.a": "error", "shop.b": "error"}
