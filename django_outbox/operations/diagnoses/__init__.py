@@ -12,6 +12,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_outbox.conf import outbox_settings
+from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.diagnoses import (
     consuming,
     debezium,
@@ -100,9 +101,16 @@ def diagnose(
 
 
 def overdue(stats: Stats, max_age: timedelta) -> list[Diagnosis]:
-    """Return the errors about work that has waited for longer than ``max_age``, wherever it waits."""
+    """Return the problems of work that has waited for longer than ``max_age``, wherever it waits."""
     found = _diagnose(stats, Limits(age=max_age, lag=max_age, dead=None))
-    return [each for each in found if each.code in _DELAYS and each.level is Level.ERROR]
+    return [each for each in found if each.code in _DELAYS and _is_late(each)]
+
+
+def _is_late(delay: Diagnosis) -> bool:
+    # A durable call that blocks others is only a warning, however long they have waited.
+    if delay.consumer == DURABLE_CONSUMER and delay.code in ("consumer_blocked", "handler_hangs"):
+        return delay.level is not Level.INFO
+    return delay.level is Level.ERROR
 
 
 def _diagnose(stats: Stats, limits: Limits) -> list[Diagnosis]:

@@ -218,10 +218,12 @@ def retrying(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             yield _problem("retrying", Level.WARNING, tallies, cohort, summary, advice)
 
 
-def _blocked_for(tallies: Tallies, cohort: Cohort) -> timedelta:
+def _blocked_for(stats: Stats, tallies: Tallies, cohort: Cohort) -> timedelta:
     """Return for how long later deliveries have waited for one of this cohort, at most."""
     if not cohort.is_blocking:
         return _NONE
+    if tallies.run_by and not tallies.queue:  # The calls that wait may be those of another task.
+        tallies = stats.tallies.get((CONSUMER, tallies.run_by), tallies)
     # The blocked deliveries of other consumers may have used up the limit of counting.
     uncounted = timedelta.max if "blocked" in tallies.capped else _NONE
     return min(max(cohort.since_first_attempt, cohort.age), tallies["blocked"].oldest or uncounted)
@@ -236,8 +238,8 @@ def handler_hangs(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         running = [each for each in tallies.cohorts if each.state is State.STARTED]
         if not running:
             continue
-        cohort = max(running, key=lambda each: min(each.age, _blocked_for(tallies, each)))
-        waited = min(cohort.age, _blocked_for(tallies, cohort))
+        cohort = max(running, key=lambda each: min(each.age, _blocked_for(stats, tallies, each)))
+        waited = min(cohort.age, _blocked_for(stats, tallies, cohort))
         summary = _(
             "'%(name)s' has been handling one message for %(time)s, and later ones wait for it."
         )
@@ -287,8 +289,8 @@ def consumer_blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             and not each.is_unknown
             and (each.state is State.DEAD or _has_failed(each) or (is_free and _is_postponed(each)))
         ]
-        cohort = max(blockers, key=lambda each: _blocked_for(tallies, each), default=None)
-        if cohort is None or (waited := _blocked_for(tallies, cohort)) <= limits.lag:
+        cohort = max(blockers, key=lambda each: _blocked_for(stats, tallies, each), default=None)
+        if cohort is None or (waited := _blocked_for(stats, tallies, cohort)) <= limits.lag:
             continue
         summary = _(
             "Messages for '%(name)s' have waited for %(time)s behind an earlier one of their aggregate."

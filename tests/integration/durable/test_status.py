@@ -231,3 +231,21 @@ def test_a_shared_problem_marks_each_of_its_tasks(browse, problem):
     steps = browse("view").get(f"{LIST}consumers/?state=problems").context["steps"]
     levels = {each.name: each.level for each in steps if each.kind == "task"}
     assert levels == {"shop.a": "error", "shop.b": "error"}
+
+
+@pytest.mark.parametrize("follower", ["shop.mail", "shop.other"])
+@pytest.mark.parametrize("is_running", [False, True])
+def test_max_age_covers_calls_that_wait_for_an_earlier_one(follower, is_running):
+    worker("celery@one", "mail")
+    then = timezone.now() - HOUR
+    retrying = {"attempts": 1, "last_cause": "raised", "available_at": then + HOUR * 2}
+    first = (running() if is_running else retrying) | {
+        "started_at": then,
+        "last_attempted_at": then,
+    }
+    delivered(ordering_key=1, **first)
+    run("outbox_stats", "--max-age=5m")
+    delivered(follower, status="blocked", ordering_key=1, available_at=then)
+    run("outbox_stats", "--max-age=2h")
+    with pytest.raises(CommandError, match=r"'shop\.mail'"):
+        run("outbox_stats", "--max-age=5m")
