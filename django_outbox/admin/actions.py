@@ -57,6 +57,7 @@ from django_outbox.operations.messages.changes import (
     RESTORE,
     Action,
     Changed,
+    count_reasons,
 )
 from django_outbox.operations.messages.deliveries import (
     applies_to,
@@ -123,14 +124,15 @@ class MessageAction:
         if self.action is REQUEUE:  # A countdown is not a failure.
             found &= ~Q(State.POSTPONED.condition, last_cause="")
         if selection is not None and selection.error:
-            found &= Q(last_error__icontains=selection.error)
+            found &= selection.has_error()
         return found
 
     def deliveries(
         self, messages: OutboxMessageQuerySet, selection: Selection | None = None
     ) -> QuerySet[Delivery]:
         """Return the deliveries that the action changes for at most one chunk of messages."""
-        rows = deciding_deliveries(messages, selection.outcome if selection else None)
+        ticked = Outcome.DISCARDED if self.action is RESTORE else None
+        rows = deciding_deliveries(messages, selection.outcome if selection else ticked)
         return rows.filter(self.takes_delivery(selection))
 
     def takes_now(self, selection: Selection | None = None) -> Q:
@@ -484,7 +486,10 @@ def confirmation_page(
         "command": "" if selection is None else command_for(action, selection),
         "key": uuid4(),
         "counts_all": seen.has_rest or "count_all" in request.POST,
-        "named": among.filter(pk__in=chosen.ids).order_by("id")[:NAMED] if chosen.ids else [],
+        "named": among.filter(pk__in=chosen.ids).order_by("id")[:NAMED]
+        if chosen.ids and not (seen.interrupted and seen.is_mixed)
+        else [],
+        "discards": [] if seen.has_rest else _discards(action, chosen, among),
         "overtaken": overtaken,
         "failed_elsewhere": len(failures_among(among.filter(pk__in=chosen.ids)))
         if chosen.ids and action.action in (REQUEUE, DISCARD)
@@ -496,6 +501,21 @@ def confirmation_page(
         "list_query": _list_query(request, chosen),
     }
     return admin.respond(request, "confirm.html", context)
+
+
+def _discards(
+    action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet
+) -> list[tuple[str, int, str]]:
+    """Return the reason, the size and the filters of the largest discards that a restore would undo."""
+    if action.action is not RESTORE or (selection := chosen.selection) is None:
+        return []
+    in_outbox = selection.messages(among).filter(RESTORE.takes)
+    with database_for(among.db).reading_many():
+        reasons = count_reasons(in_outbox, _to_run_again(action, chosen, among))
+    return [
+        (line, number, query_string(selection, error=line, undo=1))
+        for line, number in reasons.most_common(NAMED)
+    ]
 
 
 def _overtaken(among: OutboxMessageQuerySet, chosen: Chosen) -> int:

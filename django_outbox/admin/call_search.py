@@ -108,12 +108,14 @@ def _search(among: OutboxMessageQuerySet, selection: Selection, term: str) -> Se
 
 
 def _values(value: Any) -> Iterator[str]:
-    """Yield the text of each string and number in the arguments, however deeply it is nested."""
+    """Yield the text of each key, string and number in the arguments, however deeply it is nested."""
     __traceback_hide__ = True
     if (
         isinstance(value, dict) and value.get("__type__") == "uuid"
     ):  # kombu stores it without hyphens.
-        yield from (str(UUID(each)) for each in _values(value["__value__"]))
+        yield from (str(UUID(each)) for each in _values(value["__value__"]) if each != "hex")
+    if isinstance(value, dict):
+        yield from (key for key in value if key not in ("args", "kwargs", "__type__", "__value__"))
     if isinstance(value, dict | list):
         for each in value.values() if isinstance(value, dict) else value:
             yield from _values(each)

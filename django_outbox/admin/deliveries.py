@@ -246,14 +246,16 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
 def _calls_in_outbox(
     admin: MessagesAdmin, request: HttpRequest, step: Step, state: str
 ) -> QuerySet[Any] | None:
-    """Return a task's calls in this list that have no delivery, or None if there are none."""
+    """Return a task's calls in this list that have no delivery, or None to use only deliveries."""
     if not _has_calls(step) or state not in WITH_OUTBOX:
         return None
     selection = replace(_calls_of(step), state=WITH_OUTBOX[state])
     rows = selection.messages(admin.get_queryset(request)).order_by(*selection.index_order)
     if state == "discarded":  # A cancelled call may have a delivery, which is already listed.
         rows = rows.filter(~has_delivery(Q()))
-    return rows.annotate(clock=DatabaseNow()) if rows.first() else None
+    # Only the action on messages can restore the calls of one discard.
+    is_used = (state == "discarded" and has_outcomes()) or rows.first()
+    return rows.annotate(clock=DatabaseNow()) if is_used else None
 
 
 def _line_of_call(links: Links, call: Any, state: str) -> dict[str, Any]:

@@ -74,7 +74,9 @@ class FilterForm(forms.Form):
     state = forms.ChoiceField(required=False, choices=[("", ""), *Outcome.choices])
     outbox = forms.BooleanField(required=False)
     """Whether ``state`` and ``error`` apply only to the outbox row, and not to its deliveries."""
-    task = forms.CharField(required=False, max_length=255, label=_("Task"))
+    undo = forms.BooleanField(required=False)
+    """Whether ``error`` is the reason of one discard."""
+    task = forms.CharField(required=False, max_length=255, label=_("Task's full name"))
     topic = forms.CharField(
         required=False,
         max_length=255,
@@ -124,6 +126,7 @@ class FilterForm(forms.Form):
             state=MessageState(state) if state and not follows else None,
             outcome=Outcome(state) if state and follows else None,
             with_delivery_errors=follows and bool(clean["error"]),
+            is_for_undo=bool(clean["undo"]),
             task=clean["task"],
             topics=(clean["topic"],) if clean["topic"] else (),
             error=clean["error"],
@@ -166,7 +169,7 @@ class LetterForm(FilterForm):
     aggregate = forms.CharField(required=False, max_length=360, label=_("Aggregate"))
     since = _time_field(_("Dead since"))
     until = _time_field(_("Dead before"))
-    state = outbox = task = correlation = tag = before = None  # type: ignore[assignment]  # Removes the fields.
+    state = outbox = undo = task = correlation = tag = before = None  # type: ignore[assignment]  # Removes the fields.
 
     def selection(self) -> Selection | None:
         """Return the selection that the filters describe, or None if one of them is invalid."""
@@ -214,6 +217,7 @@ def query_parameters(selection: Selection, **changes: Any) -> dict[str, str]:
         "task": selection.task,
         "topic": "".join(selection.topics),
         "error": selection.error,
+        "undo": int(selection.is_for_undo),
         "cause": selection.cause,
         "since": _as_input(selection.since),
         "until": _as_input(selection.until),

@@ -20,7 +20,7 @@ from django_outbox.admin import menu
 from django_outbox.admin.badges import badge, errors, shown_state
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.logs.times import as_element, in_words
-from django_outbox.models import OutboxMessage
+from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.messages.states import (
     MessageState,
     state_of,
@@ -219,7 +219,10 @@ class OutboxMessageAdmin(MessagesAdmin):
         """Return the beginning of the last error, in the outbox or at the message's consumers."""
         is_call = _task_of(message.topic)
         at_consumers = (it if is_call else f"{name}: {it}" for name, it in errors(message))
-        text = "; ".join(at_consumers) or message.last_error
+        own = message.last_error
+        if message.status != Status.DISCARDED:  # It may have been restored.
+            own = on_use("operations.messages.changes.without_discards")(own)
+        text = "; ".join(at_consumers) or own
         return text if len(text) <= _ERROR_SHOWN else f"{text[:_ERROR_SHOWN]}…"
 
     # Actions on the selected rows.

@@ -66,7 +66,8 @@ def _links(admin: MessagesAdmin, links: Links, problem: Diagnosis) -> list[tuple
         found.append((button.label, links.page(button.view, *button.args)))
     if problem.message:
         found.append((_("View the message"), links.message(problem.message)))
-    if problem.task or problem.consumer:
+    is_about_queue = button and button.view == "consumers" and len(problem.affected_tasks) > 1
+    if (problem.task or problem.consumer) and not is_about_queue:
         kind, name = (TASK, problem.task) if problem.task else (CONSUMER, problem.consumer)
         label = _("View the task") if problem.task else _("View the consumer")
         label = _("View the messages") if problem.state and not problem.message else label

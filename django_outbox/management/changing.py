@@ -5,6 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser
 from collections import Counter
 from dataclasses import replace
+from difflib import get_close_matches
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -25,7 +26,14 @@ from django_outbox.management.dead_deliveries import order_warning, requeue_warn
 from django_outbox.models import Destination, Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
-from django_outbox.operations.messages.changes import DISCARD, REQUEUE, RESTORE, Action, Changed
+from django_outbox.operations.messages.changes import (
+    DISCARD,
+    REQUEUE,
+    RESTORE,
+    Action,
+    Changed,
+    count_reasons,
+)
 from django_outbox.operations.messages.deliveries import (
     SelectedDeliveries,
     consumer_named,
@@ -35,9 +43,9 @@ from django_outbox.operations.messages.deliveries import (
 from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import count_overtaken
-from django_outbox.operations.messages.task_names import is_call
+from django_outbox.operations.messages.task_names import declared_durable_tasks, is_call
 
-#: The most consumers that a hint names.
+#: The most consumers or reasons that a hint names.
 _NAMED = 10
 
 
@@ -59,6 +67,7 @@ class ChangingCommand(ActionCommand):
     def run(self, selection: Selection, progress: ProgressLine, options: dict[str, Any]) -> None:
         self.action = self._action_for(selection)
         selection = replace(selection, is_for_undo=self.action is RESTORE)
+        self._mention_similar(options["task"] or [])
         destinations = self._destinations(options)
         if not destinations:
             self._mention_deliveries(selection)
@@ -86,6 +95,10 @@ class ChangingCommand(ActionCommand):
             logged += f", only for {option_value(destinations[0].kind, destinations[0].name)}"
         for warning in () if self.action is DISCARD else requeue_warnings(selected.changeable()):
             self.stdout.write(warning)
+        if self.action is RESTORE:
+            reasons = count_reasons(selected.changeable(), *([calls.wanted] if calls else []))
+            for line, number in reasons.most_common(_NAMED):
+                self.stdout.write(f"{number:,} {line or 'discarded without a reason'}")
         if options["dry_run"]:
             self._preview_deliveries(selected, calls, which)
             return
@@ -153,6 +166,16 @@ class ChangingCommand(ActionCommand):
             self.stdout.write(line)
         if running := selected.running():
             self.stdout.write(f"Would skip {_in_words(running, calls)} that a handler is running.")
+
+    def _mention_similar(self, names: list[str]) -> None:
+        """Suggest a task for each name that looks mistyped. It is no error, because a task may be gone."""
+        declared = declared_durable_tasks() if names else set()
+        for name in sorted(set(names) - declared):
+            longer = sorted(each for each in declared if each.endswith(f".{name}"))
+            if similar := longer or get_close_matches(name, declared, cutoff=0.9):
+                self.stderr.write(
+                    f"No durable task is named {name!r}. Did you mean {similar[0]!r}?"
+                )
 
     def _mention_calls(self, calls: Search) -> None:
         if number := sum(len(batch.matches) for batch in calls.batches()):

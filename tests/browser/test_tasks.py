@@ -54,7 +54,7 @@ def test_the_daily_questions(sit_down, busy_day, width, monkeypatch):
         assert somebody.fits(), name
 
     def carry_out(button, action, number):
-        page.get_by_role("button", name=button).click()
+        page.get_by_role("button", name=button).first.click()
         expect(page.get_by_text(f"{number:,} messages will be changed.")).to_be_visible()
         look(action.lower())
         page.get_by_label("Reason").fill("wrong price")
@@ -83,7 +83,10 @@ def test_the_daily_questions(sit_down, busy_day, width, monkeypatch):
     somebody.visit(address)
     expect(tiles).to_have_text(["0", "2", "0", "0", "0", "0", "0"])
     page.get_by_role("link", name="discarded", exact=True).click()
-    carry_out("Restore all…", "Restore", 1237)
+    delivered(NEWS, 4, status="discarded", last_error="discarded: unsubscribed")
+    page.get_by_role("button", name="Restore all…").click()
+    look("discards")
+    carry_out("Only these…", "Restore", 1237)
     somebody.visit(address)
     expect(tiles).to_have_text(before)
     assert Delivery.objects.done().filter(topic__endswith=NEWS).count() == 20

@@ -443,11 +443,12 @@ def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         )
         words = {"name": tallies.name if tallies else name, "number": count}
         tasks = tasks_of(stats.tallies, name) if tallies and tallies.runs_tasks else []
+        worst = tallies
         if tasks := [it for it in tasks if it["dead"].count.number and not _expires(it)]:
             worst = max(tasks, key=lambda each: each["dead"].count.number)
             summary = _("Tasks have %(number)s dead letters, and '%(name)s' has %(own)s of them.")
             words |= {"name": worst.name, "own": worst["dead"].count}
-        dead = [each for each in (tallies.cohorts if tallies else ()) if each.state is State.DEAD]
+        dead = [each for each in (worst.cohorts if worst else ()) if each.state is State.DEAD]
         latest = min(dead, key=lambda each: (each.cause != cause, each.age), default=None)
         yield Diagnosis(
             "dead_letters",

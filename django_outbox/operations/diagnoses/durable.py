@@ -22,6 +22,10 @@ from django_outbox.operations.monitoring.tallies import WAITING, tasks_of
 from django_outbox.operations.monitoring.task_queues import task_queues
 
 
+def _button(queue: str) -> Button:
+    return Button(_("View the queue"), view="consumers", query={"queue": queue})
+
+
 def queue_unread(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report each Celery queue that has due calls, but no worker. A short wait may be a restart."""
     for unread in celery.unread_queues(stats):
@@ -40,7 +44,7 @@ def queue_unread(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             DURABLE_CONSUMER,
             summary % {"queue": queue, "number": due.count},
             celery.advice_for_unread_calls(stats, queue),
-            Button(_("View the processes"), "django_outbox.consumerprocess"),
+            _button(queue),
             consumer=DURABLE_CONSUMER,
             task=tasks[0] if len(tasks) == 1 else "",
             state="due",
@@ -70,7 +74,7 @@ def queue_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             DURABLE_CONSUMER,
             f"{summary} {cause}".rstrip(),
             advice or otherwise % queue.name,
-            Button(_("View the processes"), "django_outbox.consumerprocess"),
+            _button(queue.name),
             consumer=DURABLE_CONSUMER,
             task=task,
             affected_tasks=tuple(it.name for it in queue.tasks if it["due"].count.number),

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeAlias
 from uuid import UUID
 
-from django.db.models import Q, QuerySet
+from django.db.models import Count, Q, QuerySet
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, lifecycle
@@ -92,6 +93,21 @@ def _about_to_change(action: Action, rows: OutboxMessageQuerySet) -> Iterator[tu
 def discard_line(reason: str) -> str:
     """Return the line ``discarded: <reason>`` for ``last_error``, or an empty string if the reason is blank."""
     return f"discarded: {' '.join(reason.split())[:REASON_LENGTH]}" if reason.strip() else ""
+
+
+def without_discards(error: str) -> str:
+    """Return a ``last_error`` without the lines from ``discard_line()``."""
+    return "\n".join(it for it in error.split("\n") if not it.startswith("discarded: "))
+
+
+def count_reasons(*discarded: QuerySet[Any]) -> Counter[str]:
+    """Count discarded messages and deliveries by their latest ``discard_line()``, which may be empty."""
+    found = Counter[str]()
+    for rows in discarded:
+        for error, number in rows.order_by().values_list("last_error").annotate(Count("id")):
+            line = error.rpartition("\n")[2]
+            found["" if without_discards(line) else line] += number
+    return found
 
 
 def _replay(rows: OutboxMessageQuerySet, reason: str) -> int:

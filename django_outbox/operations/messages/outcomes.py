@@ -142,9 +142,12 @@ def _ranked() -> QuerySet[Any]:
     return _operable().annotate(rank=Case(*whens, default=_rank(Outcome.READY)))
 
 
-def has_delivery(condition: Q) -> Q:
-    """Return a filter for the messages with a delivery that meets the condition."""
-    return ~has_none(_operable().filter(condition, message_id=OuterRef("message_id")))
+def has_delivery(condition: Q, outcome: Outcome | None = None) -> Q:
+    """Return a filter for the messages with a delivery that meets the condition, and has any given outcome."""
+    rows = (
+        _ranked().filter(rank__in=[_rank(it) for it in outcome.parts]) if outcome else _operable()
+    )
+    return ~has_none(rows.filter(condition, message_id=OuterRef("message_id")))
 
 
 class AtDestination(NamedTuple):

@@ -216,7 +216,7 @@ class Selection:
         if self.task:
             found &= calls_task(self.task)
         if self.error:
-            found &= self._has_error(error)
+            found &= self.has_error(error)
         if self.cause:
             found &= Q((cause, self.cause))
         if self.message_ids:
@@ -321,7 +321,10 @@ class Selection:
             **{name: readers[name](v) if name in readers else v for name, v in values.items()}
         )
 
-    def _has_error(self, column: str) -> Q:
+    def has_error(self, column: str = "last_error") -> Q:
+        """Return the filter for ``error``."""
+        if self.is_for_undo and self.error.startswith("discarded: "):
+            return Q((f"{column}__iendswith", self.error))
         if self.is_for_undo:
             words = rf"(?<!\w){re.escape(self.error)}(?!\w)"
             in_error, in_last_line = rf"(^|\n)(?!discarded: )[^\n]*{words}", rf"{words}[^\n]*$"
@@ -332,8 +335,12 @@ class Selection:
         """Yield a condition for each filter. Raise ``ValueError`` if a topic pattern is invalid."""
         yield replace(self, error="").common_filter(outbox_alias(), time="created_at")
         if self.error:
-            has_error = self._has_error("last_error")
-            yield has_error | has_delivery(has_error) if self.with_delivery_errors else has_error
+            has_error = self.has_error()
+            yield (
+                has_error | has_delivery(has_error, self.outcome)
+                if self.with_delivery_errors
+                else has_error
+            )
         if self.index_tags:
             from django_outbox.operations.personal_data.index_tags import has_one_of
 

@@ -95,3 +95,9 @@ def test_pickled_and_unreadable_calls_are_counted(durable, mail, support):
     page = support.post(SEARCH, {"term": "4711"})
     searched = page.context["searched"]
     assert (found(page), searched.shortened, searched.unreadable) == ([call.id], 1, 1)
+
+
+def test_the_keys_of_a_dictionary_are_found(mail, support):
+    call = mail.delay({4711: "gold"})
+    assert found(support.post(SEARCH, {"term": "4711"})) == [call.id]
+    assert found(support.post(SEARCH, {"term": "args"})) == []

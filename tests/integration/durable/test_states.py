@@ -255,3 +255,38 @@ def test_the_list_of_dead_letters_says_that_it_repeats_the_summary():
     summary, details = run("outbox_dead_letters").split("The same deliveries")
     assert "task shop.mail" in summary
     assert str(call.message_id) in details
+
+
+@on_every_database
+@pytest.mark.parametrize("store", [delivered, in_outbox])
+def test_a_restore_counts_the_discards_and_offers_each(operator, store):
+    for number, reason in [(3, "OPS-1 b"), (2, "OPS-1")]:
+        own = store(number=number)
+        run("outbox_discard", "--task=shop.mail", "--status=pending", "--reason", reason)
+    said = run("outbox_requeue", "--task=shop.mail", "--status=discarded", "--dry-run")
+    assert "3 discarded: OPS-1 b\n2 discarded: OPS-1\n" in said
+    form = {"filters": operator.get(f"{TASK}&state=discarded").context["message_filters"]}
+    _, (_, number, filters) = operator.post(f"{LIST}act/restore/", form).context["discards"]
+    assert act(operator, "act/restore/", {"filters": filters}).number == number == 2
+    assert set(listed(operator, "state=waiting")) == set(own)
+
+
+@on_every_database
+def test_a_filter_and_a_restore_find_the_right_consumer_of_an_event(operator):
+    event = make("published")
+    for name in ("dead", "pending"):
+        to = Destination.objects.create(name=name)
+        Delivery.objects.create(
+            destination=to, message_id=event.message_id, status=name, last_error=name
+        )
+    assert listed(operator, "state=dead&error=dead")
+    assert not listed(operator, "state=dead&error=pending")
+    for action in ("discard", "restore"):
+        assert act(operator, f"act/{action}/", {"_selected_action": event.pk}).number == 1
+    assert Delivery.objects.open().count() == 2
+
+
+@pytest.mark.parametrize("name", ["charge", "shop.chage"])
+def test_a_mistyped_task_gets_a_suggestion(durable, name):
+    durable.task("shop.charge")(lambda: None)
+    assert "mean 'shop.charge'" in run("outbox_requeue", "--task", name)

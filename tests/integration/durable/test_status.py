@@ -98,6 +98,10 @@ def test_problems_name_the_task_with_the_most_failures():
         )
     assert [each.task for each in problems("retrying")] == ["shop.b", "shop.a"]
     assert "'shop.b' has 9" in problems("dead_letters")[0].summary
+    delivered("shop.a", status="dead", last_cause="raised")
+    Delivery.objects.dead().update(last_cause="raised")
+    Delivery.objects.dead().filter(topic__endswith=".b").update(finished_at=now - HOUR)
+    assert "shop.b" in problems("dead_letters")[0].details
 
 
 @pytest.mark.parametrize("others", [3, 25])
@@ -231,6 +235,9 @@ def test_a_shared_problem_marks_each_of_its_tasks(browse, problem):
     steps = browse("view").get(f"{LIST}consumers/?state=problems").context["steps"]
     levels = {each.name: each.level for each in steps if each.kind == "task"}
     assert levels == {"shop.a": "error", "shop.b": "error"}
+    if queue := problem.get("queue"):
+        first = browse("view").get(f"{LIST}dashboard/").context["problems"][0]
+        assert first.links == [("View the queue", f"{LIST}consumers/?queue={queue}")]
 
 
 @pytest.mark.parametrize("follower", ["shop.mail", "shop.other"])
