@@ -11,11 +11,15 @@ from urllib.parse import urlencode
 from django import forms
 from django.contrib.admin.views.main import ChangeList
 from django.core.exceptions import ValidationError
+from django.db import connections
+from django.db.models import Subquery
 from django.http import HttpRequest, QueryDict
+from django.utils.functional import cached_property
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.admin.badges import note_outcomes
 from django_outbox.causes import CAUSE_LENGTH
+from django_outbox.databases.features import uses_sql
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.logs.times import local
 from django_outbox.messages.routing import form_problem, pattern_regex
@@ -70,7 +74,9 @@ class FilterForm(forms.Form):
     state = forms.ChoiceField(required=False, choices=[("", ""), *Outcome.choices])
     outbox = forms.BooleanField(required=False)
     """Whether ``state`` and ``error`` apply only to the outbox row, and not to its deliveries."""
-    task = forms.CharField(required=False, max_length=255, label=_("Task"))
+    undo = forms.BooleanField(required=False)
+    """Whether ``error`` is the reason of one discard."""
+    task = forms.CharField(required=False, max_length=255, label=_("Task's full name"))
     topic = forms.CharField(
         required=False,
         max_length=255,
@@ -120,6 +126,7 @@ class FilterForm(forms.Form):
             state=MessageState(state) if state and not follows else None,
             outcome=Outcome(state) if state and follows else None,
             with_delivery_errors=follows and bool(clean["error"]),
+            is_for_undo=bool(clean["undo"]),
             task=clean["task"],
             topics=(clean["topic"],) if clean["topic"] else (),
             error=clean["error"],
@@ -162,7 +169,7 @@ class LetterForm(FilterForm):
     aggregate = forms.CharField(required=False, max_length=360, label=_("Aggregate"))
     since = _time_field(_("Dead since"))
     until = _time_field(_("Dead before"))
-    state = outbox = task = correlation = tag = before = None  # type: ignore[assignment]  # Removes the fields.
+    state = outbox = undo = task = correlation = tag = before = None  # type: ignore[assignment]  # Removes the fields.
 
     def selection(self) -> Selection | None:
         """Return the selection that the filters describe, or None if one of them is invalid."""
@@ -210,6 +217,7 @@ def query_parameters(selection: Selection, **changes: Any) -> dict[str, str]:
         "task": selection.task,
         "topic": "".join(selection.topics),
         "error": selection.error,
+        "undo": int(selection.is_for_undo),
         "cause": selection.cause,
         "since": _as_input(selection.since),
         "until": _as_input(selection.until),
@@ -295,6 +303,8 @@ class MessageList(ChangeList):
         if self.found is not None:
             self.queryset = messages
             page = messages.filter(pk__in=list(cast("Keys", page))).order_by("-id")
+            if self.found.looked_to is not None and uses_sql(connections[messages.db]):
+                page = page.annotate(looked_back_to=Subquery(self._last_scanned()[:1]))
         self.result_list = with_state(cast("OutboxMessageQuerySet", page))
         note_outcomes(self.result_list)
 
@@ -322,15 +332,19 @@ class MessageList(ChangeList):
             return ""
         return query_string(self.selection, before=self.found.looked_to)
 
-    @property
+    @cached_property
     def looked_back_to(self) -> datetime | None:
         """Return the creation time of the oldest message that an incomplete search has scanned, or
         None if the search was complete.
         """
         if self.found is None or self.found.looked_to is None:
             return None
-        last = self.root_queryset.filter(pk=self.found.looked_to)
-        return last.values_list("created_at", flat=True).first()
+        with_page = (getattr(each, "looked_back_to", None) for each in self.result_list)
+        return next(with_page, None) or self._last_scanned().first()
+
+    def _last_scanned(self) -> QuerySet[Any, datetime]:
+        last = self.root_queryset.filter(pk=self.found and self.found.looked_to)
+        return last.values_list("created_at", flat=True)
 
     @property
     def tabs(self) -> list[dict[str, Any]]:

@@ -54,7 +54,7 @@ def test_the_daily_questions(sit_down, busy_day, width, monkeypatch):
         assert somebody.fits(), name
 
     def carry_out(button, action, number):
-        page.get_by_role("button", name=button).click()
+        page.get_by_role("button", name=button).first.click()
         expect(page.get_by_text(f"{number:,} messages will be changed.")).to_be_visible()
         look(action.lower())
         page.get_by_label("Reason").fill("wrong price")
@@ -64,7 +64,7 @@ def test_the_daily_questions(sit_down, busy_day, width, monkeypatch):
     # Which queue is behind?
     queue = page.locator("[data-queue]").first
     expect(queue.get_by_role("link")).to_have_text("mail")
-    figures = ["1,230", re.compile("min"), "2", "7", "celery@web-1, celery@web-2"]
+    figures = ["1,230", re.compile("min"), "2", "7 scheduled", "celery@web-1, celery@web-2"]
     expect(queue.locator("td")).to_have_text(figures)
     look("dashboard")
     if folder and width == 1280:
@@ -83,7 +83,10 @@ def test_the_daily_questions(sit_down, busy_day, width, monkeypatch):
     somebody.visit(address)
     expect(tiles).to_have_text(["0", "2", "0", "0", "0", "0", "0"])
     page.get_by_role("link", name="discarded", exact=True).click()
-    carry_out("Restore all…", "Restore", 1237)
+    delivered(NEWS, 4, status="discarded", last_error="discarded: unsubscribed")
+    page.get_by_role("button", name="Restore all…").click()
+    look("discards")
+    carry_out("Only these…", "Restore", 1237)
     somebody.visit(address)
     expect(tiles).to_have_text(before)
     assert Delivery.objects.done().filter(topic__endswith=NEWS).count() == 20

@@ -106,7 +106,9 @@ _MEANINGS: Final = {
     Outcome.READY: _("Waits for a relay or a worker."),
     Outcome.IN_FLIGHT: _("A worker is running it, or a relay is publishing it."),
     Outcome.PAUSED: _("Waits until a pause ends."),
-    Outcome.HANDLED: _("Its task, or all of its consumers on the database, have succeeded."),
+    Outcome.HANDLED: _(
+        "Its task, or all of its consumers on the database, have finished without an unexpected error."
+    ),
     Outcome.DISCARDED: _("Discarded, cancelled, stopped or expired."),
 }
 
@@ -140,9 +142,12 @@ def _ranked() -> QuerySet[Any]:
     return _operable().annotate(rank=Case(*whens, default=_rank(Outcome.READY)))
 
 
-def has_delivery(condition: Q) -> Q:
-    """Return a filter for the messages with a delivery that meets the condition."""
-    return ~has_none(_operable().filter(condition, message_id=OuterRef("message_id")))
+def has_delivery(condition: Q, outcome: Outcome | None = None) -> Q:
+    """Return a filter for the messages with a delivery that meets the condition, and has any given outcome."""
+    rows = (
+        _ranked().filter(rank__in=[_rank(it) for it in outcome.parts]) if outcome else _operable()
+    )
+    return ~has_none(rows.filter(condition, message_id=OuterRef("message_id")))
 
 
 class AtDestination(NamedTuple):

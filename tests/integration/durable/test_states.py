@@ -114,11 +114,11 @@ def test_discarding_a_dead_event_leaves_it_to_its_other_consumers(operator, is_t
 
 
 @on_every_database
-@pytest.mark.parametrize("way", ["admin", "", "--consumer celery-tasks"])
+@pytest.mark.parametrize("way", ["admin", "command"])
 def test_a_backlog_is_discarded_and_restored(operator, calls, way):
     Delivery.objects.running().delete()
     others = delivered("shop.mail.other") + in_outbox("shop.mail.other")
-    before, task = listed(operator), ["--task", "shop.mail", *way.split()]
+    before, task = listed(operator), ["--task", "shop.mail"]
     if way == "admin":
         form = {"filters": operator.get(TASK).context["backlog_filters"]}
         assert act(operator, "act/discard/", form).number == 7
@@ -134,6 +134,26 @@ def test_a_backlog_is_discarded_and_restored(operator, calls, way):
     assert listed(operator) == before | dict.fromkeys(calls["paused"] + calls["retrying"], "ready")
 
 
+@pytest.mark.parametrize("which", ["--all", "--task=shop.mail"])
+def test_a_consumers_discard_leaves_the_calls_in_the_outbox_and_counts_them(operator, which):
+    due = delivered()
+    in_outbox(number=2, available_at=timezone.now() + HOUR)
+    in_outbox(is_paused=True)
+    said = run("outbox_discard", "--consumer=celery-tasks", "--status=pending", which)
+    assert "also match: 3." in said
+    assert "Discarded 1 delivery" in said
+    assert list(listed(operator, "state=discarded")) == due
+    run("outbox_discard", "--task=shop.mail", "--status=pending")
+    assert " 4 calls" in run(
+        "outbox_requeue", "--consumer=celery-tasks", "--status=discarded", which
+    )
+
+
+def test_the_command_says_why_it_does_not_restore_an_event():
+    make("discarded")
+    assert "is final" in run("outbox_requeue", "--all", "--status=discarded")
+
+
 def test_one_discard_is_undone_and_no_call_runs_twice(durable):
     pay = durable.task("shop.pay")(lambda amount: book(amount))
     pay.delay(1)
@@ -146,6 +166,36 @@ def test_one_discard_is_undone_and_no_call_runs_twice(durable):
     run("outbox_requeue", "--task", "shop.pay", "--status", "discarded", "--error", "mistake")
     durable.later()
     assert booked() == [1, 3]
+
+
+@on_every_database
+def test_a_reason_restores_only_the_calls_that_were_last_discarded_for_it(operator):
+    def discard(reason):
+        run("outbox_discard", "--task=shop.mail", "--status=pending", "--reason", reason)
+
+    def restore(reason):
+        run("outbox_requeue", "--task=shop.mail", "--status=discarded", "--error", reason)
+        return set(listed(operator, "state=waiting"))
+
+    for reason in ("OPS-12", "DEVOPS-1", "wrong price (OPS-1)"):
+        own = delivered() + in_outbox()
+        discard(reason)
+    assert restore("ops-1") == set(own)
+    discard("fraud")
+    assert not restore("price (OPS-1)")
+    failed = delivered(status="discarded", last_error="KeyError in a.py\ndiscarded: later")
+    assert restore("KeyError") == set(failed)
+
+
+@pytest.mark.parametrize(("status", "state"), [("dead", "dead"), ("pending", "retrying")])
+def test_an_event_that_fails_at_a_webhook_endpoint_is_not_green(operator, status, state):
+    event, to = make("published"), Destination.objects.create(kind="webhook", name="1")
+    failure = {"status": status, "attempts": 1, "last_error": "only for some"}
+    Delivery.objects.create(destination=to, message_id=event.message_id, **failure)
+    assert listed(operator) == {event: state}
+    assert "only for some" not in operator.get(LIST).text
+    asked = operator.post(f"{LIST}act/requeue/", {"_selected_action": event.pk})
+    assert asked.context["failed_elsewhere"] == 1
 
 
 def test_a_restored_call_keeps_its_expiry_and_its_revoke(durable):
@@ -196,3 +246,47 @@ def test_the_commands_count_interrupted_calls(command):
     delivered(number=2, status="dead", last_cause="crashed")
     delivered(status="dead", last_cause="raised")
     assert "selection: 2." in run(*command.split(), "--task", "shop.mail", "--dry-run")
+    said = run(*command.split(), "--task", "shop.mail")
+    assert said.index("selection: 2.") < said.index("Requeued 3")
+
+
+def test_the_list_of_dead_letters_says_that_it_repeats_the_summary():
+    [call] = delivered(status="dead")
+    summary, details = run("outbox_dead_letters").split("The same deliveries")
+    assert "task shop.mail" in summary
+    assert str(call.message_id) in details
+
+
+@on_every_database
+@pytest.mark.parametrize("store", [delivered, in_outbox])
+def test_a_restore_counts_the_discards_and_offers_each(operator, store):
+    for number, reason in [(3, "OPS-1 b"), (2, "OPS-1")]:
+        own = store(number=number)
+        run("outbox_discard", "--task=shop.mail", "--status=pending", "--reason", reason)
+    said = run("outbox_requeue", "--task=shop.mail", "--status=discarded", "--dry-run")
+    assert "3 discarded: OPS-1 b\n2 discarded: OPS-1\n" in said
+    form = {"filters": operator.get(f"{TASK}&state=discarded").context["message_filters"]}
+    _, (_, number, filters) = operator.post(f"{LIST}act/restore/", form).context["discards"]
+    assert act(operator, "act/restore/", {"filters": filters}).number == number == 2
+    assert set(listed(operator, "state=waiting")) == set(own)
+
+
+@on_every_database
+def test_a_filter_and_a_restore_find_the_right_consumer_of_an_event(operator):
+    event = make("published")
+    for name in ("dead", "pending"):
+        to = Destination.objects.create(name=name)
+        Delivery.objects.create(
+            destination=to, message_id=event.message_id, status=name, last_error=name
+        )
+    assert listed(operator, "state=dead&error=dead")
+    assert not listed(operator, "state=dead&error=pending")
+    for action in ("discard", "restore"):
+        assert act(operator, f"act/{action}/", {"_selected_action": event.pk}).number == 1
+    assert Delivery.objects.open().count() == 2
+
+
+@pytest.mark.parametrize("name", ["charge", "shop.chage"])
+def test_a_mistyped_task_gets_a_suggestion(durable, name):
+    durable.task("shop.charge")(lambda: None)
+    assert "mean 'shop.charge'" in run("outbox_requeue", "--task", name)
