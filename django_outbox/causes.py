@@ -54,6 +54,8 @@ class Cause(StrEnum):
     """No consumer handles the topic."""
     RAISED = auto()
     """The handler raised an exception."""
+    EXPECTED = auto()
+    """A durable task raised an exception in its ``throws``. Its call is finished, and is no dead letter."""
     HANDLER_REJECTED = auto()
     """The handler raised ``RejectMessage``."""
     HANDLER_POSTPONED = auto()

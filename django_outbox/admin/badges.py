@@ -41,6 +41,9 @@ def note_outcomes(messages: Iterable[OutboxMessage]) -> None:
             outcome, cause = own[0].outcome, own[0].cause
             message.delivery_attempts = own[0].attempts
             has_reason = outcome is Outcome.DISCARDED and cause in (Cause.STOPPED, Cause.EXPIRED)
+            if outcome is Outcome.HANDLED and cause == Cause.EXPECTED:
+                has_reason = True
+                message.errors.append((own[0].name, own[0].error))
             message.outcome = Progress(cause) if has_reason else outcome
         elif message.kind == Kind.DURABLE_TASK:  # Its delivery has been pruned.
             message.outcome = Progress.UNKNOWN

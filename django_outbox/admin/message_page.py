@@ -131,13 +131,13 @@ def _at_receivers(receivers: Sequence[Receiver], task: str) -> Iterator[Timeline
             continue  # It has the state of the message itself.
         name = task if task and each.runs_tasks else name_of(each)
         failure = each.failure
-        is_dead = each.progress == Progress.DEAD
-        if failure is not None and failure.exception and not is_dead:
+        has_failed = each.progress in (Progress.DEAD, Progress.EXPECTED)
+        if failure is not None and failure.exception and each.progress != Progress.DEAD:
             title = _("Failed: %(name)s") % {"name": name}
             yield TimelineEntry(failure.failed_at, title, failure.exception, "bad")
-        if each.at is not None and (each.is_done or is_dead):
+        if each.at is not None and (each.is_done or has_failed):
             title = f"{capfirst(str(each.progress.label))}: {name}"
-            yield TimelineEntry(each.at, title, kind="bad" if is_dead else "good")
+            yield TimelineEntry(each.at, title, kind="bad" if has_failed else "good")
 
 
 def _attempts(message: OutboxMessage) -> Iterator[TimelineEntry]:
@@ -205,6 +205,9 @@ _OF_A_TASK = {
     Progress.RETRYING: gettext_lazy("The task has failed, and will be retried."),
     Progress.POSTPONED: _POSTPONED,
     Progress.HANDLED: gettext_lazy("The task has succeeded."),
+    Progress.EXPECTED: gettext_lazy(
+        "The task has failed with an exception in its throws, so it is no dead letter."
+    ),
     Progress.DEAD: gettext_lazy("The task has failed, and will not be retried automatically."),
     Progress.REQUEUED: gettext_lazy("The task has failed, and an operator has requeued it."),
     Progress.STOPPED: gettext_lazy("An operator has stopped the task."),
@@ -213,9 +216,7 @@ _OF_A_TASK = {
     Progress.DISCARDED: gettext_lazy("The task will not run again."),
 }
 _OF_A_DURABLE_TASK = {
-    Progress.HANDLED: gettext_lazy(
-        "The task has finished: it has returned, or raised Ignore or an exception in its throws."
-    ),
+    Progress.HANDLED: gettext_lazy("The task has succeeded, or has ended itself with Ignore."),
     Progress.RETRYING: gettext_lazy("The task waits for a retry."),
     Progress.BLOCKED: gettext_lazy("The task waits for an earlier call with its order header."),
 }

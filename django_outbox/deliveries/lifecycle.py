@@ -619,6 +619,11 @@ class Lifecycle(DeliveryTable):
             self._update(self._rows.filter(pk=delivery.id), _OPEN | State.DEAD.condition, values)
         )
 
+    def note_expected(self, delivery: ClaimedDelivery, error: str) -> None:
+        """Record that a done call has ended with an exception which its task expects."""
+        done = self._rows.filter(State.DONE.condition, pk=delivery.id)
+        done.update(last_error=error, last_cause=Cause.EXPECTED.value)
+
     def change_lane(self, delivery: ClaimedDelivery, queue: str, niceness: int) -> None:
         """Give a leased delivery another queue and priority for its next attempt."""
         rows = self._rows.filter(pk=delivery.id, lease_token=delivery.token)
@@ -1030,7 +1035,11 @@ class Lifecycle(DeliveryTable):
 
         A consumer still skips a message that is in its inbox.
         """
-        return self._update(deliveries, ~_OPEN & ~is_cancelled(), _REOPENED)
+        # A success keeps the last cause, and this one would make it look like a failure.
+        cause = Case(When(last_cause=Cause.EXPECTED.value, then=Value("")), default="last_cause")
+        return self._update(
+            deliveries, ~_OPEN & ~is_cancelled(), {**_REOPENED, "last_cause": cause}
+        )
 
     def retry_now(self, deliveries: QuerySet[Delivery]) -> int:
         """Make retrying and postponed deliveries due now. They keep their attempts.

@@ -73,6 +73,7 @@ class Progress(TextChoices):
     POSTPONED = "postponed", _("scheduled")
     PUBLISHED = "published", _("published")
     HANDLED = "handled", _("handled")
+    EXPECTED = "expected", _("expected error")
     DELIVERED = "delivered", _("delivered")
     DEAD = "dead", _("dead")
     REQUEUED = "requeued", _("requeued")
@@ -184,6 +185,8 @@ def _of_delivery(delivery: Any) -> Receiver:
     """Describe a delivery that is annotated with its ``state``."""
     destination, due = delivery.destination, None
     match State(delivery.state):
+        case State.DONE if delivery.last_cause == Cause.EXPECTED:
+            progress = Progress.EXPECTED
         case State.DONE:
             done = {"publisher": Progress.PUBLISHED, "consumer": Progress.HANDLED}
             progress = done.get(destination.kind, Progress.DELIVERED)

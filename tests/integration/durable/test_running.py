@@ -258,7 +258,7 @@ def test_an_exception_in_throws_fails_the_result_but_is_no_dead_letter(durable, 
     task = durable.task("shop.reserve", throws=(ZeroDivisionError,), atomic=atomic)
     result = (task(lambda: book(1) or 1 / 0).s() | durable.task("shop.book")(book).si(2)).delay()
     durable.work()
-    assert (result.parent.state, outcomes()) == ("FAILURE", [("done", "")])
+    assert (result.parent.state, outcomes()) == ("FAILURE", [("done", "expected")])
     assert booked() == ([] if atomic else [1])
 
 

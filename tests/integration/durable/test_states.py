@@ -86,6 +86,21 @@ def test_the_calls_of_a_paused_consumer_are_paused(operator):
     assert listed(operator, "state=paused") == {call: "paused"}
 
 
+@on_every_database
+def test_an_exception_in_throws_is_not_shown_as_a_success(durable, operator):
+    divisors = [1, 0]
+    durable.task("shop.mail", throws=(ZeroDivisionError,))(lambda: 1 / divisors.pop()).delay()
+    durable.work()
+    [(call, state)] = listed(operator, "state=handled").items()
+    assert state == "expected"
+    for page in (LIST, f"{LIST}{call.pk}/change/", f"{TASK}&state=done"):
+        assert b"ZeroDivisionError" in operator.get(page).content, page
+
+    run("outbox_replay", "--consumer=celery-tasks", "--force", f"--id={call.message_id}")
+    durable.later()
+    assert (divisors, listed(operator)) == ([], {call: "handled"})
+
+
 def test_a_task_lists_its_calls_of_both_tables(operator, monkeypatch):
     monkeypatch.setattr(deliveries, "PER_PAGE", 2)
     own = delivered(number=3) + in_outbox(number=4)

@@ -309,12 +309,14 @@ class DurableAttempt(Attempt):
         outcome, error, transaction = self._outcome(run), run.error or run.fault, self._transaction
         if outcome is Outcome.SUCCEEDED or error is None:
             has_value = transaction.is_committed and transaction.has_value
+            thrown = None if isinstance(run.error, Ignore | Retry) else run.error
             return Ended(
                 outcome,
                 Processed.HANDLED,
                 calls=run.take_calls(),
                 is_recorded=transaction.is_committed,
                 has_progress=has_value or bool(self.message.payload.get(rows.STEPS)),
+                expected="" if thrown is None else class_name(thrown),
             )
         if outcome is Outcome.WAIT:
             failed = self._wait or self._unavailable(error)

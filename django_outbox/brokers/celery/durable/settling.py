@@ -65,6 +65,8 @@ class Ended:
     """Whether the call's inbox row is already committed."""
     has_progress: bool = False
     """Whether the call's row has a return value or started steps."""
+    expected: str = ""
+    """The class of the exception in the task's ``throws`` with which the call has ended."""
 
     @property
     def cause(self) -> Cause | None:
@@ -112,7 +114,7 @@ def store_outcome(lease: LeasedDelivery, message: Message, ended: Ended) -> bool
         with database.atomic():
             return _store_failure(lease, message, ended, ended.result)
     try:
-        is_simple = not (ended.calls or ended.has_progress)
+        is_simple = not (ended.calls or ended.has_progress or ended.expected)
         if is_simple and store.finish_and_record(
             lease.delivery, inbox_name(CONSUMER), inbox_row(message)
         ):
@@ -136,6 +138,8 @@ def _store_success(lease: LeasedDelivery, message: Message, ended: Ended, is_fir
         is_first &= CallRow(store.database, message.id).forget_progress()
     if not store.finish([lease.delivery])[0]:
         is_first &= store.finish_late(lease.delivery) or not ended.is_recorded or ended.has_progress
+    if ended.expected and is_first:
+        store.note_expected(lease.delivery, ended.expected)
     for each in ended.calls if is_first else ():
         each.new.write(store.database)
 
