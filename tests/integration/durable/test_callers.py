@@ -226,12 +226,16 @@ def test_a_name_is_looked_up_beside_a_failed_transaction(durable, task):
     assert OutboxMessage.objects.count() == 1
 
 
-@on_postgresql
+@on_postgresql_and_mysql
 @pytest.mark.slow
-def test_a_call_does_not_wait_forever_for_its_callers_lock(durable, task):
+def test_a_call_does_not_wait_forever_for_its_callers_lock(durable, task, caplog):
+    earlier = task.delay(0)
     with transaction.atomic():
+        earlier.revoke()
         send_with_key(task.s(1), Unique("once"))
         transaction.set_rollback(True)
+        earlier.revoke()
+        assert events(caplog, "revoke_failed")
         with pytest.raises(CallNotStored, match="its key"):
             send_with_key(task.s(2), Unique("once"))
 

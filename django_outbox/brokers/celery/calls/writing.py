@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Final, Protocol
 
@@ -20,7 +20,7 @@ from django_outbox.encryption.tenancy import UnknownTenant, same_tenant
 from django_outbox.exceptions import MessageInProgress
 
 #: The seconds for which a write beside the caller's transaction waits for a lock. The caller may hold it.
-LOCK_TIMEOUT: Final = 2.0
+_LOCK_TIMEOUT: Final = 2
 
 
 class _Row(Protocol):
@@ -39,6 +39,17 @@ def can_write_beside(database: Database) -> bool:
     """Return whether a second connection may commit while the caller's transaction is open."""
     # A committed row would outlive a TestCase.
     return not (has_one_writer(database.connection) or is_in_test_case(database.alias))
+
+
+@contextmanager
+def waiting_briefly(database: Database) -> Iterator[None]:
+    """Raise ``MessageInProgress`` if the side connection waits for a lock during the block."""
+    with database.lock_timeout(_LOCK_TIMEOUT), ExitStack() as stack:
+        if database.connection.vendor == "mysql":  # Its timeout belongs to the session.
+            execute = stack.enter_context(database.connection.cursor()).execute
+            execute(f"SET SESSION innodb_lock_wait_timeout = {_LOCK_TIMEOUT}")
+            stack.callback(execute, "SET SESSION innodb_lock_wait_timeout = DEFAULT")
+        yield
 
 
 def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Bypass | None:
@@ -61,7 +72,7 @@ def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Byp
         was_open = database.connection.connection is not None
         try:
             with database.atomic():
-                with database.lock_timeout(LOCK_TIMEOUT) if is_beside else nullcontext():
+                with waiting_briefly(database) if is_beside else nullcontext():
                     new.write(database)
                 is_written = True
         except DatabaseError as error:

@@ -21,10 +21,10 @@ from django_outbox.brokers.celery.calls.side_connection import (
     outside_event_loop,
 )
 from django_outbox.brokers.celery.calls.writing import (
-    LOCK_TIMEOUT,
     can_write_beside,
     has_transaction,
     returning_connection,
+    waiting_briefly,
 )
 from django_outbox.brokers.celery.durable.rows import CallRow
 from django_outbox.databases import database_for, lifecycle, outbox_alias, set_to
@@ -53,7 +53,7 @@ def revoke_stored(task_ids: Any, *, terminate: bool) -> None:
         return
 
     def beside() -> None:
-        with database.atomic(), database.lock_timeout(LOCK_TIMEOUT):
+        with database.atomic(), waiting_briefly(database):
             revoke()
 
     try:
