@@ -29,7 +29,13 @@ from django_outbox.event_types.instances import typed_message
 from django_outbox.event_types.registry import event_types_of
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, UnknownConsumer
 from django_outbox.messages import Message, TypedMessage
-from django_outbox.messages.routing import pattern_regex, subscribes
+from django_outbox.messages.routing import (
+    DURABLE_CONSUMER,
+    TASK_CONSUMER,
+    TASK_CONSUMERS,
+    pattern_regex,
+    subscribes,
+)
 from django_outbox.startup.lazy import on_use
 
 #: A function that takes a Message, or a list of them for a batch consumer. Its return value is
@@ -182,6 +188,21 @@ class Consumer:
         object.__setattr__(self, "_options", options)
         for problem in _problems(self):
             raise InvalidConsumer(self.name, problem)
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether it is for the calls of durable tasks."""
+        return self.name == DURABLE_CONSUMER
+
+    @property
+    def is_django_task(self) -> bool:
+        """Whether it is for the calls of Django tasks."""
+        return self.name == TASK_CONSUMER
+
+    @property
+    def runs_tasks(self) -> bool:
+        """Whether it is for the calls of Django tasks or durable tasks."""
+        return self.name in TASK_CONSUMERS
 
     def with_handler(self, handler: Handler) -> Consumer:
         """Return a copy with another handler. Unlike ``replace()``, it does not check the options again."""

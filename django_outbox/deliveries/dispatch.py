@@ -23,7 +23,6 @@ from django_outbox.deliveries.limits import Limiter, is_limited, offset_of
 from django_outbox.deliveries.outages import Services
 from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.messages.routing import TASK_CONSUMER as TASK_CONSUMER
-from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.pauses.state import PauseWatch
 
 #: A claim takes as many deliveries as the consumer is expected to handle in this many seconds.
@@ -95,7 +94,7 @@ def lanes_served(names: Collection[str], task_queues: Collection[str]) -> Callab
     queues = {stored_queue(each) for each in task_queues}
 
     def serves(lane: Lane) -> bool:
-        is_narrowed = queues and lane.name in TASK_CONSUMERS
+        is_narrowed = queues and lane.runs_tasks
         return lane.name in names and (not is_narrowed or lane.queue in queues)
 
     return serves
@@ -279,12 +278,7 @@ class Claimer:
         is_full = len(claimed) >= rows or limiter.has_diverted
         heads = [each for each in claimed if each.has_successor and not each.was_interrupted]
         # A successor runs while it is still blocked, so a requeued task could take its lock meanwhile.
-        if (
-            heads
-            and len(claimed) < rows
-            and lane.name not in TASK_CONSUMERS
-            and not services.is_down("")
-        ):
+        if heads and len(claimed) < rows and not lane.runs_tasks and not services.is_down(""):
             size -= sum(len(each.message.body) for each in claimed if each.message)
             if size > 0:
                 more = self.store.claim_successors(lane, heads, rows - len(claimed), size, lease)

@@ -25,7 +25,12 @@ from django_outbox.databases.lifecycle import PUBLISHED_WITHOUT_RELAY
 from django_outbox.deliveries.lifecycle import ClaimedDelivery, Lifecycle
 from django_outbox.deliveries.table import FREE
 from django_outbox.messages.batches import first_within
-from django_outbox.messages.routing import DURABLE_CONSUMER, Kind, subscribes
+from django_outbox.messages.routing import (
+    DURABLE_CONSUMER,
+    TASK_CONSUMERS,
+    Kind,
+    subscribes,
+)
 from django_outbox.models import Delivery
 
 #: The destination id, the task queue and the niceness of a lane.
@@ -52,6 +57,16 @@ class Lane(NamedTuple):
 
     A claim reads no index entries before it.
     """
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether it is for the calls of durable tasks."""
+        return self.name == DURABLE_CONSUMER
+
+    @property
+    def runs_tasks(self) -> bool:
+        """Whether it is for the calls of Django tasks or durable tasks."""
+        return self.name in TASK_CONSUMERS
 
     @property
     def key(self) -> LaneKey:

@@ -28,7 +28,7 @@ from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutboxError, StopRefused
-from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER, Kind
+from django_outbox.messages.routing import Kind
 from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, OutboxMessage, Status
 from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.messages.story import as_received
@@ -197,11 +197,11 @@ def _outcome_of_handler(delivery: Delivery) -> StopOutcome:
         if inbox_for(inbox_alias(declared), declared.mode).contains(inbox_name(declared), message):
             return StopOutcome.FINISHED
     is_rolled_back = declared.mode is not Mode.SEEN
-    if declared.name == TASK_CONSUMER:
+    if declared.is_django_task:
         from django_outbox.django_tasks.running import is_atomic
 
         is_rolled_back = is_atomic(row)
-    elif declared.name == DURABLE_CONSUMER:
+    elif declared.is_durable:
         task = on_use("brokers.celery.durable.consumer.task_named_in")(
             replace(message, body=json.dumps(row.payload))
         )

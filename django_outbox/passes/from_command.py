@@ -17,7 +17,6 @@ from django_outbox.databases.features import uses_sql
 from django_outbox.deliveries.lanes import LATE_COMMIT, LaneFinder
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import OutboxMessage
 from django_outbox.passes.waking import Waker
 from django_outbox.runtime.stop import StopFlag
@@ -77,7 +76,7 @@ class ConsumerWaker:
 
     def _recent_part(self, lane: Lane) -> Lane:
         """Skip a backlog of durable calls, which have their envelopes or get them at a tick."""
-        if lane.name != DURABLE_CONSUMER:
+        if not lane.is_durable:
             return lane
         since = as_microseconds(read_clock(self._alias)) - 2 * LATE_COMMIT
         return lane._replace(due_since=max(lane.due_since, since))

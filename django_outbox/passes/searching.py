@@ -25,7 +25,7 @@ from django_outbox.deliveries.lanes import SurveySpacing, full_survey
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.history.recorder import Recorder, recording_in
-from django_outbox.messages.routing import DURABLE_CONSUMER, EVERY_TOPIC, Kind, Routes
+from django_outbox.messages.routing import EVERY_TOPIC, Kind, Routes
 from django_outbox.models import DestinationKind, OutboxMessage
 from django_outbox.passes.publishing import Publishing
 from django_outbox.passes.waking import Waker, lanes_in
@@ -87,7 +87,7 @@ class Search:
         self._publish()
         if is_full:
             began = monotonic()
-            if calls := [each for each in self._waker.search() if each.name == DURABLE_CONSUMER]:
+            if calls := [each for each in self._waker.search() if each.is_durable]:
                 self._reception.recovery(self._outbox).examine(calls)
             self._spacing.record((monotonic() - began) / _SHARE)
             if (interval := self._spacing.interval()) > _SHORTEST_SPACING:
@@ -110,7 +110,7 @@ class Search:
         recovery = self._reception.recovery(self._outbox)
         named = OutboxMessage.objects.using(self._outbox.database).filter(id__in=hints.ids)
         recovery.follow(list(named.values_list("message_id", flat=True)))
-        recovery.watch(each for each in lanes_in(hints) if each.name == DURABLE_CONSUMER)
+        recovery.watch(each for each in lanes_in(hints) if each.is_durable)
         if hints.searches:
             self._waker.wake_consumers()
 

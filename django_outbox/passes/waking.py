@@ -26,7 +26,7 @@ from django_outbox.deliveries.lanes import full_survey
 from django_outbox.deliveries.runners import needed_runners
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMERS, Kind
+from django_outbox.messages.routing import DURABLE_CONSUMER, Kind
 from django_outbox.models import DestinationKind, OutboxMessage
 from django_outbox.pauses.state import PauseWatch
 from django_outbox.tenants import claiming
@@ -107,8 +107,7 @@ class Waker:
             own = self._known.by_route[wake_up.route] = {
                 each.name: each
                 for each in by_name.values()
-                if each.name not in TASK_CONSUMERS
-                and self._route(Work.CONSUMER, each.name) == wake_up.route
+                if not each.runs_tasks and self._route(Work.CONSUMER, each.name) == wake_up.route
             }
         is_named = name in by_name and name not in own and name != DURABLE_CONSUMER
         return own | {name: by_name[name]} if is_named else own
@@ -119,7 +118,7 @@ class Waker:
         Durable calls get their envelopes instead. Return whether any lane is due now.
         """
         by_route, soon = defaultdict[WakeUpRoute, list[Lane]](list), self.soon_due(lanes)
-        if calls := [each for each in soon if each.name == DURABLE_CONSUMER]:
+        if calls := [each for each in soon if each.is_durable]:
             self._offer(calls)
         for lane in (each for each in soon if each not in calls):
             by_route[self._route(Work.CONSUMER, lane.name, lane.queue)].append(lane)

@@ -18,7 +18,7 @@ from django.conf import settings
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for
 from django_outbox.encryption.transactions import on_commit
-from django_outbox.messages.routing import DURABLE_CONSUMER, Kind
+from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.signals import message_enqueued
 
@@ -74,7 +74,7 @@ def publish_committed(alias: str, ids: tuple[int, int]) -> None:
         own = replace(outbox_settings(), routes=routes)
         relay = RelayWithMail(database_for(alias), own, runs_schedules=False)
         runners = [RelayRunner(relay), *registered_runners(alias)]
-        if consumers := [each for each in routed_consumers() if each.name != DURABLE_CONSUMER]:
+        if consumers := [each for each in routed_consumers() if not each.is_durable]:
             workers = DeliveryWorkers(alias, consumers)
             workers.store_consumers()
             runners.append(workers)

@@ -18,7 +18,7 @@ from django_outbox.consumers.registry import Consumer, with_reactions
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.workers import DeliveryWorkers
 from django_outbox.messages import Message
-from django_outbox.messages.routing import DURABLE_CONSUMER, Route, Routes
+from django_outbox.messages.routing import Route, Routes
 from django_outbox.runtime.stop import StopFlag
 from django_outbox.signals import consumer_failed
 
@@ -77,7 +77,7 @@ class DrainedDeliveries:
     def _note_failure(
         self, consumer: Consumer, message: Message, failed: Failed, **kwargs: Any
     ) -> None:
-        if consumer.name == DURABLE_CONSUMER and raised_by_handler(kwargs["error"]) is None:
+        if consumer.is_durable and raised_by_handler(kwargs["error"]) is None:
             return
         self._failures.append(
             f"  {message.topic} {message.id} consumer {consumer.name!r}: {failed.full_reason}"

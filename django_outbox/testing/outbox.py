@@ -45,7 +45,6 @@ from django_outbox.mail.capture import capturing_publisher
 from django_outbox.messages import Message
 from django_outbox.messages.routing import (
     DJANGO_TASKS,
-    DURABLE_CONSUMER,
     DURABLE_TASKS,
     EVENT_KINDS,
     Kind,
@@ -356,7 +355,7 @@ class Outbox:
             deliveries = DrainedDeliveries(recorder.failures, all_consumers())
         if DURABLE_TASKS in settings.publishers:  # Such a task runs only from its delivery.
             own[DURABLE_TASKS] = recorder.beside(DatabasePublisher(DURABLE_TASKS, _LOCAL))
-            only_calls = [each for each in all_consumers() if each.name == DURABLE_CONSUMER]
+            only_calls = [each for each in all_consumers() if each.is_durable]
             deliveries = deliveries or DrainedDeliveries(recorder.failures, only_calls)
         relay = Relay(
             database_for(outbox_alias()),

@@ -17,7 +17,6 @@ from django_outbox.consumers.inbox import forget, inbox_alias
 from django_outbox.consumers.policy import Processed
 from django_outbox.consumers.registry import Consumer, Mode, consumers_for
 from django_outbox.databases import database_for, outbox_alias, serving
-from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
@@ -162,7 +161,7 @@ def _publish_after_crash(publisher: Publisher, messages: Sequence[Message]) -> l
 
 
 def _has_transaction(consumer: Consumer, message: Message) -> bool:
-    if consumer.name != TASK_CONSUMER:
+    if not consumer.is_django_task:
         return consumer.mode is not Mode.SEEN
     from django_outbox.django_tasks.running import is_atomic  # It needs the tasks framework.
 
@@ -174,7 +173,7 @@ def _run_and_forget(consumer: Consumer, message: Message) -> None:
     if own_context().run(result_of, consumer, message) is Processed.DUPLICATE:
         return
     forget(consumer, [message])
-    if consumer.name == TASK_CONSUMER:
+    if consumer.is_django_task:
         with in_tenant_of(message):
             runs = TaskRun.objects.using(inbox_alias(consumer))
             runs.filter(message_id=unscoped(message).id).delete()

@@ -259,7 +259,7 @@ def _introduction(worker: Worker, options: Mapping[str, Any]) -> str:
     parts = [f"processes: {options['processes'] or 1}", f"threads each: {options['concurrency']}"]
     if options["queue"]:
         parts.append(f"queues: {', '.join(options['queue'])}")
-    elif any(each.name == TASK_CONSUMER for each in worker.consumers):
+    elif any(each.is_django_task for each in worker.consumers):
         parts.append(f"task queues: {', '.join(options['tasks'] or ['all'])}")
     if options["relay"]:
         parts.append("with a relay")

@@ -16,7 +16,6 @@ from django.core.management.base import CommandError
 from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.databases import Database
 from django_outbox.deliveries.destinations import routed_consumers
-from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.runners import drain_together, run_together
 from django_outbox.deliveries.workers import DeliveryWorkers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
@@ -204,7 +203,7 @@ def _task_workers(aliases: Sequence[str], queues: Sequence[str]) -> DeliveryWork
 
     Return None if no task is routed to the database transport.
     """
-    if all(each.name != TASK_CONSUMER for each in routed_consumers()):
+    if all(not each.is_django_task for each in routed_consumers()):
         return None
     return DeliveryWorkers(aliases, [task_consumer(queues)], task_queues=queues)
 

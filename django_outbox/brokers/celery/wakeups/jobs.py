@@ -70,6 +70,11 @@ class Job:
         return replace(self, work=work, name=name, queue=queue)
 
     @property
+    def is_durable(self) -> bool:
+        """Whether it is for the calls of durable tasks."""
+        return self.name == DURABLE_CONSUMER
+
+    @property
     def address(self) -> dict[str, Any]:
         """The keyword arguments by which a wake-up names this job."""
         names = {"database": self.database, "tenant": self.tenant, "name": self.name}
@@ -78,7 +83,7 @@ class Job:
     @property
     def own_route(self) -> str:
         """The name under which Celery routes the job's wake-ups, unless it is a consumer task."""
-        if self.name == DURABLE_CONSUMER:
+        if self.is_durable:
             return f"django_outbox.durable_tasks.{self.queue}"
         if self.work is Work.CONSUMER and self.queue:
             return f"django_outbox.django_tasks.{self.queue}"

@@ -15,7 +15,6 @@ from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of, task_o
 from django_outbox.conf import outbox_settings
 from django_outbox.logs import class_name, raised_at
 from django_outbox.logs.safety import get_logger
-from django_outbox.messages.routing import DURABLE_CONSUMER
 
 logger = get_logger("django_outbox.contrib.celery")
 
@@ -57,7 +56,7 @@ def routing_of(app: Any, job: Job) -> Routing:
 
     :raises QueueNotFound: The queue is not in ``task_queues``, and the app does not create missing ones.
     """
-    if job.name == DURABLE_CONSUMER:
+    if job.is_durable:
         return _routing_of_calls(app, job)
     conf, task = app.conf, task_of(job)
     options = _own_options(app, job) if task is None else _options_of(task)
