@@ -196,6 +196,12 @@ def test_a_call_can_be_revoked_in_any_transaction(durable, task, block, caplog):
     assert len(events(caplog, "revoke_failed")) == (not is_possible)
 
 
+def test_an_eager_app_revokes_without_a_query(durable, task, django_assert_num_queries):
+    durable.app.conf.task_always_eager = True
+    with django_assert_num_queries(0):
+        durable.app.control.revoke("any")
+
+
 @on_postgresql
 def test_delay_on_commit_without_a_transaction_needs_no_database(durable, task, monkeypatch):
     connection.close()
@@ -362,18 +368,18 @@ def test_async_calls_share_a_connection_that_is_closed_when_idle(durable, task, 
 
 
 @on_postgresql
-def test_a_thread_that_only_calls_tasks_keeps_no_connection_of_the_pool(durable, task):
+def test_a_thread_that_only_calls_tasks_needs_no_connection_of_the_pool(durable, task):
     original = connections["default"]
-    options = {**original.settings_dict["OPTIONS"], "pool": {"min_size": 1}}
+    options = {**original.settings_dict["OPTIONS"], "pool": {"min_size": 1, "max_size": 1}}
     pooled = {**original.settings_dict, "OPTIONS": options, "CONN_MAX_AGE": 0}
 
     def call():
         own = connections["default"] = type(original)(pooled, "default")
         try:
-            task.delay(1)
-            assert own.connection is None
-            task.delay_on_commit(2).revoke()
-            assert own.connection is None
+            own.pool.open()
+            with own.pool.connection():  # As the request does that waits for this thread.
+                task.delay(1)
+                task.delay_on_commit(2).revoke()
         finally:
             own.close_pool()
 

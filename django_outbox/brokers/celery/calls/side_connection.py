@@ -20,6 +20,7 @@ from typing import Any, Final, TypeVar
 from django.db import Error as DatabaseError
 from django.db import connections
 
+from django_outbox.brokers.celery.state import is_worker_or_beat
 from django_outbox.context import start_detached
 from django_outbox.databases import compat, database_for, outbox_alias
 from django_outbox.databases.connecting import may_have_ended
@@ -43,6 +44,19 @@ def is_async() -> bool:
     return not os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE")
 
 
+def cannot_connect() -> bool:
+    """Return whether the caller is async, or would have to take a connection from Django's pool.
+
+    An executor's thread would never give that back, and the requests that wait for it may hold them all.
+    """
+    if is_async():
+        return True
+    database = database_for(outbox_alias())
+    own = database.connection
+    needs_pool = own.connection is None and own.settings_dict["OPTIONS"].get("pool")
+    return bool(needs_pool) and not (database.is_in_transaction or is_worker_or_beat())
+
+
 def outside_event_loop(work: Callable[[], T]) -> T:
     """Return ``work()``, which runs on the side connection if the caller is async."""
     return on_side_connection(work) if is_async() else work()
@@ -50,7 +64,7 @@ def outside_event_loop(work: Callable[[], T]) -> T:
 
 def on_usable_connection(read: Callable[[], T]) -> T:
     """Return ``read()``, which runs on the side connection if the caller's own accepts no query."""
-    if is_async() or database_for(outbox_alias()).must_roll_back:
+    if cannot_connect() or database_for(outbox_alias()).must_roll_back:
         return on_side_connection(read)
     return read()
 

@@ -10,8 +10,12 @@ from typing import Final, Protocol
 from django.db import Error as DatabaseError
 
 from django_outbox.brokers.celery.calls.bypass import Bypass
-from django_outbox.brokers.celery.calls.side_connection import is_async, on_side_connection
-from django_outbox.databases import Database, database_for, outbox_alias
+from django_outbox.brokers.celery.calls.side_connection import (
+    cannot_connect,
+    is_async,
+    on_side_connection,
+)
+from django_outbox.databases import Database
 from django_outbox.databases.bookkeeping import are_shared, bookkeeping
 from django_outbox.databases.errors import is_transient, lost_connection
 from django_outbox.databases.features import has_one_writer
@@ -85,14 +89,11 @@ def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Byp
             commit(may_reconnect=False)
 
     try:
-        if is_beside or is_async():
+        if is_beside or cannot_connect():
             on_side_connection(partial(commit, may_reconnect=True))
         else:
             # A call with a key may wait for a lock, which must not delay the worker's leases.
-            with (
-                returning_connection(),
-                nullcontext() if new.keyed else _without_connecting(database),
-            ):
+            with nullcontext() if new.keyed else _without_connecting(database):
                 commit(may_reconnect=True)
     except (MessageInProgress, UnknownTenant):
         # The caller's transaction has the lock or the tenant.
@@ -103,22 +104,6 @@ def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Byp
             raise
         return Bypass.DATABASE_DOWN
     return None
-
-
-@contextmanager
-def returning_connection() -> Iterator[None]:
-    """Give a connection that the block takes from Django's pool back to it.
-
-    Only the end of a request does that otherwise, so an executor's threads would use up the pool.
-    """
-    database = database_for(outbox_alias())
-    connection = database.connection
-    may_take = connection.connection is None and connection.settings_dict["OPTIONS"].get("pool")
-    try:
-        yield
-    finally:
-        if may_take and connection.connection is not None and not database.is_in_transaction:
-            connection.close()
 
 
 @contextmanager

@@ -55,6 +55,8 @@ def _surround_if_atomic(task: Any) -> None:
 class _RevokesStoredCalls:
     """A mixin for the class of ``app.control``."""
 
+    app: Any
+
     def revoke(
         self,
         task_id: Any,
@@ -65,7 +67,8 @@ class _RevokesStoredCalls:
     ) -> Any:
         """Revoke the calls in the database, and tell the workers as Celery does."""
         stops = terminate and not signal
-        on_use("brokers.celery.durable.revoking.revoke_stored")(task_id, terminate=stops)
+        if not self.app.conf.task_always_eager:  # Such tests may have no database.
+            on_use("brokers.celery.durable.revoking.revoke_stored")(task_id, terminate=stops)
         parent: Any = super()
         return parent.revoke(task_id, destination, terminate, signal, **kwargs)
 

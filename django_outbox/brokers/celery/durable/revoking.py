@@ -18,12 +18,11 @@ from django.db.transaction import TransactionManagementError
 
 from django_outbox.brokers.celery.calls.side_connection import (
     on_side_connection,
-    outside_event_loop,
+    on_usable_connection,
 )
 from django_outbox.brokers.celery.calls.writing import (
     can_write_beside,
     has_transaction,
-    returning_connection,
     waiting_briefly,
 )
 from django_outbox.brokers.celery.durable.rows import CallRow
@@ -58,8 +57,7 @@ def revoke_stored(task_ids: Any, *, terminate: bool) -> None:
 
     try:
         if not is_beside:
-            with returning_connection():
-                outside_event_loop(revoke)
+            on_usable_connection(revoke)
         elif can_write_beside(database):
             on_side_connection(beside)
         else:

@@ -20,7 +20,6 @@ from django_outbox.brokers.celery.calls.origin import note_origin
 from django_outbox.brokers.celery.calls.storing import Captured, NewCall, capture, new_call
 from django_outbox.brokers.celery.calls.writing import (
     has_transaction,
-    returning_connection,
     write_call,
 )
 from django_outbox.brokers.celery.durable import refusals, transactions
@@ -115,7 +114,6 @@ def store_if_durable(*arguments: Any) -> bool:
         hiding_event_loop() if uses_greenlets() else nullcontext(),
         run.unguarded() if run else nullcontext(),
         ending_beat_without_keys(),
-        returning_connection(),
     ):
         return _store_if_durable(outgoing)
 
