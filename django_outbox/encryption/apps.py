@@ -63,6 +63,7 @@ class EncryptionConfig(AppConfig):
         pre_save.connect(fixtures.merge_key, sender=self.get_model("SubjectKey"))
         install_migration_rules()
         pre_migrate.connect(_guard_ciphertext, sender=self)
+        pre_migrate.connect(fingerprints.note_plan, sender=self)
         post_migrate.connect(addresses.remember_after_migrate, sender=self)
         post_migrate.connect(fingerprints.record_after_migrate, sender=self)
         post_migrate.connect(_judge_result, sender=self)

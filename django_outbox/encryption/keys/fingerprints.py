@@ -52,6 +52,8 @@ _commit_hooks: dict[_Use, list[Any]] = {}
 #: time at which to check each again.
 _absent: dict[_Use, float] = {}
 _ABSENT_FOR = 60.0
+#: The databases in which the running ``migrate`` creates the table of fingerprints.
+_being_created: set[str] = set()
 
 
 def _forget() -> None:
@@ -198,6 +200,20 @@ def unmark_destroyed(ring: Keyring, key: Key, using: str) -> None:
     rows.filter(ring=ring.name, kid=key.kid, fingerprint=key.fingerprint).update(destroyed_at=None)
 
 
+def note_plan(*, using: str, plan: Iterable[tuple[Any, bool]] = (), **kwargs: Any) -> None:
+    """Let migrations encrypt before the table of fingerprints exists, if this ``migrate`` creates it.
+
+    Adding a field encrypts its default, but ``makemigrations`` adds no dependency on this app.
+    """
+    steps = {(each.app_label, each.name) for each, is_reversed in plan or () if not is_reversed}
+    if (KeyFingerprint._meta.app_label, "0001_initial") in steps:
+        _being_created.add(using)
+
+
+def _has_table(using: str) -> bool:
+    return KeyFingerprint._meta.db_table in connections[using].introspection.table_names()
+
+
 def record_after_migrate(*, using: str, **kwargs: Any) -> None:
     """Record the fingerprints of the primary and retired keys after ``migrate``.
 
@@ -205,10 +221,8 @@ def record_after_migrate(*, using: str, **kwargs: Any) -> None:
     loaded or has a wrong key raises no error here, because the system checks and the first write
     report it.
     """
-    connection = connections[using]
-    if KeyFingerprint._meta.db_table not in connection.introspection.table_names():
-        return
-    if conf.settings_problems():
+    _being_created.discard(using)
+    if not _has_table(using) or conf.settings_problems():
         return
     for name in conf.encryption_settings().providers:
         with suppress(EncryptionError):
@@ -222,6 +236,8 @@ def _verify(ring: Keyring, key: Key, using: str, *, record: bool) -> None:
     use = _use(ring, key, using)
     if _commit_hooks.get(use) is connections[home].run_on_commit:
         return
+    if home in _being_created and not _has_table(home):
+        return  # There is nothing to compare with, and record_after_migrate() follows.
     now = time.monotonic()
     was_verified = use in _verified
     if was_verified:
