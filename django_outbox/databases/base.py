@@ -555,6 +555,10 @@ class Database(ABC):
                 raise
             raise MessageInProgress from error
 
+    def waiting_at_most(self, seconds: int) -> AbstractContextManager[None]:
+        """Do the same as ``lock_timeout()``, but on MySQL too. The connection must be this package's own."""
+        return self.lock_timeout(seconds)
+
     @abstractmethod
     def one_at_a_time(self, name: str) -> AbstractContextManager[bool]:
         """Try to take a database-wide lock with this name, and yield whether that succeeded.

@@ -223,6 +223,15 @@ class MySQL(Database):
     def connection(self) -> DatabaseWrapper:
         return cast("DatabaseWrapper", connections[self.alias])
 
+    @contextmanager
+    def waiting_at_most(self, seconds: int) -> Iterator[None]:
+        with self.lock_timeout(), self.connection.cursor() as cursor:
+            cursor.execute("SET SESSION innodb_lock_wait_timeout = %s", [seconds])
+            try:
+                yield
+            finally:
+                cursor.execute("SET SESSION innodb_lock_wait_timeout = DEFAULT")
+
     def insert_messages(self, rows: Sequence[NewMessage]) -> dict[UUID, Inserted]:
         unique = {row.message_id: row for row in reversed(rows)}
         wanted = [row for row in rows if unique[row.message_id] is row]

@@ -238,6 +238,7 @@ def test_a_call_does_not_wait_forever_for_its_callers_lock(durable, task, caplog
     earlier = task.delay(0)
     with transaction.atomic():
         earlier.revoke()
+        from_async(earlier.revoke)
         send_with_key(task.s(1), Unique("once"))
         transaction.set_rollback(True)
         earlier.revoke()
@@ -386,6 +387,16 @@ def test_a_thread_that_only_calls_tasks_needs_no_connection_of_the_pool(durable,
     from_thread(call)
     durable.work()
     assert booked() == [1]
+
+
+@on_postgresql
+def test_a_call_that_waits_too_long_is_sent_and_not_stored_as_well(durable, task, monkeypatch):
+    with monkeypatch.context() as patched, transaction.atomic():
+        patched.setattr(side_connection, "_PATIENCE", 0.2)
+        execute("LOCK TABLE django_outbox_outboxmessage")
+        from_async(task.delay, 1)
+    from_async(task.delay, 2)
+    assert (durable.work(), booked()) == (["shop.book"], [2])
 
 
 @on_postgresql

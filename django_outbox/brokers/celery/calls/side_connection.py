@@ -10,7 +10,7 @@ import asyncio
 import os
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
@@ -33,6 +33,12 @@ T = TypeVar("T")
 #: The seconds for which an idle connection is kept. PostgreSQL waits five seconds for other sessions
 #: before it refuses to drop a test database.
 _KEPT_FOR: Final = 3.0
+#: The seconds for which a caller waits. Behind PgBouncer, the callers themselves may hold all connections.
+_PATIENCE: Final = 10.0
+
+
+class SideConnectionBusy(DatabaseError):
+    """The caller has stopped waiting for the side connection. Its work may still run."""
 
 
 def is_async() -> bool:
@@ -69,8 +75,11 @@ def on_usable_connection(read: Callable[[], T]) -> T:
     return read()
 
 
-def on_side_connection(work: Callable[[], T]) -> T:
-    """Return ``work()``, which runs in the caller's context and tenant, but outside its transaction."""
+def on_side_connection(work: Callable[[], T], may_leave: Callable[[], bool] = lambda: True) -> T:
+    """Return ``work()``, which runs in the caller's context and tenant, but outside its transaction.
+
+    :raises SideConnectionBusy: That takes too long, and ``may_leave()`` returns True.
+    """
     __traceback_hide__ = True
     in_same_tenant = same_tenant()
     original = connections[outbox_alias()]
@@ -80,7 +89,10 @@ def on_side_connection(work: Callable[[], T]) -> T:
         with in_same_tenant():
             return work()
 
-    return _thread.submit(partial(copy_context().run, in_thread)).result()
+    answer = _thread.submit(partial(copy_context().run, in_thread))
+    if not wait([answer], _PATIENCE).done and may_leave():
+        raise SideConnectionBusy
+    return answer.result()
 
 
 class _SharedThread:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import partial
+from threading import Lock
 from typing import Final, Protocol
 
 from django.db import Error as DatabaseError
 
 from django_outbox.brokers.celery.calls.bypass import Bypass
 from django_outbox.brokers.celery.calls.side_connection import (
+    SideConnectionBusy,
     cannot_connect,
     is_async,
     on_side_connection,
@@ -24,7 +26,7 @@ from django_outbox.encryption.tenancy import UnknownTenant, same_tenant
 from django_outbox.exceptions import MessageInProgress
 
 #: The seconds for which a write beside the caller's transaction waits for a lock. The caller may hold it.
-_LOCK_TIMEOUT: Final = 2
+LOCK_TIMEOUT: Final = 2
 
 
 class _Row(Protocol):
@@ -45,17 +47,6 @@ def can_write_beside(database: Database) -> bool:
     return not (has_one_writer(database.connection) or is_in_test_case(database.alias))
 
 
-@contextmanager
-def waiting_briefly(database: Database) -> Iterator[None]:
-    """Raise ``MessageInProgress`` if the side connection waits for a lock during the block."""
-    with database.lock_timeout(_LOCK_TIMEOUT), ExitStack() as stack:
-        if database.connection.vendor == "mysql":  # Its timeout belongs to the session.
-            execute = stack.enter_context(database.connection.cursor()).execute
-            execute(f"SET SESSION innodb_lock_wait_timeout = {_LOCK_TIMEOUT}")
-            stack.callback(execute, "SET SESSION innodb_lock_wait_timeout = DEFAULT")
-        yield
-
-
 def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Bypass | None:
     """Write the row in the caller's transaction, or else commit it. Return why that failed, or None.
 
@@ -69,6 +60,8 @@ def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Byp
         new.write(database)
         return None
     is_written = False
+    # Whoever takes it first decides: either the row commits, or the caller stops waiting for that.
+    decides = partial(Lock().acquire, blocking=False)
 
     def commit(*, may_reconnect: bool) -> None:
         __traceback_hide__ = True
@@ -76,8 +69,10 @@ def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Byp
         was_open = database.connection.connection is not None
         try:
             with database.atomic():
-                with waiting_briefly(database) if is_beside else nullcontext():
+                with database.waiting_at_most(LOCK_TIMEOUT) if is_beside else nullcontext():
                     new.write(database)
+                if not decides():
+                    raise SideConnectionBusy
                 is_written = True
         except DatabaseError as error:
             if is_written or not lost_connection(error):
@@ -90,7 +85,10 @@ def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Byp
 
     try:
         if is_beside or cannot_connect():
-            on_side_connection(partial(commit, may_reconnect=True))
+            must_wait = new.keyed and not is_beside  # Another transaction may hold its key.
+            on_side_connection(
+                partial(commit, may_reconnect=True), lambda: not must_wait and decides()
+            )
         else:
             # A call with a key may wait for a lock, which must not delay the worker's leases.
             with nullcontext() if new.keyed else _without_connecting(database):
@@ -98,6 +96,8 @@ def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Byp
     except (MessageInProgress, UnknownTenant):
         # The caller's transaction has the lock or the tenant.
         return Bypass.UNUSABLE_TRANSACTION
+    except SideConnectionBusy:
+        return Bypass.DATABASE_DOWN
     except DatabaseError as error:
         # A failed commit may have succeeded, so the call must not be sent as well.
         if is_written or not (lost_connection(error) or is_transient(error)):

@@ -17,13 +17,13 @@ from django.db import Error as DatabaseError
 from django.db.transaction import TransactionManagementError
 
 from django_outbox.brokers.celery.calls.side_connection import (
+    cannot_connect,
     on_side_connection,
-    on_usable_connection,
 )
 from django_outbox.brokers.celery.calls.writing import (
+    LOCK_TIMEOUT,
     can_write_beside,
     has_transaction,
-    waiting_briefly,
 )
 from django_outbox.brokers.celery.durable.rows import CallRow
 from django_outbox.databases import database_for, lifecycle, outbox_alias, set_to
@@ -52,16 +52,16 @@ def revoke_stored(task_ids: Any, *, terminate: bool) -> None:
         return
 
     def beside() -> None:
-        with database.atomic(), waiting_briefly(database):
+        with database.atomic(), database.waiting_at_most(LOCK_TIMEOUT):
             revoke()
 
     try:
-        if not is_beside:
-            on_usable_connection(revoke)
-        elif can_write_beside(database):
+        if is_beside and not can_write_beside(database):
+            _report(TransactionManagementError())
+        elif is_beside or cannot_connect():
             on_side_connection(beside)
         else:
-            _report(TransactionManagementError())
+            revoke()
     except (DatabaseError, MessageInProgress, UnknownTenant) as error:
         _report(error)
 
