@@ -122,7 +122,7 @@ class Step(Subject):
     def label(self) -> str:
         """Return the name of the step's kind in the current language."""
         if self.runs_tasks:
-            return str(_("All durable tasks") if self.is_durable else _("All tasks"))
+            return str(_("All durable tasks") if self.is_durable else _("All Django tasks"))
         return str({**KINDS, **_OTHER_KINDS}.get(self.kind, self.kind.capitalize()))
 
     @property

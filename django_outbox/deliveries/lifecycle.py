@@ -997,6 +997,15 @@ class Lifecycle(DeliveryTable):
             on_commit(unblock, self.database.alias)
         return count
 
+    def make_discard_final(self, deliveries: QuerySet[Delivery]) -> None:
+        """Mark the deliveries that an operator has discarded as stopped, so that nobody restores them."""
+        rows = deliveries.filter(State.DISCARDED.condition, ~is_cancelled())
+        rows = rows.exclude(last_cause__in=(Cause.STOPPED, Cause.EXPIRED))
+        # On MySQL, an update that matches nothing would still lock the other deliveries.
+        rows.filter(pk__in=list(rows.values_list("pk", flat=True))).update(
+            last_cause=Cause.STOPPED.value
+        )
+
     def hurry(self, deliveries: QuerySet[Delivery]) -> int:
         """Make unfinished deliveries that are not running due now, because their message has changed.
 

@@ -6,6 +6,7 @@ from argparse import ArgumentParser
 from collections import Counter
 from dataclasses import replace
 from difflib import get_close_matches
+from shlex import quote
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -99,6 +100,12 @@ class ChangingCommand(ActionCommand):
             reasons = count_reasons(selected.changeable(), *([calls.wanted] if calls else []))
             for line, number in reasons.most_common(_NAMED):
                 self.stdout.write(f"{number:,} {line or 'discarded without a reason'}")
+            named = [it for it in reasons if selection.error.casefold() in it.casefold()]
+            if selection.error and len({*map(str.casefold, named)}) > 1 and not options["dry_run"]:
+                raise CommandError(
+                    "--error matches the reasons of several discards, so nothing was changed. To select"
+                    f" one, give its whole line, as in --error {quote(min(named, key=len))}."
+                )
         if options["dry_run"]:
             self._preview_deliveries(selected, calls, which)
             return

@@ -89,6 +89,9 @@ _ADVICE: dict[str, Promise] = {
         " raise its time limit, then requeue any dead messages."
     ),
     Cause.STOPPED: _("An operator stopped the handler. The audit log says who did it, and why."),
+    Cause.EXPECTED: _(
+        "The task lists this exception in its throws. If the work is still needed, call the task again."
+    ),
     Cause.EXPIRED: _(
         "The task had not started by its deadline, so it was not run. If it is still needed, enqueue it"
         " again."

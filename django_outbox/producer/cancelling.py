@@ -172,6 +172,8 @@ def cancel_message(database: Database, message_id: UUID) -> Cancellation:
     A transaction must be open. The message's tenant is not checked.
     """
     state, message = _lock_if_waiting(database, message_id)
+    if state is _State.DISCARDED:
+        state, message = _lock_if_restorable(database, message_id)
     if message is not None:
         _discard(database, message, CANCELLED)
     if state is _State.MISSING:
@@ -401,6 +403,20 @@ def _lock_if_waiting(database: Database, message_id: UUID) -> tuple[_State, Outb
             return state, message
         raise _NoLongerWaiting
     return state, None
+
+
+def _lock_if_restorable(
+    database: Database, message_id: UUID
+) -> tuple[_State, OutboxMessage | None]:
+    """Return the state of a discarded message, and the locked message if it is a call that could still run."""
+    rows = _messages(database).filter(message_id=message_id).defer("payload", "headers")
+    state, message = _read_state(
+        database, rows, lock=True
+    )  # An operator may just have restored it.
+    if message is None or state is _State.ATTEMPTED or was_cancelled(message):
+        return state, None
+    is_call = message.kind == Kind.DURABLE_TASK or message.topic.startswith(f"{DJANGO_TASKS}.")
+    return state, message if is_call else None
 
 
 def _is_ordered_by_relays(message: OutboxMessage) -> bool:

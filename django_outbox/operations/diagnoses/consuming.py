@@ -193,6 +193,13 @@ def _place(row: FlowRow, state: str) -> dict[str, Any]:
     return {"consumer": row.name, "state": state} if has_deliveries else {}
 
 
+def _waiting_place(row: FlowRow, stats: Stats) -> dict[str, Any]:
+    """Return the fields that lead to a consumer's waiting deliveries, and mark its tasks with due calls."""
+    tasks = tasks_of(stats.tallies, row.name) if row.is_django_task else []
+    due = tuple(each.name for each in tasks if each["due"].count.number)
+    return {**_place(row, _waiting_state(row, stats)), "affected_tasks": due}
+
+
 def consumer_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report the consumer processes that have died without a clean shutdown and have not been replaced.
 
@@ -369,6 +376,7 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 celery.advice_if_behind(stats, row) or advice,
             )
             summary = f"{summary} {cause}".rstrip()
+        place = _waiting_place(row, stats)
         if row.is_django_task:
             due = {it.name: it["due"].count.number for it in tasks_of(stats.tallies, row.name)}
             if any(due.values()):
@@ -381,7 +389,6 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             button = Button(_("View the relays"), "django_outbox.relayprocess")
         is_late = max(oldest, stuck_for) > limits.age
         level = Level.ERROR if is_late else Level.WARNING
-        place = _place(row, _waiting_state(row, stats))
         yield Diagnosis("consumer_behind", level, row.name, summary, advice, button, **place)
 
 

@@ -19,7 +19,6 @@ from django_outbox.deliveries.lifecycle import (
 )
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutboxError
-from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import Delivery, DeliveryStatus, Destination, DestinationKind, Status
 from django_outbox.operations.audit_trail import note_changes
 from django_outbox.operations.messages.changes import (
@@ -73,9 +72,9 @@ def applies_to(action: Action) -> Q:
 
 
 def was_interrupted() -> Q:
-    """Return a filter for the dead and discarded durable calls that may already have had their effect."""
+    """Return a filter for the dead and discarded calls that may already have had their effect."""
     return Q(
-        is_call(DURABLE_CONSUMER),
+        is_call(),
         status__in=(DeliveryStatus.DEAD, DeliveryStatus.DISCARDED),
         last_cause__in=(Cause.CRASHED, Cause.TIMED_OUT),
     )

@@ -6,6 +6,7 @@ from django.utils import timezone
 
 from django_outbox.admin import deliveries
 from django_outbox.admin.badges import shown_state
+from django_outbox.contrib.celery import cancel_task
 from django_outbox.deliveries.lifecycle import CANCELLED
 from django_outbox.models import Delivery, Destination
 from django_outbox.operations.messages import search
@@ -227,6 +228,20 @@ def test_a_restored_call_keeps_its_expiry_and_its_revoke(durable):
     assert booked() == [3]
 
 
+@on_every_database
+def test_a_call_that_is_cancelled_after_its_discard_is_not_restored(durable):
+    pay = durable.task("shop.pay")(lambda amount: book(amount))
+    with_delivery = pay.delay(1)
+    Relay().drain()
+    revoked, cancelled, _ = (pay.delay(amount) for amount in (2, 3, 4))
+    run("outbox_discard", "--task=shop.pay", "--status=pending", "--reason=mistake")
+    durable.app.control.revoke([with_delivery.id, revoked.id])
+    assert cancel_task(cancelled.id)
+    assert "Requeued 1 " in run("outbox_requeue", "--task=shop.pay", "--status=discarded")
+    durable.later()
+    assert booked() == [4]
+
+
 def test_restoring_must_be_asked_for_and_permitted(browse):
     with pytest.raises(CommandError, match="--status discarded"):
         run("outbox_requeue", "--all", "--status", "dead", "--status", "discarded")
@@ -265,6 +280,15 @@ def test_the_commands_count_interrupted_calls(command):
     assert said.index("selection: 2.") < said.index("Requeued 3")
 
 
+def test_an_interrupted_django_task_is_left_out_too(operator):
+    to, call = Destination.objects.create(name="django-tasks"), make("published")
+    failure = {"status": "dead", "last_cause": "timed_out", "topic": "django-task.default.shop.pay"}
+    Delivery.objects.create(destination=to, message_id=call.message_id, **failure)
+    delivered(status="dead", last_cause="raised")
+    assert act(operator, "act/requeue/", {"filters": "state=dead"}).interrupted == 1
+    assert list(listed(operator, "state=dead")) == [call]
+
+
 def test_the_list_of_dead_letters_says_that_it_repeats_the_summary():
     [call] = delivered(status="dead")
     summary, details = run("outbox_dead_letters").split("The same deliveries")
@@ -280,6 +304,8 @@ def test_a_restore_counts_the_discards_and_offers_each(operator, store):
         run("outbox_discard", "--task=shop.mail", "--status=pending", "--reason", reason)
     said = run("outbox_requeue", "--task=shop.mail", "--status=discarded", "--dry-run")
     assert "3 discarded: OPS-1 b\n2 discarded: OPS-1\n" in said
+    with pytest.raises(CommandError, match="--error 'discarded: OPS-1'"):
+        run("outbox_requeue", "--task=shop.mail", "--status=discarded", "--error=OPS-1")
     form = {"filters": operator.get(f"{TASK}&state=discarded").context["message_filters"]}
     _, (_, number, filters) = operator.post(f"{LIST}act/restore/", form).context["discards"]
     assert act(operator, "act/restore/", {"filters": filters}).number == number == 2

@@ -36,6 +36,7 @@ from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import Kind
 from django_outbox.models import Delivery, OutboxMessage, Status
+from django_outbox.producer.cancelling import cancel_message
 
 logger = get_logger("django_outbox.contrib.celery")
 
@@ -85,9 +86,16 @@ def _revoke(task_ids: list[str], *, terminate: bool) -> None:
     calls = messages.filter(kind=Kind.DURABLE_TASK, correlation_id__in=task_ids)
     # Pending and settled rows are in different indexes.
     pending = set(calls.filter(status=Status.PENDING).values_list("message_id", flat=True))
-    published = calls.filter(status=Status.PUBLISHED).values_list("message_id", flat=True)
+    settled = dict(calls.exclude(status=Status.PENDING).values_list("message_id", "status"))
     deliveries, store = Delivery.objects.using(database.alias), store_for(database.alias)
-    unfinished = deliveries.filter(message_id__in=list(published)).open()
+    published = deliveries.filter(message_id__in=list(settled))
+    # An operator could otherwise restore these calls.
+    store.make_discard_final(published)
+    for message_id, status in settled.items():
+        if status == Status.DISCARDED:
+            with database.atomic():
+                cancel_message(database, message_id)
+    unfinished = published.open()
     for message_id in sorted({*pending, *unfinished.values_list("message_id", flat=True)}):
         own = deliveries.filter(message_id=message_id)
         with nullcontext() if database.is_in_transaction else database.atomic():
