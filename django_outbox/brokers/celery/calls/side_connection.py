@@ -20,7 +20,6 @@ from typing import Any, Final, TypeVar
 from django.db import Error as DatabaseError
 from django.db import connections
 
-from django_outbox.brokers.celery.state import is_worker_or_beat
 from django_outbox.context import start_detached
 from django_outbox.databases import compat, database_for, outbox_alias
 from django_outbox.databases.connecting import may_have_ended
@@ -54,13 +53,14 @@ def cannot_connect() -> bool:
     """Return whether the caller is async, or would have to take a connection from Django's pool.
 
     An executor's thread would never give that back, and the requests that wait for it may hold them all.
+    While the database is down, the pool also makes each caller wait for its timeout.
     """
     if is_async():
         return True
     database = database_for(outbox_alias())
     own = database.connection
     needs_pool = own.connection is None and own.settings_dict["OPTIONS"].get("pool")
-    return bool(needs_pool) and not (database.is_in_transaction or is_worker_or_beat())
+    return bool(needs_pool) and not database.is_in_transaction
 
 
 def outside_event_loop(work: Callable[[], T]) -> T:
