@@ -158,8 +158,10 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         elif row.transport == "database" and celery.wakes_workers():
             advice = celery.advice_without_worker(stats, row.name)
         summary %= {"name": row.name, "number": waiting}
-        state, details = _waiting_state(row, stats), fate(last) if last else ""
-        yield _problem("no_consumer", level, row, summary, advice, state, details)
+        place, details = _waiting_place(row, stats), fate(last) if last else ""
+        yield Diagnosis(
+            "no_consumer", level, row.name, summary, advice, _processes(), details, **place
+        )
 
 
 def _is_for_celery(row: FlowRow) -> bool:
