@@ -997,6 +997,10 @@ class Lifecycle(DeliveryTable):
             on_commit(unblock, self.database.alias)
         return count
 
+    def cancel_discarded(self, deliveries: QuerySet[Delivery]) -> int:
+        """Turn an operator's discard into a cancellation, which nobody can undo."""
+        return deliveries.filter(State.DISCARDED.condition).update(last_error=CANCELLED)
+
     def make_discard_final(self, deliveries: QuerySet[Delivery]) -> None:
         """Mark the deliveries that an operator has discarded as stopped, so that nobody restores them."""
         rows = deliveries.filter(State.DISCARDED.condition, ~is_cancelled())

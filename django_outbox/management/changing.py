@@ -12,7 +12,7 @@ from typing import Any
 from django.core.management.base import CommandError
 from django.db.models import Count, Q
 
-from django_outbox.conf import outbox_settings
+from django_outbox.conf import outbox_settings, task_backends
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.management.arguments import (
@@ -101,7 +101,7 @@ class ChangingCommand(ActionCommand):
             for line, number in reasons.most_common(_NAMED):
                 self.stdout.write(f"{number:,} {line or 'discarded without a reason'}")
             named = [it for it in reasons if selection.error.casefold() in it.casefold()]
-            if selection.error and len({*map(str.casefold, named)}) > 1 and not options["dry_run"]:
+            if selection.error and named and len({*map(str.casefold, reasons)}) > 1:
                 raise CommandError(
                     "--error matches the reasons of several discards, so nothing was changed. To select"
                     f" one, give its whole line, as in --error {quote(min(named, key=len))}."
@@ -179,7 +179,9 @@ class ChangingCommand(ActionCommand):
         declared = declared_durable_tasks() if names else set()
         for name in sorted(set(names) - declared):
             longer = sorted(each for each in declared if each.endswith(f".{name}"))
-            if similar := longer or get_close_matches(name, declared, cutoff=0.9):
+            # The name may be that of a Django task, and those are not registered anywhere.
+            close = [] if task_backends() else get_close_matches(name, declared, cutoff=0.9)
+            if similar := longer or close:
                 self.stderr.write(
                     f"No durable task is named {name!r}. Did you mean {similar[0]!r}?"
                 )

@@ -51,7 +51,7 @@ from django_outbox.keys import (
 )
 from django_outbox.messages.deadlines import expires_before
 from django_outbox.messages.routing import DJANGO_TASKS, Kind, Ordering
-from django_outbox.models import MessageKey, OutboxMessage, Status
+from django_outbox.models import Delivery, MessageKey, OutboxMessage, Status
 from django_outbox.producer.placement import database_to_change, named
 from django_outbox.tenants import TENANT_HEADER, current_tenant, own_id, scope_of, sharing_tenant
 
@@ -174,6 +174,8 @@ def cancel_message(database: Database, message_id: UUID) -> Cancellation:
     state, message = _lock_if_waiting(database, message_id)
     if state is _State.DISCARDED:
         state, message = _lock_if_restorable(database, message_id)
+    elif state is _State.ATTEMPTED and _cancel_discarded_delivery(database, message_id):
+        return Cancellation.CANCELLED
     if message is not None:
         _discard(database, message, CANCELLED)
     if state is _State.MISSING:
@@ -415,8 +417,28 @@ def _lock_if_restorable(
     )  # An operator may just have restored it.
     if message is None or state is _State.ATTEMPTED or was_cancelled(message):
         return state, None
-    is_call = message.kind == Kind.DURABLE_TASK or message.topic.startswith(f"{DJANGO_TASKS}.")
-    return state, message if is_call else None
+    return state, message if _is_call(message) else None
+
+
+def _cancel_discarded_delivery(database: Database, message_id: UUID) -> bool:
+    """Cancel a call whose delivery an operator has discarded before it started, and return whether it is one."""
+    rows = _messages(database).filter(message_id=message_id, status=Status.PUBLISHED)
+    untried = (
+        Delivery.objects.using(database.alias)
+        .discarded()
+        .filter(message_id=message_id, started_at=None, last_cause="")
+    )
+    is_delivered_once = rows.filter(attempts=1, replayed_at=None)
+    if not (any(map(_is_call, is_delivered_once.only("kind", "topic"))) and untried.exists()):
+        return False
+    list(rows.select_for_update().values_list("pk"))
+    return bool(
+        store_for(database.alias).cancel_discarded(untried) and lifecycle.cancel(rows, CANCELLED)
+    )
+
+
+def _is_call(message: OutboxMessage) -> bool:
+    return message.kind == Kind.DURABLE_TASK or message.topic.startswith(f"{DJANGO_TASKS}.")
 
 
 def _is_ordered_by_relays(message: OutboxMessage) -> bool:

@@ -19,7 +19,15 @@ from django_outbox.deliveries.lifecycle import (
 )
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutboxError
-from django_outbox.models import Delivery, DeliveryStatus, Destination, DestinationKind, Status
+from django_outbox.messages.routing import DURABLE_CONSUMER
+from django_outbox.models import (
+    Delivery,
+    DeliveryStatus,
+    Destination,
+    DestinationKind,
+    OutboxMessage,
+    Status,
+)
 from django_outbox.operations.audit_trail import note_changes
 from django_outbox.operations.messages.changes import (
     DISCARD,
@@ -80,6 +88,20 @@ def was_interrupted() -> Q:
     )
 
 
+def _revoked_retries(alias: str, ids: Sequence[int]) -> QuerySet[Delivery]:
+    """Return the revoked calls among these that were tried before. A restore would cancel their revoke."""
+    rows = Delivery.objects.using(alias)
+    tried = rows.filter(is_call(DURABLE_CONSUMER), id__in=ids).exclude(
+        started_at=None, last_cause=""
+    )
+    requeues = dict(tried.values_list("message_id", "requeues"))
+    calls = OutboxMessage.objects.using(alias).filter(message_id__in=list(requeues))
+    marks = calls.values_list("message_id", "payload__revoked")
+    return rows.filter(
+        message_id__in=[key for key, mark in marks if (mark or 0) > (requeues[key] or 0)]
+    )
+
+
 def change_deliveries(
     action: Action,
     selected: QuerySet[Delivery],
@@ -102,6 +124,7 @@ def change_deliveries(
             note_changes(action.name, named())
             if action is DISCARD:
                 changed = store.discard(rows, discard_line(reason))
+                store.make_discard_final(_revoked_retries(selected.db, ids))
             elif action is RESTORE:
                 changed = store.undo_discard(rows)
             else:

@@ -9,8 +9,10 @@ from django_outbox.admin.badges import shown_state
 from django_outbox.contrib.celery import cancel_task
 from django_outbox.deliveries.lifecycle import CANCELLED
 from django_outbox.models import Delivery, Destination
+from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.messages import search
 from django_outbox.operations.messages.outcomes import Outcome
+from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.relay.loop import Relay
 from tests.integration.admin.conftest import LIST, browse, hidden, make, to_the_end
 from tests.support.databases import on_every_database
@@ -231,15 +233,38 @@ def test_a_restored_call_keeps_its_expiry_and_its_revoke(durable):
 @on_every_database
 def test_a_call_that_is_cancelled_after_its_discard_is_not_restored(durable):
     pay = durable.task("shop.pay")(lambda amount: book(amount))
-    with_delivery = pay.delay(1)
+    with_delivery, due = pay.delay(1), pay.delay(5)
     Relay().drain()
     revoked, cancelled, _ = (pay.delay(amount) for amount in (2, 3, 4))
     run("outbox_discard", "--task=shop.pay", "--status=pending", "--reason=mistake")
     durable.app.control.revoke([with_delivery.id, revoked.id])
-    assert cancel_task(cancelled.id)
+    assert all(cancel_task(each.id) for each in (cancelled, due, due))
     assert "Requeued 1 " in run("outbox_requeue", "--task=shop.pay", "--status=discarded")
     durable.later()
     assert booked() == [4]
+
+
+@on_every_database
+def test_a_restore_does_not_undo_the_revoke_of_a_retry(durable):
+    @durable.task("shop.pay", bind=True)
+    def pay(self, amount):
+        book(amount)
+        raise self.retry(countdown=3600)
+
+    revoked, _ = pay.delay(1), pay.delay(2)
+    durable.work()
+    revoked.revoke()
+    run("outbox_discard", "--task=shop.pay", "--status=pending")
+    assert "Requeued 1 " in run("outbox_requeue", "--task=shop.pay", "--status=discarded")
+    assert Delivery.objects.discarded().get().last_cause == "stopped"
+
+
+def test_a_django_task_without_a_worker_shares_its_consumers_problem():
+    to, call = Destination.objects.create(name="django-tasks"), make("published")
+    waiting = {"topic": "django-task.default.shop.pay", "available_at": timezone.now() - HOUR}
+    Delivery.objects.create(destination=to, message_id=call.message_id, queue="default", **waiting)
+    found = {each.code: each.affected_tasks for each in diagnose(collect_status())}
+    assert found["no_consumer"] == ("shop.pay",)
 
 
 def test_restoring_must_be_asked_for_and_permitted(browse):
