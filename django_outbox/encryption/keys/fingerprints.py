@@ -24,7 +24,7 @@ from django_outbox.encryption.exceptions import EncryptionError, KeyDestroyed, W
 from django_outbox.encryption.inserting import insert_missing
 from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState, blind_tag
 from django_outbox.encryption.models import KeyFingerprint
-from django_outbox.encryption.scanning.locations import home_of
+from django_outbox.encryption.scanning.locations import has_table, home_of
 from django_outbox.encryption.schema_errors import is_missing_table
 from django_outbox.encryption.tenancy import detected
 from django_outbox.encryption.transactions import on_commit
@@ -210,10 +210,6 @@ def note_plan(*, using: str, plan: Iterable[tuple[Any, bool]] = (), **kwargs: An
         _being_created.add(using)
 
 
-def _has_table(using: str) -> bool:
-    return KeyFingerprint._meta.db_table in connections[using].introspection.table_names()
-
-
 def record_after_migrate(*, using: str, **kwargs: Any) -> None:
     """Record the fingerprints of the primary and retired keys after ``migrate``.
 
@@ -222,7 +218,8 @@ def record_after_migrate(*, using: str, **kwargs: Any) -> None:
     report it.
     """
     _being_created.discard(using)
-    if not _has_table(using) or conf.settings_problems():
+    tables = connections[using].introspection.table_names()
+    if KeyFingerprint._meta.db_table not in tables or conf.settings_problems():
         return
     for name in conf.encryption_settings().providers:
         with suppress(EncryptionError):
@@ -236,7 +233,7 @@ def _verify(ring: Keyring, key: Key, using: str, *, record: bool) -> None:
     use = _use(ring, key, using)
     if _commit_hooks.get(use) is connections[home].run_on_commit:
         return
-    if home in _being_created and not _has_table(home):
+    if home in _being_created and not has_table(KeyFingerprint, home):
         return  # There is nothing to compare with, and record_after_migrate() follows.
     now = time.monotonic()
     was_verified = use in _verified

@@ -30,10 +30,12 @@ connection.cursor().execute("INSERT INTO billing_invoice (number) VALUES (1)")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("vendor", ["sqlite", "postgresql"])
+@pytest.mark.parametrize("vendor", ["sqlite", "postgresql", "mysql"])
 def test_a_field_is_added_before_the_table_of_fingerprints(vendor, tmp_path, django_db_blocker):
     if vendor == "postgresql":
         services.require(services.POSTGRESQL_URL, "PostgreSQL")
+    elif vendor == "mysql":
+        services.require(services.MYSQL_URL, "MariaDB")
     with django_db_blocker.unblock(), small_project(tmp_path, vendor, "billing") as project:
         project.write("billing/models.py", MODELS)
         project.run("$ makemigrations billing", "$ migrate billing", INSERT)
