@@ -8,7 +8,7 @@ from contextvars import copy_context
 from functools import partial
 
 import pytest
-from asgiref.sync import async_to_sync
+from asgiref.sync import async_to_sync, sync_to_async
 from celery import signals
 from celery.beat import Scheduler, Service
 from celery.contrib.django.task import DjangoTask
@@ -235,10 +235,11 @@ def test_a_name_is_looked_up_beside_a_failed_transaction(durable, task):
 @on_postgresql_and_mysql
 @pytest.mark.slow
 def test_a_call_does_not_wait_forever_for_its_callers_lock(durable, task, caplog):
-    earlier = task.delay(0)
+    earlier, other = task.delay(0), task.delay(0)
     with transaction.atomic():
         earlier.revoke()
-        from_async(earlier.revoke)
+        from_async(durable.app.control.revoke, [earlier.id, other.id])
+        assert OutboxMessage.objects.get(correlation_id=other.id).payload["revoked"]
         send_with_key(task.s(1), Unique("once"))
         transaction.set_rollback(True)
         earlier.revoke()
@@ -428,7 +429,7 @@ def test_an_async_call_with_a_key_beside_a_handlers_transaction_is_named(durable
 
     @durable.task("shop.atomic", atomic=True)
     def atomic():
-        from_async(send_with_key, task.s(1), Unique("once"))
+        from_other_loop(send_with_key, task.s(1), Unique("once"))
 
     atomic.delay()
     durable.work()
@@ -453,10 +454,10 @@ def test_the_async_calls_of_a_handler_commit_with_it(durable, task, caller, capl
     def handle(message):
         for number, call in enumerate([from_async, from_other_loop, from_thread]):
             call(task.delay, number)
-            with suppress(KeyError), transaction.atomic():
-                call(task.delay, 99)
-                raise KeyError
-        from_async(task.s(1).set(queue=too_long).delay)
+        with suppress(KeyError), transaction.atomic():
+            from_async(task.delay, 99)
+            raise KeyError
+        from_other_loop(task.s(1).set(queue=too_long).delay)
         if fails.pop():
             raise RejectMessage("no")
 
@@ -472,6 +473,33 @@ def test_the_async_calls_of_a_handler_commit_with_it(durable, task, caller, capl
         assert (durable.work(), booked()) == ([], expected)
         assert len(durable.shop.take(too_long)) == bool(expected)
     assert events(caplog, "task_called_early") == []
+
+
+@on_postgresql
+def test_another_coroutines_savepoint_does_not_undo_a_call(durable, task):
+    async def work():
+        other = marked_for_rollback()
+        await sync_to_async(other.__enter__)()
+        task.delay(1)
+        await sync_to_async(other.__exit__)(None, None, None)
+
+    @durable.task("shop.atomic", atomic=True)
+    def handle():
+        async_to_sync(work)()
+
+    handle.delay()
+    assert (durable.work(), booked()) == ([], [1])
+
+
+@on_postgresql
+def test_a_thread_that_has_committed_keeps_its_call_if_the_handler_fails(durable, task):
+    def work():
+        book(1)
+        task.delay(2)
+        connection.close()
+
+    durable.task("shop.atomic", atomic=True)(lambda: from_thread(work) or 1 / 0).delay()
+    assert (durable.work(), booked()) == ([], [1, 2])
 
 
 @on_postgresql

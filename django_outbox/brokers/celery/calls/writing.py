@@ -84,7 +84,7 @@ def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Byp
             commit(may_reconnect=False)
 
     try:
-        if is_beside or is_async() or (cannot_connect() and not are_shared()):
+        if is_beside or is_async() or (cannot_connect() and not (are_shared() or new.keyed)):
             must_wait = new.keyed and not is_beside  # Another transaction may hold its key.
             on_side_connection(
                 partial(commit, may_reconnect=True), lambda: not must_wait and decides()

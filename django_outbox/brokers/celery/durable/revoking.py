@@ -6,8 +6,8 @@ sends Celery's signal and tells its chord, as it would for a message.
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from contextlib import nullcontext
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
@@ -26,7 +26,7 @@ from django_outbox.brokers.celery.calls.writing import (
     has_transaction,
 )
 from django_outbox.brokers.celery.durable.rows import CallRow
-from django_outbox.databases import database_for, lifecycle, outbox_alias, set_to
+from django_outbox.databases import Database, database_for, lifecycle, outbox_alias, set_to
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.outboxes import Outbox
 from django_outbox.deliveries.vendors import store_for
@@ -51,19 +51,14 @@ def revoke_stored(task_ids: Any, *, terminate: bool) -> None:
     is_beside = has_transaction(database)
     if is_beside and not database.must_roll_back and database.try_writing(revoke):
         return
-
-    def beside() -> None:
-        with database.atomic(), database.waiting_at_most(LOCK_TIMEOUT):
-            revoke()
-
     try:
         if is_beside and not can_write_beside(database):
             _report(TransactionManagementError())
         elif is_beside or cannot_connect():
-            on_side_connection(beside)
+            on_side_connection(partial(revoke, block=_unless_locked))
         else:
             revoke()
-    except (DatabaseError, MessageInProgress, UnknownTenant) as error:
+    except (DatabaseError, UnknownTenant) as error:
         _report(error)
 
 
@@ -80,7 +75,26 @@ def _as_list(task_ids: Any) -> list[str]:
     return [str(each) for each in (task_ids if is_many else [task_ids])]
 
 
-def _revoke(task_ids: list[str], *, terminate: bool) -> None:
+def _in_transaction(database: Database) -> AbstractContextManager[object]:
+    return nullcontext() if database.is_in_transaction else database.atomic()
+
+
+@contextmanager
+def _unless_locked(database: Database) -> Iterator[None]:
+    """Skip a call whose row stays locked. The waiting caller may hold the lock itself."""
+    try:
+        with database.atomic(), database.waiting_at_most(LOCK_TIMEOUT):
+            yield
+    except MessageInProgress as error:
+        _report(error)
+
+
+def _revoke(
+    task_ids: list[str],
+    *,
+    terminate: bool,
+    block: Callable[[Database], AbstractContextManager[object]] = _in_transaction,
+) -> None:
     database = database_for(outbox_alias())
     messages = OutboxMessage.objects.using(database.alias)
     calls = messages.filter(kind=Kind.DURABLE_TASK, correlation_id__in=task_ids)
@@ -93,12 +107,12 @@ def _revoke(task_ids: list[str], *, terminate: bool) -> None:
     store.make_discard_final(published)
     for message_id, status in settled.items():
         if status == Status.DISCARDED:
-            with database.atomic():
+            with block(database):
                 cancel_message(database, message_id)
     unfinished = published.open()
     for message_id in sorted({*pending, *unfinished.values_list("message_id", flat=True)}):
         own = deliveries.filter(message_id=message_id)
-        with nullcontext() if database.is_in_transaction else database.atomic():
+        with block(database):
             row, requeues = CallRow(database, message_id), own.values_list("requeues", flat=True)
             later = messages.filter(message_id=message_id, available_at__gt=DatabaseNow())
             was_later = lifecycle.make_due(later.filter(status=Status.PENDING)) > 0

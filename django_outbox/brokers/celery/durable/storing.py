@@ -36,7 +36,7 @@ from django_outbox.consumers.failures import has_keyring
 from django_outbox.context import uncommitted_consumer
 from django_outbox.databases import Database, database_for, outbox_alias, set_to
 from django_outbox.databases.event_loops import hiding_event_loop, uses_greenlets
-from django_outbox.databases.joining import join
+from django_outbox.databases.joining import is_handlers_thread, join
 from django_outbox.deliveries.fan_out import OFFERED
 from django_outbox.encryption.transactions import on_commit
 from django_outbox.exceptions import CallNotStored, MessageTooLarge
@@ -81,7 +81,9 @@ class Outgoing:
 
     def joins_handler(self, database: Database, write: Callable[[], object]) -> bool:
         """Leave ``write`` with the handler if its async code makes this call, and return whether it does."""
-        return self.can_wait and not has_transaction(database) and join(database.alias, write)
+        # A thread with a connection may have committed the changes that its call belongs to.
+        is_independent = has_transaction(database) or database.connection.connection is not None
+        return self.can_wait and not is_independent and join(database.alias, write)
 
     @property
     def can_wait(self) -> bool:
@@ -109,9 +111,9 @@ def store_if_durable(*arguments: Any) -> bool:
     outgoing, run = Outgoing(*arguments), current_run.get()
     if run is None and not is_selected(outgoing.name):
         return False
-    # Under gevent, the running loop may be another task's, and would hide the caller's transaction.
+    # A running loop would hide the caller's transaction. Under gevent, it may even be another task's.
     with (
-        hiding_event_loop() if uses_greenlets() else nullcontext(),
+        hiding_event_loop() if uses_greenlets() or is_handlers_thread() else nullcontext(),
         run.unguarded() if run else nullcontext(),
         ending_beat_without_keys(),
     ):
