@@ -92,4 +92,6 @@ def test_the_checks_name_only_a_task_that_the_recipe_does_not_reach(project):
     project.append(
         "shop/settings.py", 'OUTBOX["ROUTES"][0][1]["publisher"] = ["default", "invoices"]\n'
     )
+    tasks = project.directory / "ledger/tasks.py"
+    tasks.write_text(tasks.read_text().replace(', topics=["invoice.*"]', "", 1))
     assert "no issues" in project.run(CHECK)
