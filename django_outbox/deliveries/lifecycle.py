@@ -392,6 +392,8 @@ _REOPENED: Final = {
     "stop_requested_at": None,
     "outage_failure": None,
     "requeues": Coalesce("requeues", 0) + 1,
+    # A success keeps the last cause, and this one would make it look like a failure.
+    "last_cause": Case(When(last_cause=Cause.EXPECTED.value, then=Value("")), default="last_cause"),
 }
 
 
@@ -1048,11 +1050,7 @@ class Lifecycle(DeliveryTable):
 
         A consumer still skips a message that is in its inbox.
         """
-        # A success keeps the last cause, and this one would make it look like a failure.
-        cause = Case(When(last_cause=Cause.EXPECTED.value, then=Value("")), default="last_cause")
-        return self._update(
-            deliveries, ~_OPEN & ~is_cancelled(), {**_REOPENED, "last_cause": cause}
-        )
+        return self._update(deliveries, ~_OPEN & ~is_cancelled(), _REOPENED)
 
     def retry_now(self, deliveries: QuerySet[Delivery]) -> int:
         """Make retrying and postponed deliveries due now. They keep their attempts.
