@@ -31,6 +31,7 @@ from django.db import NotSupportedError
 from django.db.models import F, Q, QuerySet
 from django.utils.crypto import salted_hmac
 
+from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, lifecycle
 from django_outbox.databases.base import NewMessage
@@ -426,9 +427,10 @@ def _cancel_discarded_delivery(database: Database, message_id: UUID) -> bool:
     untried = (
         Delivery.objects.using(database.alias)
         .discarded()
-        .filter(message_id=message_id, started_at=None, last_cause="")
+        .filter(message_id=message_id, started_at=None)
+        .exclude(last_cause=Cause.EXPIRED)
     )
-    is_delivered_once = rows.filter(attempts=1, replayed_at=None)
+    is_delivered_once = rows.filter(attempts=1, last_error="")
     if not (any(map(_is_call, is_delivered_once.only("kind", "topic"))) and untried.exists()):
         return False
     list(rows.select_for_update().values_list("pk"))

@@ -87,6 +87,8 @@ def durable(shop, settings, monkeypatch):
         monkeypatch.setattr(module, name, {})
     for name in ("_called_late", "_rolled_back"):
         monkeypatch.setattr(transactions, name, set())
+    # After two slow searches on a busy machine, the tick in later() would leave its search out.
+    monkeypatch.setattr("django_outbox.passes.answering._SHORTEST_SPACING", float("inf"))
     _DUMMY_CLIENT_CACHE.clear()
     monkeypatch.setattr("celery._state._tls.current_app", shop.app, raising=False)
     claiming.pauses_of.cache_clear()

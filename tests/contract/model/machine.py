@@ -168,6 +168,9 @@ class Outbox:
         return committed
 
     def _cancel(self, number):
+        if self.reference.is_restorable_call(number):
+            assert cancel(self.ids[number]) == "cancelled", f"{number} could still be restored"
+            return lambda: self.reference.cancelled_for_good(number)
         state, result = self.reference.cancellability(number), cancel(self.ids[number])
         expected = _CANCELLATIONS.get(state, "cancelled")
         assert result == expected, f"cancel() returned {result} for {number}, which is {state}"

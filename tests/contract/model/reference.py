@@ -93,6 +93,7 @@ class Entry:
     is_blocked: bool = False
     is_running: bool = False
     has_started: bool = False
+    has_expired: bool = False
     started_late: bool = False
     counted_at_start: int = 0
     must_stop: bool = False
@@ -253,6 +254,21 @@ class Reference:
         is_handed_on = entry.status == DONE and entry.is_first_try and deliveries
         return "waiting" if is_handed_on and is_untouched else "attempted"
 
+    def is_restorable_call(self, number):
+        """Return whether an operator has discarded this task before any attempt. Cancelling makes that final."""
+        message, entry = self.messages[number], self.entries.get((OUTBOX, number))
+        if entry is None or message.is_cancelled or TASKS not in message.destinations:
+            return False
+        if not entry.was_claimed:
+            return entry.status == DISCARDED
+        own = self.entries.get((TASKS, number))
+        is_untried = own and own.status == DISCARDED and not (own.has_started or own.has_expired)
+        return is_untried and entry.status == DONE and entry.is_first_try
+
+    def cancelled_for_good(self, number):
+        self.messages[number].is_cancelled = True
+        self.entries[OUTBOX, number].take_away(DISCARDED)
+
     def key_outcome(self, key, *, replaces):
         if key not in self.latest_with_key:
             return "new"
@@ -362,6 +378,7 @@ class Reference:
         is_late = entry.started_late and not self.messages[entry.number].has_run
         assert is_late, f"{entry} expired although it had started in time"
         self.seen[f"{entry.place}: expired"] += 1
+        entry.has_expired = True
         entry.let_go(DISCARDED)
         entry.attempts, entry.has_started, entry.was_sent = 0, False, False
 

@@ -96,7 +96,7 @@ def claims_ignore_a_stop(monkeypatch):
 
 
 def tasks_are_claimed_with_their_successors(monkeypatch):
-    monkeypatch.setattr(dispatch, "TASK_CONSUMERS", ())
+    monkeypatch.setattr(dispatch.Lane, "runs_tasks", False)
 
 
 def deadlines_ignore_the_first_start(monkeypatch):

@@ -1,6 +1,7 @@
 """A call that worked in Celery neither raises nor vanishes when its task becomes durable."""
 
 import asyncio
+import gc
 import os
 import threading
 from contextlib import contextmanager, suppress
@@ -50,6 +51,12 @@ def task(durable):
 @pytest.fixture
 def measure(durable):
     return durable.task("shop.measure")(lambda value: book(len(value)))
+
+
+@pytest.fixture
+def no_earlier_rollback():
+    """A traceback from an earlier test can delay that test's warning until it is collected."""
+    gc.collect()
 
 
 def events(caplog, name):
@@ -249,7 +256,7 @@ def test_a_call_does_not_wait_forever_for_its_callers_lock(durable, task, caplog
 
 
 @on_every_database
-def test_delay_on_commit_runs_only_after_a_commit(durable, task, caplog):
+def test_delay_on_commit_runs_only_after_a_commit(no_earlier_rollback, durable, task, caplog):
     for failed in (marked_for_rollback, aborted):
         with failed():
             task.delay_on_commit(1)
@@ -330,7 +337,9 @@ def test_a_promise_also_holds_for_a_broadcast_and_during_an_outage(durable, task
 
 
 @pytest.mark.parametrize("is_nested", [False, True])
-def test_a_task_whose_call_is_rolled_back_is_named_once(durable, task, caplog, is_nested):
+def test_a_task_whose_call_is_rolled_back_is_named_once(
+    no_earlier_rollback, durable, task, caplog, is_nested
+):
     audit = durable.task("shop.audit")(book)
     with suppress(ZeroDivisionError), transaction.atomic():  # It commits before it raises.
         transaction.on_commit(lambda: 1 / 0)

@@ -189,6 +189,9 @@ def test_limits_and_outages_name_the_task(durable):
         "celery-tasks",
         "shop.call",
     )
+    # On a busy machine, the first short wait would be over by now.
+    waiting = Delivery.objects.filter(last_cause="service_down")
+    waiting.update(available_at=DatabaseNow() + timedelta(hours=1))
     command = found["service_down"].advice.partition("manage.py ")[2].rstrip(".")
     assert "1 call" in run(*command.split())
 
