@@ -24,7 +24,7 @@ from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.choosing import row_id
 from django_outbox.admin.deliveries import is_name
 from django_outbox.admin.links import Links
-from django_outbox.models import OutboxMessageQuerySet
+from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import with_state
@@ -34,8 +34,9 @@ from django_outbox.operations.monitoring.tallies import TASK
 CALLS, MATCHES = 10_000, 100
 #: The seconds for which a request looks for the task's calls, and then again for which it reads them.
 SECONDS = 3.0
-#: The number of payloads that are in memory at once.
+#: The number of payloads that one query reads. A payload of more than ``_LARGE`` bytes is read alone.
 _CHUNK: Final = 100
+_LARGE: Final = 100_000
 
 
 @dataclass(slots=True)
@@ -91,20 +92,30 @@ def _search(among: OutboxMessageQuerySet, selection: Selection, term: str) -> Se
     ids, searched = [each.id for each in calls.matches], Searched(calls.looked_to)
     word = re.compile(rf"(?<![^\W_]){re.escape(term.casefold())}(?![^\W_])")
     until = monotonic() + SECONDS
-    for start in range(0, len(ids), _CHUNK):
-        for row in among.defer(None).filter(pk__in=ids[start : start + _CHUNK]).order_by("-id"):
-            searched.read += 1
-            try:
-                arguments = arguments_of(as_call(row))
-                searched.shortened += isinstance(arguments["args"], str)
-                if any(word.search(each.casefold()) for each in _values(arguments)):
-                    searched.matches.append(row.pk)
-            except Exception:  # A key is missing, or another program has written the row.
-                searched.unreadable += 1
-            if row.pk != ids[-1] and (len(searched.matches) >= MATCHES or monotonic() >= until):
-                searched.looked_to = row.pk
-                return searched
+    for row in _rows(among, ids):
+        searched.read += 1
+        try:
+            arguments = arguments_of(as_call(row))
+            searched.shortened += isinstance(arguments["args"], str)
+            if any(word.search(each.casefold()) for each in _values(arguments)):
+                searched.matches.append(row.pk)
+        except Exception:  # A key is missing, or another program has written the row.
+            searched.unreadable += 1
+        if row.pk != ids[-1] and (len(searched.matches) >= MATCHES or monotonic() >= until):
+            searched.looked_to = row.pk
+            return searched
     return searched
+
+
+def _rows(among: OutboxMessageQuerySet, ids: list[int]) -> Iterator[OutboxMessage]:
+    """Yield the rows with their payloads, without keeping several large ones in memory."""
+    __traceback_hide__ = True
+    whole = among.defer(None)
+    for start in range(0, len(ids), _CHUNK):
+        chunk = ids[start : start + _CHUNK]
+        small = whole.filter(size__lte=_LARGE).in_bulk(chunk)
+        for pk in chunk:
+            yield from [small[pk]] if pk in small else whole.filter(pk=pk)
 
 
 def _values(value: Any) -> Iterator[str]:

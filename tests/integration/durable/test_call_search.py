@@ -9,7 +9,7 @@ from django.test.utils import CaptureQueriesContext
 from django_outbox.admin import call_search
 from django_outbox.models import AuditEntry
 from tests.integration.admin.conftest import LIST, browse, hidden
-from tests.support.databases import on_every_database
+from tests.support.databases import on_every_database, on_postgresql
 from tests.support.stored_calls import in_outbox
 
 __all__ = ["browse"]
@@ -77,6 +77,21 @@ def test_the_steps_find_each_call_once(mail, support, monkeypatch, limit, value)
         pages.append(support.post(SEARCH, hidden(pages[-1])))
     assert len(pages) >= 3
     assert [each for page in pages for each in found(page)] == ids[::-1]
+
+
+@on_postgresql
+def test_large_calls_are_not_kept_in_memory_together(mail, support, monkeypatch):
+    def count_payloads(execute, sql, params, many, context):
+        result = execute(sql, params, many, context)
+        if '"payload"' in sql.partition(" FROM ")[0]:
+            loaded.append(context["cursor"].rowcount)
+        return result
+
+    monkeypatch.setattr(call_search, "SECONDS", 600)
+    loaded, ids = [], [mail.delay(7, "x" * size).id for size in [200_000, 1] * 3]
+    with connection.execute_wrapper(count_payloads):
+        assert found(support.post(SEARCH, {"term": "7"})) == ids[::-1]
+    assert loaded == [3, 1, 1, 1]
 
 
 def _never():
