@@ -119,7 +119,9 @@ def _figures(admin: MessagesAdmin, request: HttpRequest) -> dict[str, Any]:
 def _other_outboxes() -> dict[str, list[Diagnosis]]:
     """Return the problems of each listed outbox, except for the one that the page shows."""
     aliases = [each for each in listed_aliases() if each != outbox_alias()]
-    found = read_each(aliases, lambda alias: diagnose(collect_status(database=alias)))
+    found = read_each(
+        aliases, lambda alias: diagnose(collect_status(database=alias, with_estimates=False))
+    )
     return {
         alias: [unreadable(alias, each)] if isinstance(each, Exception) else each
         for alias, each in found.items()

@@ -169,9 +169,9 @@ def visible_status() -> Stats:
 
     A broker's queues, the messages that its workers report and the database server's sessions serve all tenants.
     """
-    if confined_tenant() is None:
-        return collect_status()
-    return replace(collect_status(with_brokers=False), vacuum_holders=(), reported=())
+    sees_all = confined_tenant() is None
+    stats = collect_status(with_brokers=sees_all, with_estimates=False)  # Pages say "10,000+".
+    return stats if sees_all else replace(stats, vacuum_holders=(), reported=())
 
 
 def steps_of(

@@ -5,12 +5,13 @@ The causes need different actions: no worker reads the queue, the workers are bu
 
 from __future__ import annotations
 
+import shlex
 from datetime import timedelta
 from typing import Final
 
 from django.utils.translation import gettext as _
 
-from django_outbox.conf import has_durable_setting, outbox_settings
+from django_outbox.conf import celery_app_path, has_durable_setting, outbox_settings
 from django_outbox.consumers.activity import RELAY_READER, Report
 from django_outbox.logs.times import in_words
 from django_outbox.messages.routing import DURABLE_CONSUMER
@@ -67,10 +68,14 @@ def advice_for_unread_calls(stats: Stats, queue: str) -> str:
     if any(each.state == "disconnected" for each in stats.consumers):
         return _("A Celery worker cannot reach its broker. Check the broker. No messages are lost.")
     advice = _(
-        "Start one with: celery worker -Q %s. The calls wait until then, and never become dead letters."
+        "Start one with: %s. The calls wait until then, and never become dead letters."
         " Changing task_routes affects only new calls."
     )
-    return advice % queue
+    return advice % _worker_command(queue)
+
+
+def _worker_command(*queues: str) -> str:
+    return shlex.join(["celery", "-A", celery_app_path(), "worker", "-Q", ",".join(queues)])
 
 
 def expects_ticks(stats: Stats) -> bool:
@@ -104,10 +109,10 @@ def advice_without_worker(stats: Stats, consumer: str = "") -> str:
             " code that does. No messages are lost."
         )
     advice = _(
-        "No Celery worker reads the queue %(names)s. Start one with: celery worker -Q %(list)s."
+        "No Celery worker reads the queue %(names)s. Start one with: %(command)s."
         " No messages are lost."
     )
-    return advice % {"names": ", ".join(map(repr, queues)), "list": ",".join(queues)}
+    return advice % {"names": ", ".join(map(repr, queues)), "command": _worker_command(*queues)}
 
 
 def cause_if_busy(stats: Stats, consumer: str = "", queue: str = "") -> str:

@@ -27,7 +27,7 @@ from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.databases.parking import PARKED_FROM
 from django_outbox.databases.vacuum import VacuumHolder
 from django_outbox.idempotency.calls import unresolved_calls
-from django_outbox.messages.routing import MAIL, Kind, TopicSelection
+from django_outbox.messages.routing import MAIL, Kind, TopicSelection, pattern_regex
 from django_outbox.models import (
     BEAT_RELAY,
     IsBlocked,
@@ -57,7 +57,7 @@ _Query: TypeAlias = QuerySet[Any, Any]
 
 
 def count_messages(
-    messages: OutboxMessageQuerySet, *, has_pauses: bool = False
+    messages: OutboxMessageQuerySet, *, has_pauses: bool = False, with_estimates: bool = True
 ) -> tuple[datetime, datetime | None, dict[str, Count]]:
     """Return the database's current time, the oldest due time and the message counts by state.
 
@@ -100,7 +100,10 @@ def count_messages(
     # condition.
     due = messages.pending().filter(available_at__lte=DatabaseNow())
     states["ready"] = due.relayed() if other_kind else due
-    counts |= _estimates({name: states[name] for name, c in counts.items() if c.number > COUNTED})
+    large = {name: states[name] for name, count in counts.items() if count.number > COUNTED}
+    counts |= dict.fromkeys(large, Count(COUNTED, is_estimate=True))
+    if with_estimates:
+        counts |= _estimates(large)
     counts["blocked"] = Count(blocked, is_estimate=pending > COUNTED)
     counts["other_kind"] = Count(other_kind, is_estimate=pending > COUNTED)
     connection = connections[messages.db]
@@ -127,7 +130,7 @@ def _due_since(due: OutboxMessageQuerySet) -> datetime | None:
 def _estimates(states: Mapping[str, _Query]) -> dict[str, Count]:
     numbers = estimated_rows([state.order_by().values("id") for state in states.values()])
     if numbers is None:
-        numbers = [0] * len(states)
+        return {}
     return {
         name: Count(max(number, COUNTED), is_estimate=True)
         for name, number in zip(states, numbers, strict=True)
@@ -569,7 +572,9 @@ class Stats:
         }
 
 
-def collect_stats(*, database: str | None = None, with_calls: bool = True) -> Stats:
+def collect_stats(
+    *, database: str | None = None, with_calls: bool = True, with_estimates: bool = True
+) -> Stats:
     """Return the statistics of the outbox and its relays.
 
     They leave out the consumers and the brokers' queues, which ``collect_status()`` adds. If Celery's
@@ -578,12 +583,15 @@ def collect_stats(*, database: str | None = None, with_calls: bool = True) -> St
     :param database: The database alias. The default is the database that the outbox writes to.
     :param with_calls: Whether to count unresolved external calls, which may require queries to
         other databases.
+    :param with_estimates: If false, a count above 10,000 is returned as 10,000, which saves a query.
     """
     alias = database or outbox_alias()
     messages = OutboxMessage.objects.using(alias)
     pauses = _pauses(alias)
     topics = TopicSelection.only(pattern for each in pauses for pattern in each.topics)
-    taken_at, oldest_due_at, counts = count_messages(messages, has_pauses=not topics.is_nothing)
+    taken_at, oldest_due_at, counts = count_messages(
+        messages, has_pauses=not topics.is_nothing, with_estimates=with_estimates
+    )
     if oldest_due_at is not None and not topics.is_nothing:
         oldest_due_at = _count_as_paused(messages, topics, counts)
     per_minute, latency = throughput(messages, taken_at)
@@ -643,12 +651,16 @@ def _count_as_paused(
     """Move paused messages from ``ready`` and ``retrying`` to ``paused`` in ``counts``.
 
     This is needed for messages of the paused ``topics`` that no relay has marked as paused yet.
-    Only the first ``SAMPLE`` due messages are inspected. Return the time at which the oldest of
-    them that is not paused became due, or None if all are paused.
+    Only the first ``SAMPLE`` due messages are inspected, and if all are paused, as many of other topics.
+    Return the time at which the oldest that is not paused became due, or None if there is none.
     """
     due = messages.due().order_by("available_at", "id")
     rows = rows_of(due[:SAMPLE])
     held = held_back(messages.db, rows, topics)
+    if len(held) == SAMPLE:
+        is_free = (~Q(topic__regex=pattern_regex(pattern)) for pattern, _ in topics.rules)
+        rows = [*rows, *rows_of(due.filter(*is_free).exclude(id__in=held)[:SAMPLE])]
+        held = held_back(messages.db, rows, topics)
     tried = sum(row.was_tried for row in rows if row.id in held)
     changes = {"paused": len(held), "retrying": -tried, "ready": tried - len(held)}
     for state, change in changes.items():

@@ -39,7 +39,9 @@ from django_outbox.operations.monitoring.waiting_calls import with_calls_in_outb
 from django_outbox.operations.pauses.targets import broker_queues
 
 
-def collect_status(*, database: str | None = None, with_brokers: bool = True) -> Stats:
+def collect_status(
+    *, database: str | None = None, with_brokers: bool = True, with_estimates: bool = True
+) -> Stats:
     """Return the statistics of the outbox, its relays, the brokers' queues and the consumers.
 
     Each ``StatusExtension`` that an app has registered adds its own values.
@@ -48,9 +50,11 @@ def collect_status(*, database: str | None = None, with_brokers: bool = True) ->
 
     :param database: The database alias. The default is the database that the outbox writes to.
     :param with_brokers: If false, leave out the brokers' queues.
+    :param with_estimates: If false, a count of the outbox above 10,000 is returned as 10,000.
     """
     alias = database or outbox_alias()
-    stats = replace(collect_stats(database=alias), tallies=count_deliveries(database=alias))
+    stats = collect_stats(database=alias, with_estimates=with_estimates)
+    stats = replace(stats, tallies=count_deliveries(database=alias))
     stats = with_calls_in_outbox(stats, alias)
     processes = tuple(_with_stored_consumers(each, stats) for each in consumer_processes(alias))
     stats = replace(

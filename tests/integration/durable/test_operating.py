@@ -8,11 +8,12 @@ from types import SimpleNamespace
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection
+from django.db import connection, connections
 from django.db.models import F
 from django.test.utils import CaptureQueriesContext
 
 from django_outbox.brokers.celery.wakeups import presence
+from django_outbox.conf import celery_app_path
 from django_outbox.consumers.registry import consumer
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
@@ -35,6 +36,7 @@ from tests.integration.admin.conftest import LIST, browse, hidden
 from tests.support.databases import on_every_database, on_postgresql
 from tests.support.durable_shop import Crash, book, booked, outcomes
 from tests.support.rows import rewind
+from tests.support.stored_calls import delivered
 from tests.support.tenants import HOOK, active, tenant
 
 __all__ = ["browse"]
@@ -115,7 +117,7 @@ def test_a_queue_without_a_worker_is_named(durable, pay, has_setting):
     [problem] = problems()
     assert (problem.code, problem.level, problem.task) == ("no_consumer", "error", "shop.pay")
     assert "'reports', and 1 call is waiting" in problem.summary
-    assert "celery worker -Q reports" in problem.advice
+    assert f"celery -A {celery_app_path()} worker -Q reports" in problem.advice
     start_worker(durable, "mail", "reports")
     assert [each.code for each in problems()] == ["consumer_behind"]
 
@@ -234,6 +236,20 @@ def test_many_tasks_take_no_more_queries(durable, browse):
             assert all(client.get(LIST + each).status_code == 200 for each in pages)
         counts.append(len(queries))
     assert counts[1] <= counts[0]
+
+
+@on_every_database
+@pytest.mark.parametrize("page", ["dashboard/", "consumers/", "consumers/task/?name=shop.mail"])
+def test_more_calls_than_are_counted_take_no_more_queries(durable, browse, monkeypatch, page):
+    monkeypatch.setattr("django_outbox.operations.monitoring.stats.COUNTED", 3)
+    client, counts = browse("view"), []
+    for _ in range(2):
+        delivered(number=2)
+        client.get(LIST + page)
+        with CaptureQueriesContext(connections[Delivery.objects.db]) as queries:
+            assert client.get(LIST + page).status_code == 200
+        counts.append(len(queries))
+    assert counts[1] == counts[0] > 5
 
 
 # Dead letters and the page of a call.

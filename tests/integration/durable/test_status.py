@@ -197,7 +197,7 @@ def test_all_durable_tasks_add_up_and_no_call_is_in_a_total_twice(browse, monkey
     stats, client = collect_status(with_brokers=False), browse("view", "discard")
     with_one_plain_call = FlowRow(kind="queue", name="mail", transport="celery", backlog=Count(6))
     stats = replace(stats, flow=(*stats.flow, with_one_plain_call))
-    monkeypatch.setattr(admin_steps, "collect_status", lambda: stats)
+    monkeypatch.setattr(admin_steps, "collect_status", lambda **options: stats)
     page = client.get(f"{LIST}dashboard/").context
     [due] = [each.figures["due"] for each in page["steps"] if each.runs_tasks]
     assert (due.number, page["totals"][0].number) == (5, 6)

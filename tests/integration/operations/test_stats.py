@@ -12,7 +12,8 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import CallState, ExternalCall, OutboxMessage, RelayProcess, Status
 from django_outbox.operations.monitoring import stats
 from django_outbox.operations.monitoring.stats import Count, OpenCalls, collect_stats
-from tests.support.databases import on_every_database
+from django_outbox.operations.pauses import pause
+from tests.support.databases import on_every_database, on_every_database_and_mongodb
 from tests.support.plans import explained
 from tests.support.stored import AN_HOUR, backing_off, lapsed, stored
 
@@ -139,6 +140,17 @@ def test_a_burst_that_is_over_counts_in_full(database, monkeypatch):
     for _ in range(30):
         stored(Status.PUBLISHED, published_at=burst)
     assert stats.throughput(OutboxMessage.objects.all(), now)[0] == 30
+
+
+@on_every_database_and_mongodb
+def test_a_paused_backlog_does_not_hide_the_wait_of_another_topic(database, monkeypatch):
+    monkeypatch.setattr(stats, "SAMPLE", 3)
+    pause(topic="bulk.#", by="test", reason="too many")
+    for _ in range(4):
+        stored(topic="bulk.sent", available_at=timezone.now() - 3 * AN_HOUR)
+    assert collect_stats().oldest_due is None
+    stored(available_at=timezone.now() - AN_HOUR)
+    assert round(collect_stats().oldest_due / AN_HOUR) == 1
 
 
 def test_a_rate_beyond_what_is_counted_is_taken_over_the_time_that_it_spans(database, monkeypatch):
