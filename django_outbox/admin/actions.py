@@ -172,7 +172,7 @@ class MessageAction:
 
 RESTORING = gettext_lazy(
     "These discarded messages will run after all, however long ago they were discarded. A scheduled"
-    " call keeps its time. Messages that have expired, were stopped or were cancelled by the"
+    " call or retry keeps its time. Messages that have expired, were stopped or were cancelled by the"
     " application stay discarded."
 )
 ACTIONS = {

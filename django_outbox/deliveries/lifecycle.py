@@ -39,6 +39,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from enum import StrEnum, auto
 from functools import partial
+from time import sleep
 from typing import Any, Final, NamedTuple
 from uuid import UUID, uuid4
 
@@ -380,17 +381,20 @@ _DUE_NOW: Final = {
     "unroutable_since": None,
     "offered_at": None,
 }
-_REOPENED: Final = {
+_RESUMED: Final = {
     **_DUE_NOW,
     "status": Case(
         When(ordering_key=None, then=Value(DeliveryStatus.PENDING.value)),
         default=Value(DeliveryStatus.BLOCKED.value),
     ),
-    "attempts": 0,
     "was_interrupted": False,
     "finished_at": None,
     "stop_requested_at": None,
     "outage_failure": None,
+}
+_REQUEUED: Final = {
+    **_RESUMED,
+    "attempts": 0,
     "requeues": Coalesce("requeues", 0) + 1,
     # A success keeps the last cause, and this one would make it look like a failure.
     "last_cause": Case(When(last_cause=Cause.EXPECTED.value, then=Value("")), default="last_cause"),
@@ -687,7 +691,7 @@ class Lifecycle(DeliveryTable):
         if earlier := rows.exists() and rows.select_for_update().first():
             if earlier.status not in (DeliveryStatus.DONE, DeliveryStatus.DISCARDED):
                 owed = [*(earlier.give_ups or ()), *owed]
-            rows.update(**_REOPENED, give_ups=owed)
+            rows.update(**_REQUEUED, give_ups=owed)
         else:
             self._rows.create(**key, topic=topic, size=size, give_ups=owed)
         self.wake()
@@ -935,7 +939,7 @@ class Lifecycle(DeliveryTable):
             self.wake(ids)
 
     def end_hold(self, which: Q, succeeded: int) -> None:
-        """Make the held deliveries due now, except for locked ones.
+        """Make the held deliveries due now, except for those that stay locked.
 
         They usually keep their order. But if an exception of ``outage_on`` has already counted an
         attempt, some messages fail although the service works. The neighbours of the delivery that has
@@ -956,6 +960,12 @@ class Lifecycle(DeliveryTable):
             size = min(1 + done // 8, ROWS_PER_STATEMENT) if is_mixed else ROWS_PER_STATEMENT
             self.database.retrying(partial(move, ids[done : done + size]))
             done += size
+        for pause in (0.05, 0.3):  # A worker that drops an old envelope locks its row for a moment.
+            if not (skipped := {*ids} & {*held.filter(available_at__gt=DatabaseNow())}):
+                break
+            sleep(pause)
+            for chunk in chunks(sorted(skipped)):
+                self.database.retrying(partial(move, list(chunk)))
 
     def _move(self, ids: Collection[int], applies: Q, delay: timedelta) -> int:
         if not ids:
@@ -1028,29 +1038,31 @@ class Lifecycle(DeliveryTable):
         running, it waits for the end of that attempt.
         """
         ended = State.DEAD.condition | State.DISCARDED.condition
-        return self._update(deliveries, ended & ~is_cancelled(), _REOPENED)
+        return self._update(deliveries, ended & ~is_cancelled(), _REQUEUED, reopens=True)
 
     def undo_discard(self, deliveries: QuerySet[Delivery]) -> int:
-        """Requeue discarded deliveries. A transaction must be open.
+        """Bring discarded deliveries back. A transaction must be open.
 
-        One that has never started continues as it was: it keeps a later due time, and it does not count
-        as requeued, which would end its call's expiry and cancel a revoke.
+        One that was waiting continues as it was. It keeps its attempts and a later due time, and does
+        not count as requeued, which would end its call's expiry. The others are requeued.
         """
-        rows = deliveries.filter(State.DISCARDED.condition, ~is_cancelled())
-        later = Q(~is_parked(), started_at=None, last_cause="", available_at__gt=DatabaseNow())
-        values = {name: value for name, value in _REOPENED.items() if name != "available_at"}
-        untried = rows.filter(started_at=None, last_cause="").select_for_update().order_by("id")
-        ids = list(untried.values_list("id", flat=True))
-        number = self._update(rows, State.DISCARDED.condition & later, values) + self.requeue(rows)
-        self._rows.filter(id__in=ids).update(requeues=F("requeues") - 1)
-        return number
+        discarded = State.DISCARDED.condition & ~is_cancelled()
+        has_retry = Q(last_attempted_at__isnull=False, available_at__gt=F("last_attempted_at"))
+        was_waiting = Q(started_at=None, attempts=0) | has_retry
+        # A pause or an outage may have ended meanwhile.
+        is_held = is_parked() | Q(last_cause=Cause.SERVICE_DOWN.value)
+        is_later = Q(~is_held, available_at__gt=DatabaseNow())
+        due = Case(When(is_later, then="available_at"), default=DatabaseNow())
+        values = {**_RESUMED, "available_at": due}
+        number = self._update(deliveries, discarded & ~was_waiting, _REQUEUED, reopens=True)
+        return number + self._update(deliveries, discarded, values, reopens=True)
 
     def reset(self, deliveries: QuerySet[Delivery]) -> int:
         """Requeue done deliveries as well as dead and discarded ones, for a replay.
 
         A consumer still skips a message that is in its inbox.
         """
-        return self._update(deliveries, ~_OPEN & ~is_cancelled(), _REOPENED)
+        return self._update(deliveries, ~_OPEN & ~is_cancelled(), _REQUEUED, reopens=True)
 
     def retry_now(self, deliveries: QuerySet[Delivery]) -> int:
         """Make retrying and postponed deliveries due now. They keep their attempts.
@@ -1075,7 +1087,11 @@ class Lifecycle(DeliveryTable):
         ``note`` is added to ``last_error`` on a line of its own, so it must not contain personal
         data.
         """
-        values = {**_ENDED, "status": DeliveryStatus.DISCARDED}
+        # No loop has recorded this crash yet, and whoever restores the delivery must know of it.
+        has_crashed = Q(is_running=True) | Q(was_interrupted=True)
+        cause = Case(When(has_crashed, then=Value(Cause.CRASHED.value)), default="last_cause")
+        # The cause comes first, because MySQL lets later assignments see earlier ones.
+        values = {"last_cause": cause, **_ENDED, "status": DeliveryStatus.DISCARDED}
         if note:
             values["last_error"] = Case(
                 When(last_error="", then=Value(note)),
@@ -1150,9 +1166,16 @@ class Lifecycle(DeliveryTable):
 
         return self.database.retrying(delete_rows)
 
-    def _update(self, deliveries: QuerySet[Delivery], applies: Q, values: dict[str, Any]) -> int:
+    def _update(
+        self,
+        deliveries: QuerySet[Delivery],
+        applies: Q,
+        values: dict[str, Any],
+        *,
+        reopens: bool = False,
+    ) -> int:
         def change(chunk: QuerySet[Delivery]) -> int:
-            if values is not _REOPENED:
+            if not reopens:
                 return chunk.filter(applies).update(**values)
             # In one transaction, so that no later delivery is claimed before the next ``unblock()``.
             with self._transaction() as cursor:

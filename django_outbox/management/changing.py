@@ -14,7 +14,7 @@ from django.db.models import Count, Q
 
 from django_outbox.conf import outbox_settings, task_backends
 from django_outbox.databases import outbox_alias
-from django_outbox.deliveries.destinations import uses_deliveries
+from django_outbox.deliveries.destinations import has_deliveries, uses_deliveries
 from django_outbox.management.arguments import (
     LEFT_ALONE,
     ActionCommand,
@@ -24,7 +24,7 @@ from django_outbox.management.arguments import (
     not_empty,
 )
 from django_outbox.management.dead_deliveries import order_warning, requeue_warnings
-from django_outbox.models import Destination, Status
+from django_outbox.models import Delivery, Destination, Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
 from django_outbox.operations.messages.changes import (
@@ -42,7 +42,7 @@ from django_outbox.operations.messages.deliveries import (
     option_value,
 )
 from django_outbox.operations.messages.search import Search
-from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.states import count_overtaken
 from django_outbox.operations.messages.task_names import declared_durable_tasks, is_call
 
@@ -69,7 +69,7 @@ class ChangingCommand(ActionCommand):
         self.action = self._action_for(selection)
         selection = replace(selection, is_for_undo=self.action is RESTORE)
         self._mention_similar(options["task"] or [])
-        destinations = self._destinations(options)
+        destinations = self._destinations(selection, options)
         if not destinations:
             self._mention_deliveries(selection)
             if self.action is REQUEUE and (overtaken := count_overtaken(selection.messages())):
@@ -141,11 +141,12 @@ class ChangingCommand(ActionCommand):
             raise CommandError("--status discarded cannot be combined with another status.")
         return RESTORE
 
-    def _destinations(self, options: dict[str, Any]) -> list[Destination]:
+    def _destinations(self, selection: Selection, options: dict[str, Any]) -> list[Destination]:
         """Return the consumers or the publisher whose deliveries the options select."""
         if options["consumer"] is not None:
             return [consumer_named(options["consumer"].strip())]
-        return [it for it in operable_destinations() if it.runs_tasks] if options["task"] else []
+        are_calls = options["task"] or _names_delivered_calls(selection)
+        return [it for it in operable_destinations() if it.runs_tasks] if are_calls else []
 
     def _in_outbox(
         self, selection: Selection, destination: Destination, options: dict[str, Any]
@@ -221,6 +222,15 @@ class ChangingCommand(ActionCommand):
                     f"Dead deliveries that also match: {number:,}. This command does not change them."
                     f" Run outbox_dead_letters --{self.action.name} with the same filters."
                 )
+
+
+def _names_delivered_calls(selection: Selection) -> bool:
+    """Return whether ``--id`` names only calls of tasks, of which at least one has a delivery."""
+    if not (selection.message_ids and has_deliveries(outbox_alias())):
+        return False
+    named = Q(message_id__in=selection.message_ids)
+    deliveries = Delivery.objects.using(outbox_alias()).filter(named)
+    return deliveries.exists() and not every_message().filter(named, ~is_call()).exists()
 
 
 def _in_words(number: int, calls: Search | None) -> str:

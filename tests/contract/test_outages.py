@@ -1,5 +1,6 @@
 """``outage_on`` and ``on_give_up`` on the database transport."""
 
+from contextlib import closing
 from datetime import timedelta
 from io import StringIO
 from uuid import uuid4
@@ -26,7 +27,7 @@ from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.stored_consumers import stored_destinations
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import Outbox
-from tests.support.databases import on_every_database, on_sqlite
+from tests.support.databases import on_every_database, on_postgresql_and_mysql, on_sqlite
 from tests.support.deliveries import SETTINGS, book, booked, consume, send, states
 from tests.support.limits import claim_and_stop
 
@@ -106,6 +107,21 @@ def test_a_probe_that_is_given_back_is_followed_by_another_at_once():
     claim_and_stop()
     consume()
     assert states() == [("done", 1)] * 5
+
+
+@on_postgresql_and_mysql
+def test_the_end_of_an_outage_reaches_deliveries_that_are_locked_for_a_moment(
+    database, monkeypatch
+):
+    Service()
+    send(*range(5))
+    consume()
+    with closing(database.connection.copy()) as other:
+        other.set_autocommit(False)
+        other.cursor().execute("SELECT id FROM django_outbox_delivery FOR UPDATE")
+        monkeypatch.setattr("django_outbox.deliveries.lifecycle.sleep", lambda _: other.commit())
+        store_for().end_hold(Q(), succeeded=0)
+    assert Delivery.objects.due().count() == 5
 
 
 @on_sqlite

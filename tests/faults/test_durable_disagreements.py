@@ -9,8 +9,10 @@ from uuid import uuid4
 from celery import chord
 from kombu.transport.redis import Channel
 
+from django_outbox.models import Delivery
 from tests.support.databases import on_postgresql
 from tests.support.observed import fail_for, open_site, site, wait_until
+from tests.support.stored_calls import run
 
 __all__ = ["open_site", "site"]
 
@@ -105,6 +107,11 @@ def finish(call, status, **options):
     call.file("broken").unlink(missing_ok=True)
 
 
+def wait_for_keeper(site):
+    """Wait for the keeper's earlier jobs, by giving it an undecodable call to mark as dead."""
+    site.call(uuid4().hex).send(serializer="pickle").wait_for_status("dead")
+
+
 def runs_after_a_requeue(call):
     call.requeue()
     call.wait_for_status("done")
@@ -145,6 +152,7 @@ def is_revoked_after_its_end(status, messages, call):
     call.revoke()
     messages.duplicate_changes_nothing(call)
     if status == "dead":
+        wait_for_keeper(call.site)  # The worker replies before it has stored the revoke.
         runs_after_a_requeue(call)
     assert call.result == SUCCESS
 
@@ -191,3 +199,15 @@ def test_a_worker_finds_lost_calls_without_beat_and_without_the_default_queue(si
     calls[0].release()
     site.settle()
     assert [(each.runs, each.statuses) for each in calls] == [(1, ["done"])] * 4
+
+
+def test_a_call_that_is_revoked_with_a_soft_signal_cannot_be_restored(site):
+    site.worker("prefork", 1)
+    call = site.call("soft")
+    call.hold().send().wait_for("began").listed_as("active")
+    call.revoke(terminate=True, signal="SIGUSR1")
+    stopped = Delivery.objects.discarded().filter(last_cause="stopped")
+    wait_until(stopped.exists, "the call is stopped")
+    assert "Requeued 0 " in run(
+        "outbox_requeue", "--consumer=celery-tasks", "--status=discarded", "--all"
+    )

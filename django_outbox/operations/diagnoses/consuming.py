@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any, Final
@@ -30,7 +30,7 @@ from django_outbox.operations.monitoring.flow import (
     FlowRow,
 )
 from django_outbox.operations.monitoring.stats import Stats
-from django_outbox.operations.monitoring.tallies import TASK, Tallies, tasks_of
+from django_outbox.operations.monitoring.tallies import TASK, Cohort, Tallies, tasks_of
 
 #: A consumer is failing after this many failed attempts, if they are consecutive or a large enough share.
 _FAILURES: Final = 3
@@ -271,6 +271,8 @@ def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         if row.cause in KEY_CAUSES:
             code = "missing_key"
             summary = _("'%(name)s' cannot decrypt messages, because a key is missing.") % words
+            if row.runs_tasks:
+                summary = _("Workers cannot decrypt the calls of tasks, because a key is missing.")
         elif row.is_durable:
             continue  # These attempts include retries and revoked calls. A failure is a dead letter.
         elif row.streak >= _FAILURES:
@@ -282,9 +284,23 @@ def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             summary %= {**words, "percent": round(100 * ratio)}
         else:
             continue
+        if task := _task_with_most(row, stats, _has_just_failed):
+            summary += " " + _("The task '%s' has the most failed calls.") % task
         reported |= {f"queue {row.queue}", row.name} if row.kind == CONSUMER else set()
         state = "retrying" if row.retrying and row.retrying.number else "dead"
         yield _problem(code, level, row, summary, advice_for(row.cause), state, row.error)
+
+
+def _has_just_failed(cohort: Cohort) -> bool:
+    has_failed = cohort.state is not State.DONE and bool(cohort.cause and cohort.attempts)
+    return has_failed and cohort.since_last_attempt < timedelta(minutes=2)
+
+
+def _task_with_most(row: FlowRow, stats: Stats, matches: Callable[[Cohort], bool]) -> str:
+    """Return the name of the row's task with the most matching calls, or "" if no task has any."""
+    tasks = tasks_of(stats.tallies, row.name) if row.runs_tasks else []
+    number, name = max(((it.tally(matches).count.number, it.name) for it in tasks), default=(0, ""))
+    return name if number else ""
 
 
 def unknown_to_workers(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -368,6 +384,8 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             summary %= {"name": row.name, "time": in_words(stuck_for)}
         else:
             continue
+        if task := _task_with_most(row, stats, lambda each: each.state is State.DUE):
+            summary += " " + _("The task '%s' has the most due calls.") % task
         advice = _(
             "Check whether a handler hangs or fails. Otherwise, make it faster or start more consumers."
         )

@@ -15,7 +15,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, lifecycle
 from django_outbox.databases.lifecycle import UNPUBLISHED
 from django_outbox.deliveries.destinations import has_deliveries
-from django_outbox.deliveries.lifecycle import is_cancelled
+from django_outbox.deliveries.lifecycle import CANCELLED, REPLACED, is_cancelled
 from django_outbox.deliveries.replay import clear_for_replay
 from django_outbox.messages.routing import CELERY_TASKS, EVENT_KINDS, INCOMING_WEBHOOKS, MAIL, Kind
 from django_outbox.models import OutboxMessageQuerySet, Status
@@ -92,7 +92,10 @@ def _about_to_change(action: Action, rows: OutboxMessageQuerySet) -> Iterator[tu
 
 def discard_line(reason: str) -> str:
     """Return the line ``discarded: <reason>`` for ``last_error``, or an empty string if the reason is blank."""
-    return f"discarded: {' '.join(reason.split())[:REASON_LENGTH]}" if reason.strip() else ""
+    text = " ".join(reason.split())[:REASON_LENGTH]
+    if f"discarded: {text}".lower().startswith((CANCELLED, REPLACED)):
+        text = f'"{text}"'  # Otherwise, it would be taken for a cancellation, which is final.
+    return text and f"discarded: {text}"
 
 
 def without_discards(error: str) -> str:

@@ -89,7 +89,7 @@ def was_interrupted() -> Q:
 
 
 def _revoked_retries(alias: str, ids: Sequence[int]) -> QuerySet[Delivery]:
-    """Return the revoked calls among these that were tried before. A restore would cancel their revoke."""
+    """Return the revoked calls among these that were tried before. A restore can cancel their revoke."""
     rows = Delivery.objects.using(alias)
     tried = rows.filter(is_call(DURABLE_CONSUMER), id__in=ids).exclude(
         started_at=None, last_cause=""

@@ -327,7 +327,9 @@ class Selection:
             return Q((f"{column}__iendswith", self.error))
         if self.is_for_undo:
             words = rf"(?<!\w){re.escape(self.error)}(?!\w)"
-            in_error, in_last_line = rf"(^|\n)(?!discarded: )[^\n]*{words}", rf"{words}[^\n]*$"
+            in_error = rf"(^|\n)(?!discarded: )[^\n]*{words}"
+            # In a reason, "OPS-7.2" is one word.
+            in_last_line = rf"(?<!\w[.-]){words}(?![.-]\w)[^\n]*$"
             return Q((f"{column}__iregex", f"{in_error}|{in_last_line}"))
         return Q((f"{column}__icontains", self.error))
 

@@ -185,7 +185,7 @@ FAULTS = {
         "worker", "min(max(delay, timedelta(0)), _LONGEST_DELAY)", "timedelta(0)"
     ),
     "requeued-deliveries-keep-their-attempts": Fault(
-        "worker", '"attempts": 0,\n    "was_interrupted"', '"was_interrupted"'
+        "worker", '**_RESUMED,\n    "attempts": 0,', "**_RESUMED,"
     ),
 }
 

@@ -17,7 +17,7 @@ from django_outbox.relay.loop import Relay
 from tests.integration.admin.conftest import LIST, browse, hidden, make, to_the_end
 from tests.support.databases import on_every_database
 from tests.support.durable_shop import book, booked
-from tests.support.stored_calls import HOUR, delivered, in_outbox, run, running
+from tests.support.stored_calls import HOUR, delivered, in_outbox, run, running, worker
 
 __all__ = ["browse"]
 pytestmark = pytest.mark.usefixtures("durable")
@@ -37,7 +37,9 @@ def calls(durable):
         "ready": delivered(ordering_key=1) + in_outbox(),
         "scheduled": delivered(available_at=later) + in_outbox(available_at=later),
         "paused": in_outbox(is_paused=True),
-        "retrying": delivered(available_at=later, attempts=1, last_cause="raised"),
+        "retrying": delivered(
+            available_at=later, attempts=1, last_cause="raised", last_attempted_at=timezone.now()
+        ),
         "blocked": delivered(status="blocked", ordering_key=1),
         "in_flight": delivered(**running()),
         "dead": delivered(status="dead", last_error="KeyError"),
@@ -149,7 +151,7 @@ def test_a_backlog_is_discarded_and_restored(operator, calls, way):
         assert act(operator, "act/restore/", form).number == 7
     else:
         assert " 7 calls" in run("outbox_requeue", *task, "--status", "discarded")
-    assert listed(operator) == before | dict.fromkeys(calls["paused"] + calls["retrying"], "ready")
+    assert listed(operator) == before | dict.fromkeys(calls["paused"], "ready")
 
 
 @pytest.mark.parametrize("which", ["--all", "--task=shop.mail"])
@@ -195,12 +197,12 @@ def test_a_reason_restores_only_the_calls_that_were_last_discarded_for_it(operat
         run("outbox_requeue", "--task=shop.mail", "--status=discarded", "--error", reason)
         return set(listed(operator, "state=waiting"))
 
-    for reason in ("OPS-12", "DEVOPS-1", "wrong price (OPS-1)"):
+    for reason in ("OPS-12", "DEVOPS-1", "OPS-1.2", "DEV-OPS-1", "wrong price (tickets/OPS-1)"):
         own = delivered() + in_outbox()
         discard(reason)
     assert restore("ops-1") == set(own)
     discard("fraud")
-    assert not restore("price (OPS-1)")
+    assert not restore("price (tickets/OPS-1)")
     failed = delivered(status="discarded", last_error="KeyError in a.py\ndiscarded: later")
     assert restore("KeyError") == set(failed)
 
@@ -216,12 +218,14 @@ def test_an_event_that_fails_at_a_webhook_endpoint_is_not_green(operator, status
     assert asked.context["failed_elsewhere"] == 1
 
 
-def test_a_restored_call_keeps_its_expiry_and_its_revoke(durable):
+@pytest.mark.parametrize("cause", ["", "service_down", "unhandled"])
+def test_a_restored_call_keeps_its_expiry_and_its_revoke(durable, cause):
     pay = durable.task("shop.pay")(lambda amount: book(amount))
     pay.apply_async([1], expires=-1)
     pay.delay(2).revoke()
     pay.delay(3)
     Relay().drain()
+    Delivery.objects.update(last_cause=cause)
     run("outbox_discard", "--task", "shop.pay", "--status", "pending")
     assert Delivery.objects.discarded().count() == 3
     durable.shop.take()
@@ -259,12 +263,81 @@ def test_a_restore_does_not_undo_the_revoke_of_a_retry(durable):
     assert Delivery.objects.discarded().get().last_cause == "stopped"
 
 
+@on_every_database
+def test_a_restored_retry_continues_and_a_restored_dead_call_starts_again(durable):
+    @durable.task("shop.pay", bind=True, max_retries=1)
+    def pay(self):
+        book(self.request.retries)
+        raise self.retry(countdown=3600)
+
+    def discard_and_restore(status):
+        run("outbox_discard", "--task=shop.pay", "--status", status)
+        assert "Requeued 1 " in run("outbox_requeue", "--task=shop.pay", "--status=discarded")
+
+    pay.delay()
+    durable.work()
+    columns = Delivery.objects.values_list("status", "available_at", "attempts", "requeues")
+    before = columns.get()
+    discard_and_restore("pending")
+    assert columns.get() == before
+    durable.later()
+    discard_and_restore("dead")
+    durable.later()
+    assert booked() == [0, 1, 0]
+
+
+@on_every_database
+def test_a_restore_leaves_out_a_call_whose_crash_nobody_had_noticed(operator):
+    delivered(**running() | {"lease_expires_at": timezone.now() - HOUR})
+    delivered(was_interrupted=True, attempts=1, started_at=timezone.now())
+    waiting = delivered()
+    assert " 3 calls" in run("outbox_discard", "--task=shop.mail", "--status=pending")
+    act(operator, "act/restore/", {"filters": "state=discarded"})
+    assert list(listed(operator, "state=waiting")) == waiting
+
+
+@on_every_database
+@pytest.mark.parametrize("reason", ["Cancelled by the application", "replaced by message 7"])
+def test_no_reason_makes_a_discard_final(reason):
+    delivered()
+    in_outbox()
+    run("outbox_discard", "--task=shop.mail", "--status=pending", "--reason", reason)
+    said = run("outbox_requeue", "--task=shop.mail", "--status=discarded", "--error", reason)
+    assert "Requeued 2 calls" in said
+
+
+@on_every_database
+def test_an_id_selects_a_call_in_either_table(operator, calls):
+    [dead], before = calls["dead"], listed(operator)
+    run("outbox_requeue", f"--id={dead.message_id}")
+    run(
+        "outbox_discard",
+        "--status=pending",
+        *(f"--id={it.message_id}" for it in calls["scheduled"]),
+    )
+    changed = {dead: "ready"} | dict.fromkeys(calls["scheduled"], "discarded")
+    assert listed(operator) == before | changed
+
+
 def test_a_django_task_without_a_worker_shares_its_consumers_problem():
     to, call = Destination.objects.create(name="django-tasks"), make("published")
     waiting = {"topic": "django-task.default.shop.pay", "available_at": timezone.now() - HOUR}
     Delivery.objects.create(destination=to, message_id=call.message_id, queue="default", **waiting)
     found = {each.code: each.affected_tasks for each in diagnose(collect_status())}
     assert found["no_consumer"] == ("shop.pay",)
+
+
+def test_the_problems_of_django_tasks_name_the_worst_task():
+    to, now = Destination.objects.create(name="django-tasks"), timezone.now()
+    due = {"available_at": now - HOUR}
+    dead = {"status": "dead", "attempts": 1, "last_cause": "raised", "last_attempted_at": now}
+    for task, columns in [*[("mail", due), ("pay", dead)] * 2, ("pay", due), ("mail", dead)]:
+        call = {"message_id": make("published").message_id, "queue": "default", **columns}
+        Delivery.objects.create(destination=to, topic=f"django-task.default.shop.{task}", **call)
+    worker("one", "celery", consumer="django-tasks", streak=3)
+    found = {each.code: each.summary for each in diagnose(collect_status())}
+    assert "'shop.mail' has the most due" in found["consumer_behind"]
+    assert "'shop.pay' has the most failed" in found["consumer_failing"]
 
 
 def test_restoring_must_be_asked_for_and_permitted(browse):

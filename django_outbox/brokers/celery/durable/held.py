@@ -148,10 +148,12 @@ class HeldCall:
         else:
             self._keeper.leases.drop(self.offer.token)
             if self._is_terminated and report.outcome not in (None, Outcome.SUCCEEDED):
-                self._do(
-                    lambda: self._store.discard(self.offer.deliveries, failures.REVOKED.reason)
-                )
+                self._do(self._discard_revoked)
             self._report(report)
+
+    def _discard_revoked(self) -> None:
+        self._store.discard(self.offer.deliveries, failures.REVOKED.reason)
+        self._store.make_discard_final(self.offer.deliveries)
 
     def _on_error(self, einfo: Any) -> None:
         self._einfo = einfo
