@@ -51,25 +51,39 @@ def run_together(
 
 @contextmanager
 def sending_first(connection: BaseDatabaseWrapper, commands: Sequence[str]) -> Iterator[None]:
-    """Run the commands before the block's first statement, in the same round trip."""
+    """Run the commands before the block's first statement, in the same round trip.
+
+    If that fails, the block's later statements raise the same error. The block may have caught it, and
+    the server would only say that the transaction is aborted.
+    """
     is_sent = False
+    failure: Exception | None = None
 
     def prepend(execute: Any, sql: str, params: Any, many: bool, context: dict[str, Any]) -> Any:
         __traceback_hide__ = True
-        nonlocal is_sent
+        nonlocal is_sent, failure
+        if failure is not None:
+            raise failure
         if is_sent:
             return execute(sql, params, many, context)
         is_sent = True
         cursor, is_psycopg3 = context["cursor"], compat.uses_psycopg3()
         if is_psycopg3:
             compat.bind_on_client(cursor)
-        result = execute("; ".join([*commands, sql]), params, many, context)
+        try:
+            result = execute("; ".join([*commands, sql]), params, many, context)
+        except Exception as error:
+            failure = error
+            raise
         for _ in commands if is_psycopg3 else ():
             cursor.nextset()
         return result
 
-    with connection.execute_wrapper(prepend):
-        yield
+    try:
+        with connection.execute_wrapper(prepend):
+            yield
+    finally:
+        failure = None  # Its traceback refers to this variable, and would keep the call in memory.
 
 
 class PreparedStatements:

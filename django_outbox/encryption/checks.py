@@ -88,7 +88,7 @@ def check_keyrings(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]
             )
             found.append(finding("W003", text, f"chmod 600 {provider.path}"))
     for name, provider in settings.providers.items():
-        if provider.local:
+        if getattr(provider, "local", False):
             found += _check_ring(name, rings)
     found += _check_topic_keys(local=True)
     columns = [column for model in apps.get_models() for column in model._meta.local_fields]
@@ -118,7 +118,7 @@ def check_fingerprints(databases: Sequence[str] | None = None, **kwargs: Any) ->
     rings: list[Keyring] = []
     for name, provider in conf.encryption_settings().providers.items():
         messages = _check_ring(name, rings)
-        if not provider.local:
+        if not getattr(provider, "local", False):
             found += messages
     found += _check_topic_keys(local=False)
     seen: set[Any] = set()
@@ -179,7 +179,7 @@ def _check_topic_keys(*, local: bool) -> Iterator[CheckMessage]:
     providers that do.
     """
     for topic, provider in conf.encryption_settings().topic_providers.items():
-        if provider.local is not local:
+        if getattr(provider, "local", False) is not local:
             continue
         try:
             load_topic_keys(provider, topic)

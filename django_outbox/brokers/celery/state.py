@@ -82,7 +82,7 @@ periodic_apps: Final = WeakSet[Any]()
 #: The apps whose tasks can be durable.
 durable_apps: Final = WeakSet[Any]()
 
-_is_worker_or_beat = False
+_is_worker_or_beat = _is_worker = False
 
 
 def is_worker_or_beat() -> bool:
@@ -90,9 +90,15 @@ def is_worker_or_beat() -> bool:
     return _is_worker_or_beat
 
 
-def _on_program_start(**kwargs: Any) -> None:
-    global _is_worker_or_beat
+def is_worker() -> bool:
+    """Return whether this process belongs to ``celery worker``, as the beat of ``worker -B`` does."""
+    return _is_worker
+
+
+def _on_program_start(signal: Any, **kwargs: Any) -> None:
+    global _is_worker_or_beat, _is_worker
     _is_worker_or_beat = True
+    _is_worker |= signal is signals.celeryd_init
 
 
 # worker_init is not used, because a worker that is embedded in a project's tests also sends it.

@@ -4,7 +4,7 @@ import asyncio
 import gc
 import os
 import threading
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 
@@ -24,6 +24,7 @@ from django_outbox.brokers.celery.calls import side_connection
 from django_outbox.brokers.celery.durable import beat
 from django_outbox.contrib.celery import send_through_outbox, send_with_key
 from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.encryption.keys import fingerprints
 from django_outbox.exceptions import CallNotStored, MessageTooLarge, RejectMessage
 from django_outbox.models import Delivery, Destination, OutboxMessage
 from tests.support.celery_apps import no_app_stays
@@ -228,6 +229,20 @@ def test_a_read_only_transaction_keeps_its_changes_and_stays_read_only(durable, 
             book(3)
     durable.work()
     assert booked() == [1, 2]
+
+
+@on_postgresql_and_mysql
+@pytest.mark.parametrize("method", ["delay", "delay_on_commit"])
+@pytest.mark.parametrize("is_first_use", [True, False])
+def test_a_read_only_call_runs_if_its_key_must_be_verified(durable, task, method, is_first_use):
+    task.delay(1)
+    assert fingerprints._verified
+    fingerprints._verified.update({use: at - 3600 for use, at in fingerprints._verified.items()})
+    if is_first_use:
+        fingerprints._verified.clear()
+    with read_only():
+        getattr(task, method)(2)
+    assert (durable.work(), booked()) == ([], [1, 2])
 
 
 @on_postgresql
@@ -530,6 +545,35 @@ def test_beat_stops_at_a_later_entry_that_it_cannot_encrypt(durable, task, setti
     with pytest.raises(beat.BeatLacksKeys):
         context.run(service.scheduler.apply_entry, entry)
     assert (durable.work(), booked()) == ([], [])
+
+
+class UnreachableKeys:
+    def load(self, name):
+        raise TimeoutError
+
+
+@pytest.mark.parametrize("is_embedded", [True, False])
+def test_an_outage_of_the_keys_ends_only_a_beat_that_can_be_restarted(
+    durable, task, settings, monkeypatch, is_embedded
+):
+    monkeypatch.setattr("django_outbox.brokers.celery.state._is_worker", is_embedded)
+    usual, down = settings.OUTBOX_ENCRYPTION, f"{__name__}.UnreachableKeys"
+    durable.configure(DURABLE=["shop.#"])
+    service, context = Service(durable.app, scheduler_cls=Scheduler), copy_context()
+    context.run(beat.verify_keys, service)
+    entry = service.scheduler.add(name="new", task="shop.book", schedule=1, args=[1])
+    settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": {"BACKEND": down}}}
+    with nullcontext() if is_embedded else pytest.raises(beat.BeatLacksKeys):
+        context.run(service.scheduler.apply_entry, entry)
+    settings.OUTBOX_ENCRYPTION = usual
+    context.run(service.scheduler.apply_entry, entry)
+    assert (durable.work(), booked()) == ([], [1])
+
+
+def test_an_empty_id_revokes_nothing(durable, task):
+    task.apply_async([1], task_id="x" * 300)
+    durable.app.control.revoke("")
+    assert (durable.later(), booked()) == ([], [1])
 
 
 def test_a_task_with_its_own_strategy_is_left_to_celery(durable, task, caplog):

@@ -12,11 +12,12 @@ from django.db import Error as DatabaseError
 from django.db import connections
 
 from django_outbox.brokers.celery.durable.matching import is_durable
+from django_outbox.brokers.celery.state import is_worker
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import has_keyring
 from django_outbox.databases import outbox_alias
 from django_outbox.encryption.conf import DEFAULT, keyring
-from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.exceptions import EncryptionError, provider_outage
 from django_outbox.encryption.keys.fingerprints import known_fingerprints, verify_for_writing
 
 _is_beat: Final = ContextVar("django_outbox_beat", default=False)
@@ -53,7 +54,8 @@ def ending_beat_without_keys() -> Iterator[None]:
     try:
         yield
     except EncryptionError as error:
-        if not _is_beat.get():
+        # Nothing would restart the beat of "worker -B" after the outage.
+        if not _is_beat.get() or (is_worker() and provider_outage(error)):
             raise
         raise BeatLacksKeys(
             "Beat stops, because it cannot encrypt the calls of durable tasks. Give it the same"

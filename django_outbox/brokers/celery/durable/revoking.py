@@ -72,7 +72,7 @@ def _report(error: Exception) -> None:
 
 def _as_list(task_ids: Any) -> list[str]:
     is_many = isinstance(task_ids, Collection) and not isinstance(task_ids, str)
-    return [str(each) for each in (task_ids if is_many else [task_ids])]
+    return [str(each) for each in (task_ids if is_many else [task_ids]) if each != ""]
 
 
 def _in_transaction(database: Database) -> AbstractContextManager[object]:
