@@ -22,10 +22,14 @@ def reports():
 
 
 @pytest.mark.parametrize("has_begun", [False, True])
-def test_a_flush_leaves_one_dead_letter_that_names_the_body(durable, task, redis_server, has_begun):
+@pytest.mark.parametrize("is_chain", [False, True])
+def test_a_flush_leaves_one_dead_letter_that_names_the_body(
+    durable, task, redis_server, has_begun, is_chain
+):
     queue = f"{durable.shop.queue}-apart"
     header = [task.s(1).set(queue=queue), task.s(2).set(queue=queue, countdown=3600)]
-    chord(header, durable.task("shop.body")(book).si(3)).delay()
+    body = durable.task("shop.body")(book).si(3)
+    chord(header, body | task.si(4) if is_chain else body).delay()
     if has_begun:
         durable.work(queue)
     redis_server.client.flushall()

@@ -63,7 +63,10 @@ def _check_later_if_lost(backend: Any, request: Any) -> None:
     route = {name: (request.delivery_info or {}).get(name) for name in ("exchange", "routing_key")}
     if not route["exchange"]:
         route = {"queue": route["routing_key"]}
-    arguments = request.group, body.task, body.id
+    first = body
+    while getattr(first, "tasks", None):  # The name of a chain or a group would say nothing.
+        first = maybe_signature(next(iter(first.tasks)), app=backend.app)
+    arguments = request.group, first.task, body.id
     backend.app.send_task(CHORD_TASK, arguments, countdown=_GRACE, ignore_result=True, **route)
 
 
