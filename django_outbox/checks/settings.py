@@ -32,7 +32,7 @@ from django_outbox.deliveries.destinations import delivering_publishers
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.policies import PublisherConfig
-from django_outbox.messages.routing import CELERY_TASKS, DJANGO_TASKS, EVENT_KINDS, Kind
+from django_outbox.messages.routing import CELERY_TASKS, DJANGO_TASKS, EVENT_KINDS, Kind, covers
 from django_outbox.publishers.base import Publisher
 from django_outbox.publishers.registry import (
     all_brokers,
@@ -105,15 +105,12 @@ def check_archive(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn if there is no route for events, or if a route can never be used.
-
-    A route is reported only if an earlier route has the same pattern or the pattern ``#``.
-    """
+    """Warn if there is no route for events, or if an earlier route matches all topics of a later one."""
     patterns = [route.pattern for route in outbox_settings().routes.of_kind(*EVENT_KINDS).routes]
     if not patterns:
         yield no_routes()
     for position, pattern in enumerate(patterns):
-        earlier = next((each for each in patterns[:position] if each in ("#", pattern)), None)
+        earlier = next((each for each in patterns[:position] if covers([each], pattern)), None)
         if earlier is not None:
             yield unreachable_route(pattern, earlier)
 

@@ -89,9 +89,19 @@ def test_the_checks_name_only_a_task_that_the_recipe_does_not_reach(project):
     [warning] = re.findall(r"W018.*", project.run(CHECK))
     assert "'tax_office.report'" in warning
 
+    names = 'OUTBOX["PUBLISHERS"]["invoices"]["TASKS"]'
+    project.append(
+        "shop/settings.py", f'{names} = {{"invoice.issued": "tax_office.report"}} | {names}\n'
+    )
+    [warning] = re.findall(r"W018.*", project.run(CHECK))
+    assert "'ledger.book' handles 'invoice.issued'" in warning
+    project.append("shop/settings.py", f'del {names}["invoice.issued"]\n')
+
     project.append(
         "shop/settings.py", 'OUTBOX["ROUTES"][0][1]["publisher"] = ["default", "invoices"]\n'
     )
+    [warning] = re.findall(r"W323.*", project.run(CHECK))
+    assert "'ledger.book_invoice'" in warning
     tasks = project.directory / "ledger/tasks.py"
     tasks.write_text(tasks.read_text().replace(', topics=["invoice.*"]', "", 1))
     assert "no issues" in project.run(CHECK)

@@ -38,8 +38,8 @@ def test_the_route_reaches_the_broker_and_the_consumers(
     assert [each.message for each in caplog.records if each.levelno >= logging.ERROR] == []
     queue = rabbitmq.queue("domain.events")
     handled = []
-    with deployed(consumer("ledger", handler=handled.append)):
-        publish(1)
+    with deployed(consumer("ledger", "product.*", handler=handled.append)):
+        publish(1, topic="product.added")
         call_command("outbox_consume", "--relay", "--once", stdout=io.StringIO())
     assert len(handled) == rabbitmq.count(queue) == 1
 
@@ -48,8 +48,8 @@ def test_the_route_reaches_the_consumers_while_the_broker_is_down(database, sett
     url = f"amqp://guest:guest@127.0.0.1:{free_port()}/"
     settings.OUTBOX = settings_of_several_publishers(monkeypatch, url)
     assert settings_problems() == []
-    with deployed(consumer("ledger")):
-        publish(1)
+    with deployed(consumer("ledger", "product.*")):
+        publish(1, topic="product.added")
     assert [(each.status, each.attempts) for each in to("broker")] == [("pending", 0)]
     assert to("ledger").due().count() == 1
 

@@ -154,7 +154,7 @@ from django.db import models
 from django_outbox_pattern.decorators import Config, publish
 
 
-@publish([Config(destination="/topic/order.placed")])
+@publish([Config(destination="/topic/purchase.placed")])
 class Order(models.Model):
     number = models.CharField(max_length=20)
 ```
@@ -203,7 +203,7 @@ def test_events_that_wait_in_django_outbox_pattern_are_taken_over_and_reach_its_
         },
     )
     reader.do(PROJECT + EVENTS + ORDER % "A-1" + ORDER % "A-2")
-    subscribe = "python manage.py subscribe shop.callbacks.ship /topic/order.placed shipping"
+    subscribe = "python manage.py subscribe shop.callbacks.ship /topic/purchase.placed shipping"
     with (
         psycopg.connect(database_url, autocommit=True) as database,
         reader.running(subscribe),

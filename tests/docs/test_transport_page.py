@@ -26,7 +26,7 @@ ROOT_URLCONF = None
 
 from django_outbox.consumers import consumer
 
-@consumer("order.placed", name="ledger")
+@consumer("stock.changed", name="ledger")
 def book(message):
     print("booked", message.payload["number"])
 ```
@@ -43,7 +43,7 @@ from django.db import transaction
 from django_outbox import enqueue
 
 with transaction.atomic():
-    enqueue("order.placed", {"number": 7})
+    enqueue("stock.changed", {"number": 7})
 ```
 
 ```console

@@ -429,8 +429,9 @@ def for_every_backend(app: Any, callback: Callable[[Any], None]) -> None:
 
 
 def function_of(task: Any) -> Any:
-    """Return the task's function, without the wrapper that ``autoretry_for`` adds."""
-    return getattr(task, "_orig_run", task.run)
+    """Return the task's function, without the wrappers that ``autoretry_for`` and ``pydantic`` add."""
+    run = getattr(task, "_orig_run", task.run)
+    return run.__wrapped__ if uses_pydantic(run) else run
 
 
 def subscribe_late(backend: Any) -> None:

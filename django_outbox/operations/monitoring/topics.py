@@ -167,14 +167,23 @@ def _of_consumer(
         if pattern.startswith((*DOCUMENT_PREFIXES, f"{DURABLE_TASKS}.")):
             continue  # Incoming webhooks and durable calls have neither a queue nor an event type.
         is_bound = any(overlap(pattern, each) for each in bound)
-        if not is_bound and not _is_published_to(consumer, pattern, settings):
-            yield _unreached(consumer, pattern)
+        for part in () if is_bound else (pattern, *_parts_for_tasks(pattern, settings)):
+            if not _is_published_to(consumer, part, settings):
+                yield _unreached(consumer, part)
+                break
         if topics and not any(matches(pattern, topic) for topic in topics):
             yield DeadEnd(
                 Gap.EVENT_TYPE,
                 f"The consumer {consumer.name!r} handles {pattern!r}, which matches no event"
                 " type of this project. Either another service sends it, or it is misspelt.",
             )
+
+
+def _parts_for_tasks(pattern: str, settings: OutboxSettings) -> Iterator[str]:
+    """Yield the patterns in any ``TASKS`` that could take some of the pattern's topics to another task."""
+    for publisher in settings.publishers.values():
+        if isinstance(tasks := publisher.options.get("TASKS"), Mapping):
+            yield from (each for each in map(str, tasks) if covers([pattern], each))
 
 
 def _is_published_to(consumer: Consumer, pattern: str, settings: OutboxSettings) -> bool:
@@ -207,8 +216,8 @@ def _unreached(consumer: Consumer, pattern: str) -> DeadEnd:
     if consumer.is_celery_task:
         problem = "no route sends that topic to the database or to this task"
         hint = (
-            "Add a DatabasePublisher to the topic's route in OUTBOX['ROUTES'], or name the task in"
-            " the TASKS of the route's CeleryPublisher, which sends each event to one task."
+            "Add a DatabasePublisher to the topic's route in OUTBOX['ROUTES']. If no other task needs"
+            " the topic, you can instead name this task in the TASKS of the route's CeleryPublisher."
         )
     else:
         problem = "none of its queues is bound to that topic"

@@ -9,6 +9,8 @@ from django.conf import settings
 from django.core import checks
 from django.db import connections
 
+from django_outbox.brokers.celery.state import periodic_apps
+
 OURS = "django_outbox"
 
 
@@ -46,3 +48,12 @@ def add_database():
         del connections[alias]
         del connections.settings[alias]
     assert set(connections.settings) == set(settings.DATABASES)
+
+
+@pytest.fixture(autouse=True)
+def _no_apps_of_other_tests():
+    """Hide the Celery apps that earlier tests have left in memory. The checks would report their tasks."""
+    earlier = list(periodic_apps)
+    periodic_apps.clear()  # It is not replaced, because other modules import it by name.
+    yield
+    periodic_apps.update(earlier)

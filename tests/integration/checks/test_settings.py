@@ -200,7 +200,13 @@ def test_no_routes_at_all_are_reported(outbox_settings, ids):
 
 
 @pytest.mark.parametrize(
-    "patterns", [["#", "invoice.*"], ["invoice.*", "order.#", "invoice.*"], ["a.b", "#", "a.b"]]
+    "patterns",
+    [
+        ["#", "invoice.*"],
+        ["invoice.*", "order.#", "invoice.*"],
+        ["a.b", "#", "a.b"],
+        ["a.#", "a.*"],
+    ],
 )
 def test_a_route_behind_one_that_takes_everything_is_reported(patterns, outbox_settings, ids):
     outbox_settings(ROUTES=[(pattern, {}) for pattern in patterns])

@@ -18,7 +18,7 @@ from django.core.checks import CheckMessage
 
 from django_outbox.brokers.celery.checks import events_unread, outbox_app
 from django_outbox.brokers.celery.ignored_options import check_task
-from django_outbox.conf import celery_app_path, outbox_settings
+from django_outbox.conf import DATABASE_PUBLISHER, celery_app_path, outbox_settings
 from django_outbox.consumers.registry import InvalidConsumer, all_consumers, registry_problems
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import EVENT_KINDS, covers, overlap
@@ -183,6 +183,7 @@ def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
         tasks = _loaded_tasks(publisher.app or _current_app())
         if celery_app_path():
             yield from _hidden_patterns(publisher, tasks)
+            yield from _called_twice(publisher, tasks)
         consumers = {name: task for name, task in tasks.items() if _is_consumer(task)}
         former_names = {task.consumer_name for task in consumers.values()}
         if publisher.has_unknown_queue:
@@ -201,6 +202,21 @@ def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
                 guesses = get_close_matches(name, unused, n=1, cutoff=0.85)
                 if guesses or publisher.has_own_queue:
                     yield unknown_task(publisher.alias, name, guesses)
+
+
+def _called_twice(publisher: _Publisher, tasks: Mapping[str, Any]) -> Iterator[CheckMessage]:
+    """Warn about each task that gets the events of a route both from this publisher and the database."""
+    settings = outbox_settings()
+    for route in settings.routes.routes:
+        backends = (settings.publishers[each].backend for each in route.publishers)
+        if publisher.alias not in route.publishers or DATABASE_PUBLISHER not in backends:
+            continue
+        names = {
+            name
+            for pattern, name in publisher.tasks.items()
+            if _gets_deliveries(tasks.get(name)) and overlap(route.pattern, pattern)
+        }
+        yield from (called_twice(publisher.alias, name, route.pattern) for name in sorted(names))
 
 
 def check_task_options(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -298,6 +314,15 @@ def not_a_consumer_task(alias: str, task: str) -> checks.Warning:
         " An event is lost if the task fails, and duplicates are not skipped.",
         hint="Declare the task with base=ConsumerTask, from django_outbox.consumers.celery.",
         id="django_outbox.W193",
+    )
+
+
+def called_twice(alias: str, task: str, route: str) -> checks.Warning:
+    return checks.Warning(
+        f"The task {task!r} gets the events of the route {route!r} both from the database and from the"
+        f" publisher {alias!r}. An event that fails is retried and dead-lettered in both places.",
+        hint=f"Remove the task's topics, or remove {alias!r} from the route.",
+        id="django_outbox.W323",
     )
 
 
