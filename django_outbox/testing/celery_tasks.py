@@ -11,7 +11,7 @@ from typing import Any
 from django_outbox.brokers.celery.events.format import task_for
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.policy import Failed, Failure, Result
-from django_outbox.consumers.registry import Consumer
+from django_outbox.consumers.registry import Consumer, consumers_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
@@ -46,6 +46,11 @@ def log_skipped_tasks(published: Iterable[Message]) -> None:
         for message in published
         for options in _routed(publishers, message.topic)
         if (name := task_for(options["TASKS"], message.topic))
+        # A task with topics has run as a consumer.
+        and not any(
+            it.is_celery_task and name in (it.name, it.task_name)
+            for it in consumers_for(message.topic)
+        )
     }
     if names:
         logger.warning(
@@ -84,8 +89,9 @@ class PublisherWithTasks(LocalPublisher):
 
     def consumers_of(self, message: Message) -> Sequence[Consumer]:
         """Return the message's consumers, followed by those that represent its tasks."""
-        tasks = self._tasks_of(message.topic)
-        return [*super().consumers_of(message), *(task.outbox_consumer for task in tasks)]
+        tasks = [task.outbox_consumer for task in self._tasks_of(message.topic)]
+        names = {each.name for each in tasks}  # A task with topics is among the consumers too.
+        return [*(it for it in super().consumers_of(message) if it.name not in names), *tasks]
 
     def retry_policy_for(self, message: Message, default: RetryPolicy) -> RetryPolicy:
         """Return the retry policy of the message's task, if it has one."""

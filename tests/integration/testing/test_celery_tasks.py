@@ -13,7 +13,10 @@ from django_outbox.consumers.registry import isolated_registry
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.testing import Outbox, ScriptedPublisher
+from tests.support.celery_shop import PATH, shop
 from tests.testapp.models import LedgerEntry
+
+__all__ = ["shop"]
 
 app = Celery("project", broker="amqp://127.0.0.1:1", set_as_current=False, fixups=[])
 CELERY = {
@@ -72,6 +75,25 @@ def test_tasks_are_skipped_by_default_with_a_warning(caplog, option, warns):
     assert not booked()
     assert ("tasks_not_drained" in [vars(each).get("event") for each in caplog.records]) is warns
     assert book(message) == "handled"
+
+
+@pytest.mark.parametrize("option", [None, True])
+def test_a_task_that_is_also_a_consumer_is_tried_once_without_a_warning(
+    shop, settings, caplog, option
+):
+    publisher = {**CELERY, "APP": PATH, "TASKS": {"order.*": "ledger"}}
+    settings.OUTBOX = {**shop.outbox, "PUBLISHERS": {"default": publisher}}
+
+    @shop.task()
+    def ledger(message):
+        requests.append(message.topic)
+        assert message.topic == "order.paid"
+
+    send("order.paid")
+    send("order.lost")
+    Outbox().drain(celery_tasks=option, allow_failures=True)
+    assert requests == ["order.paid", "order.lost"]
+    assert "has not run" not in caplog.text
 
 
 def test_a_retry_fails_the_test_and_the_task_has_its_own_number_of_attempts():
