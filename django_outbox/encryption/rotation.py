@@ -369,7 +369,8 @@ def _refuse_used(ring_name: str, kid: str, ignore: Collection[str]) -> None:
         option = " --index" if ring_name == conf.INDEX else ""
         raise StillInUse(
             f"is in use: {where}. Run outbox_reencrypt{option} first, and prune the rows that"
-            " it skips, such as published messages. Requeue or discard dead letters that remain.",
+            " it skips, such as published messages. Requeue or discard dead letters that remain,"
+            " and wait until the requeued ones have been handled.",
             kid=kid,
             place=ring_name,
         )

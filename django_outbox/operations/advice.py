@@ -102,7 +102,7 @@ _ADVICE: dict[str, Promise] = {
     ),
     Cause.INVALID: _(
         "The payload does not match the consumer's schema. Correct the event type and requeue the"
-        " message, or discard it."
+        " message, or discard it. If the error names a destroyed key, the message needs that key instead."
     ),
     Cause.UNKNOWN_VERSION: _(
         "The consumer does not know the message's schema version. Deploy a consumer that does, then"

@@ -281,8 +281,9 @@ class Command(BaseCommand):
             action.count = 1
         self.stdout.write(
             f"No value uses {kid!r}. Replace its entry in the keyring {ring!r} with the line"
-            " below, everywhere. If outbox_keys status then finds no value that uses the"
-            f" key, destroy every copy of the key:\n{entry_of(tombstone)}"
+            " below, everywhere. But messages in a broker were not counted, so first let the workers"
+            " finish those from before the rotation, including requeued ones. If outbox_keys status then"
+            f" finds no value that uses the key, destroy every copy of the key:\n{entry_of(tombstone)}"
         )
 
 
