@@ -76,6 +76,14 @@ def single_events(database, project, count):
     }
 
 
+def bytes_per_message(database):
+    """Return the size of our tables and their indexes, divided by the number of messages."""
+    return database.execute(
+        "SELECT sum(pg_total_relation_size(relid)) / (SELECT count(*) FROM django_outbox_outboxmessage)"
+        " FROM pg_stat_user_tables WHERE starts_with(relname, 'django_outbox')"
+    ).fetchone()[0]
+
+
 def measure(database, options):
     django.setup()
     from django.core.management import call_command
@@ -109,6 +117,9 @@ def measure(database, options):
         ratios = [each["outbox"][column] / each["plain"][column] for each in rounds]
         spread = f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
         print(f"{title:16} outbox {ours:8,.1f}   plain {plain:8,.1f}   ratio {spread}")
+    used = bytes_per_message(database)
+    database.execute("VACUUM FULL")
+    print(f"bytes per message: {used:,.0f}, and {bytes_per_message(database):,.0f} when compacted")
 
 
 def main():
