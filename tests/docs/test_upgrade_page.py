@@ -15,8 +15,8 @@ from tests.support.previous_release import (
     RELEASE,
     ROOT,
     commands,
-    extract_release,
     rollback_commands,
+    shared_release,
 )
 from tests.support.small_project import RUN, SETTINGS, small_project
 
@@ -102,12 +102,14 @@ def still_running(project, before, after):
     ["postgresql", *(pytest.param(v, marks=pytest.mark.deep) for v in ("mysql", "sqlite"))],
 )
 @pytest.mark.parametrize("commit", [RELEASE, OLDER_RELEASE])
-def test_no_message_is_lost_or_repeated(commit, vendor, tmp_path, django_db_blocker):
+def test_no_message_is_lost_or_repeated(
+    commit, vendor, tmp_path, tmp_path_factory, django_db_blocker
+):
     if vendor == "postgresql":
         services.require(services.POSTGRESQL_URL, "PostgreSQL")
     elif vendor == "mysql":
         services.require(services.MYSQL_URL, "MariaDB")
-    release = extract_release(tmp_path / "release", commit)
+    release = shared_release(tmp_path_factory, commit)
     apps = ("django_outbox", "django_outbox.webhooks", "shop")
     with django_db_blocker.unblock(), small_project(tmp_path, vendor, *apps) as project:
 
@@ -164,8 +166,10 @@ def fail(message):
 """
 
 
-def test_a_rollback_is_refused_until_on_give_up_has_run(tmp_path, django_db_blocker):
-    release = extract_release(tmp_path / "release", OLDER_RELEASE)
+def test_a_rollback_is_refused_until_on_give_up_has_run(
+    tmp_path, tmp_path_factory, django_db_blocker
+):
+    release = shared_release(tmp_path_factory, OLDER_RELEASE)
     with (
         django_db_blocker.unblock(),
         small_project(tmp_path, "sqlite", "django_outbox", "shop") as project,

@@ -12,8 +12,8 @@ from tests.support.previous_release import (
     RELEASE,
     ROOT,
     commands,
-    extract_release,
     rollback_commands,
+    shared_release,
 )
 
 # Each test starts many processes one after another, which takes long on a busy machine.
@@ -146,8 +146,8 @@ def commit():
 
 
 @pytest.fixture
-def release(commit, tmp_path):
-    return extract_release(tmp_path / "release", commit)
+def release(commit, tmp_path_factory):
+    return shared_release(tmp_path_factory, commit)
 
 
 @pytest.fixture

@@ -4,12 +4,13 @@ from datetime import timedelta
 
 import pytest
 from django.core.management import call_command
+from django.db import transaction
 
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import Delivery, OutboxMessage
 from tests.support.children import python_path
 from tests.support.databases import on_postgresql
-from tests.support.previous_release import ROOT, extract_release
+from tests.support.previous_release import ROOT, shared_release
 from tests.support.threads import wait_until
 from tests.support.woken import project_of
 from tests.support.workers import workers
@@ -27,7 +28,7 @@ SEQUENCES = {"nested": 2, "chain": 3, "order": 3}
 @pytest.fixture(scope="module")
 def versions(tmp_path_factory):
     """The environment of a process, for each version."""
-    folder = extract_release(tmp_path_factory.mktemp("release"), OLD)
+    folder = shared_release(tmp_path_factory, OLD)
     return {"old": {"PYTHONPATH": python_path(folder, ROOT), "PYTHONSAFEPATH": "1"}, "new": {}}
 
 
@@ -130,7 +131,11 @@ def leave_calls_in_every_state(project, old):
         )
 
     tick_until(project, is_complete, "the calls are in their states")
-    worker.close()
+    # The call in the outage keeps retrying. The lock keeps the kill from interrupting an attempt.
+    idle = Delivery.objects.filter(last_cause="service_down", lease_token=None).select_for_update()
+    with transaction.atomic(idle.db):
+        wait_until(idle.first, "the call in the outage is between two attempts")
+        worker.close()
     call(project, old, "unseen")
 
 

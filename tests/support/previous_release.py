@@ -7,6 +7,8 @@ import subprocess
 import tarfile
 from pathlib import Path
 
+import pytest
+
 from tests.support import services
 from tests.support.pages import section
 
@@ -19,8 +21,11 @@ BEFORE_DURABLE_TASKS = "9a13b7b"
 OLDER_RELEASE = "0ffb456"
 
 
-def extract_release(directory: Path, commit: str = RELEASE) -> Path:
-    """Write the package as it was released into the directory, and return the directory."""
+def shared_release(factory: pytest.TempPathFactory, commit: str) -> Path:
+    """Return a folder with the released package. Tests share it, so that it is compiled only once."""
+    directory = factory.getbasetemp() / f"release-{commit}"
+    if directory.exists():
+        return directory
     if not shutil.which("git"):
         services.do_without("git is not installed")
     archive = subprocess.run(
