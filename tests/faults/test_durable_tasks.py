@@ -118,7 +118,8 @@ def test_a_worker_hears_a_revoke_from_another_app_and_a_terminated_call_never_ru
         assert project.app.control.broadcast("revoke", arguments, reply=True, limit=1, timeout=60)
     project.go.touch()
     settle(project, 3)
-    assert (running.state, chained.state) == ("REVOKED", "REVOKED")
+    # The result is stored after the row, and its file is empty while Celery writes it.
+    wait_until(lambda: running.state == chained.state == "REVOKED", "both results say so")
     assert (names(project, "began"), Delivery.objects.dead().count()) == (["first", "running"], 0)
 
 

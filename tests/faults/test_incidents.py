@@ -243,7 +243,7 @@ def test_a_handler_hangs_in_one_of_two_threads(stage: Stage, workers: Workers, o
 
 
 @everywhere("database", "rabbitmq", deep("kafka"), "celery", "woken")
-def test_a_message_is_postponed_without_end(stage: Stage, outbox_settings):
+def test_a_message_is_postponed_without_end(stage: Stage, outbox_settings, monkeypatch):
     outbox_settings(ALERT_AGE=2)
     process = stage.running()
     postponed = stage.send({"do": "postpone", "seconds": 0.5}, aggregate=INVOICE)
@@ -257,6 +257,9 @@ def test_a_message_is_postponed_without_end(stage: Stage, outbox_settings):
         stage.send({}, aggregate=INVOICE)
         assert diagnosed("consumer_blocked", "error").message == postponed
 
+    if stage.transport == "celery":
+        # The report expires after 30 seconds, but stop() allows a Celery worker 150.
+        monkeypatch.setattr("django_outbox.operations.monitoring.reported.REDELIVERY_GRACE", 180)
     assert process.stop() == 0
     assert diagnosed("postponed").message == postponed
 
@@ -285,13 +288,7 @@ def test_a_poison_message_kills_its_worker(stage: Stage):
         stage.outbox |= {"LEASE": 6, "CONFIRM_TIMEOUT": 2}
     process = stage.running()
     poison = stage.send({"do": "die"})
-
-    def is_reported() -> bool:
-        if not process.is_alive:
-            process.restart()
-        return "worker_killed" in problems()
-
-    wait_until(is_reported, "the crashes are reported", every=0.1)
+    process.restart_until(lambda: "worker_killed" in problems(), "the crashes are reported")
     found = diagnosed("worker_killed", "error")
     assert (found.subject, found.message) == (stage.consumer, poison)
 

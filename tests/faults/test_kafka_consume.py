@@ -180,13 +180,9 @@ def test_what_kills_its_consumer_is_given_up_and_its_neighbours_are_not(
     neighbours = [order(1, amount=n) for n in range(10)]
     group.publish(*neighbours[:5], poison, *neighbours[5:])
     consumer = start(workers, group)
-
-    def is_settled() -> bool:
-        if not consumer.is_alive:
-            consumer.restart()
-        return LedgerEntry.objects.count() == len(neighbours)
-
-    wait_until(is_settled, "all neighbours are handled", every=0.1, patience=180)
+    consumer.restart_until(
+        lambda: LedgerEntry.objects.count() == len(neighbours), "all neighbours are handled"
+    )
     [letter] = group.dead_letters()
     assert header(letter, "ce_id") == str(poison.id)
     assert header(letter, "x-outbox-reason") == f"{PROCESS_ENDED.reason}, attempt 3 of 3"

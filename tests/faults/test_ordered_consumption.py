@@ -273,13 +273,9 @@ def test_what_ends_its_consumer_comes_to_an_end_in_a_partition_too(
     partitioned.publish(poison)
     partitioned.publish(good)
     consumer = start(workers, partitioned)
-
-    def is_handled() -> bool:
-        if not consumer.is_alive:
-            consumer.restart()
-        return bool(workers.diary.entries("handled", good.id))
-
-    wait_until(is_handled, "the one behind it is handled", every=0.05)
+    consumer.restart_until(
+        lambda: workers.diary.entries("handled", good.id), "the one behind it is handled"
+    )
     [(properties, _)] = partitioned.dead_letters(at_least=1)
     assert properties.message_id == str(poison.id)
     assert reason_of(properties) == f"{PROCESS_ENDED.reason}, attempt 3 of 3"

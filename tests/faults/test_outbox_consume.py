@@ -287,13 +287,10 @@ def test_what_kills_its_consumer_is_set_aside_and_its_neighbours_are_not(databas
         plant.publish(message)
     Balance.objects.create(account="sales")
     consumer = workers.outbox_consume(plant.outbox, "--queue", plant.queue)
-
-    def is_settled() -> bool:
-        if not consumer.is_alive:
-            consumer.restart()
-        return plant.broker.count(plant.dead_letter_queue) == 1 and plant.is_empty()
-
-    wait_until(is_settled, "the poison is set aside", every=0.05)
+    consumer.restart_until(
+        lambda: plant.broker.count(plant.dead_letter_queue) == 1 and plant.is_empty(),
+        "the poison is set aside",
+    )
     for neighbour in neighbours:
         workers.diary.wait_for("handled", neighbour.id)
     if not consumer.is_alive:

@@ -177,14 +177,21 @@ class Site:
             return broker.default_channel.queue_declare("celery").message_count
 
     def settle(self, *, except_for=()):
-        """Wait until every stored call has ended. Each call that ends renews the patience."""
+        """Wait until every stored call has ended. Each end and each planned fault renews the patience."""
 
         def waiting():
             stored = stored_statuses()
             return {each for each in stored if "waiting" in stored[each]} - {*except_for}
 
+        def faults():
+            return set(self.workers.folder.glob("*.fault at *"))
+
+        def has_progressed():
+            return before - waiting() or planned - faults()
+
         while before := waiting():
-            wait_until(lambda: before - waiting(), f"one of {sorted(before)} has ended")
+            planned = faults()
+            wait_until(has_progressed, f"one of {sorted(before)} has ended")
 
     def run_together(self, scenarios):
         """Give each function a thread and a call of its name. Return their values, and their failures."""

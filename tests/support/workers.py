@@ -10,7 +10,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -81,6 +81,15 @@ class Process:
         """Start it again after its end."""
         self.kill()
         self._process = self._start()
+
+    def restart_until(self, condition: Callable[[], object], what: str) -> None:
+        """Restart it whenever it ends, until the condition holds. Each start renews the patience."""
+        for _ in range(15):
+            wait_until(lambda: not self.is_alive or condition(), what, every=0.1)
+            if self.is_alive:
+                return
+            self.restart()
+        pytest.fail(f"restarted it in vain until {what}")
 
     def kill(self) -> None:
         """SIGKILL to it alone: what it has started ends with it, or not, as in life."""

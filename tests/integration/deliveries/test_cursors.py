@@ -20,10 +20,10 @@ pytestmark = [
 
 
 def test_a_query_cache_can_see_which_tables_each_handlers_transaction_changes(monkeypatch):
-    seen, execute = [], CursorWrapper.execute
+    statements, execute = [], CursorWrapper.execute
 
     def watch(self, sql, params=None):
-        seen.append(sql)
+        statements.append((self.db, sql))
         return execute(self, sql, params)
 
     monkeypatch.setattr(CursorWrapper, "execute", watch)
@@ -31,6 +31,9 @@ def test_a_query_cache_can_see_which_tables_each_handlers_transaction_changes(mo
     send(1, 2, 3)
     consume()
 
+    # Another thread looks for requests to stop, on its own connection and at any time.
+    (own,) = {db for db, sql in statements if LedgerEntry._meta.db_table in sql}
+    seen = [sql for db, sql in statements if db is own]
     handlers = [n for n, sql in enumerate(seen) if LedgerEntry._meta.db_table in sql]
     assert len(handlers) == 3
     for n in handlers:

@@ -36,7 +36,7 @@ from tests.support.tasks import (
     default_task_backend,
     task,
 )
-from tests.support.threads import Worker, wait_until
+from tests.support.threads import Worker
 from tests.support.workers import Process, Workers, workers
 from tests.testapp.models import LedgerEntry
 
@@ -335,13 +335,9 @@ def test_a_task_that_kills_each_of_its_workers_has_failed_and_says_why(
     result = tasks.kill_the_worker.enqueue()
     relay_all()
     worker = start_worker(workers, settings, plant.queue)
-
-    def is_given_up() -> bool:
-        if not worker.is_alive:
-            worker.restart()
-        return plant.broker.count(plant.dead_letter_queue) == 1
-
-    wait_until(is_given_up, "the task is a dead letter", every=0.05)
+    worker.restart_until(
+        lambda: plant.broker.count(plant.dead_letter_queue) == 1, "the task is a dead letter"
+    )
     result.refresh()
     assert (result.status, result.is_finished) == (FAILED, True)
     assert "process ended" in result.errors[0].traceback

@@ -31,6 +31,11 @@ def said():
     return " ".join(f"{each.summary} {each.advice}" for each in found)
 
 
+def run_transactions(server):
+    for _ in range(20):
+        server.query("SELECT txid_current()")
+
+
 @pytest.mark.parametrize("has_slot", [False, True])
 def test_a_long_query_on_a_standby_is_named(server, monkeypatch, has_slot):
     monkeypatch.setattr(vacuum, "BEHIND", 10)
@@ -43,8 +48,7 @@ def test_a_long_query_on_a_standby_is_named(server, monkeypatch, has_slot):
     ):
         report.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
         wait_until(lambda: server.query(holder), "the standby has sent feedback", every=0.1)
-        for _ in range(20):
-            server.query("SELECT txid_current()")
+        run_transactions(server)
         text = said()
         assert ("slot 'frankfurt'" if has_slot else "feedback of the standby") in text
         assert "hot_standby_feedback" in text
@@ -52,6 +56,7 @@ def test_a_long_query_on_a_standby_is_named(server, monkeypatch, has_slot):
             report.rollback()
             wait_until(lambda: not said(), "the query no longer holds anything", every=0.2)
     if has_slot:
+        run_transactions(server)  # The standby's last feedback may have advanced the slot.
         wait_until(lambda: "drop the slot" in said(), "the slot is unused", every=0.2)
         server.query("SELECT pg_drop_replication_slot('frankfurt')")
         assert not said()

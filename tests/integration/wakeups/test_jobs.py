@@ -66,6 +66,7 @@ def test_a_commit_succeeds_and_leaves_the_message_pending_if_the_broker_is_down(
     assert OutboxMessage.objects.pending().count() == 1
 
 
+@pytest.mark.usefixtures("no_hurry")
 def test_a_wake_up_carries_the_options_of_the_task_but_skips_its_apply_async(shop):
     options = {"soft_time_limit": 7, "time_limit": 9, "expires": 1}
     shop.task(apply_async=lambda *args, **kwargs: 1 / 0, **options)(book)
@@ -107,6 +108,7 @@ def test_wake_ups_for_functions_and_django_tasks_have_a_time_limit_above_their_t
     assert result.return_value == "done"
 
 
+@pytest.mark.usefixtures("no_hurry")
 def test_mail_has_its_own_wake_up(shop, settings):
     real = "django.core.mail.backends.locmem.EmailBackend"
     if hasattr(mail, "mailers"):
@@ -142,7 +144,9 @@ def test_a_task_sent_through_the_outbox_runs_and_wake_ups_are_neither_stored_nor
     assert "bypasses" not in caplog.text
 
 
-def test_beat_does_not_wake_a_paused_consumer_until_it_is_resumed(shop):
+@pytest.mark.usefixtures("no_hurry")
+def test_beat_does_not_wake_a_paused_consumer_until_it_is_resumed(shop, monkeypatch):
+    monkeypatch.setattr("django_outbox.pauses.state.INTERVAL", 0)
     shop.task()(book)
     call_command("outbox_consumers", "--store", stdout=StringIO())
     call_command("outbox_pause", "--consumer", "ledger", "--reason", "test", stdout=StringIO())
