@@ -199,6 +199,9 @@ def test_a_day_is_replayed_out_of_three_million_messages(database):
         "mysql": "TIMESTAMPADD(SECOND, -(30 - n / 100000.0) * 86400, UTC_TIMESTAMP(6))",
     }[connection.vendor]
     fill(3_000_000, status="'published'", created_at=ago, published_at=ago)
+    if connection.vendor == "postgresql":
+        with connection.cursor() as cursor:  # Autovacuum does this while a real table grows.
+            cursor.execute("ANALYZE django_outbox_outboxmessage")
     day = ["--since", "20d", "--until", "19d"]
     said = run("outbox_replay", *day, "--dry-run")
     number = int(re.search(r"Would replay ([\d,]+) messages", said)[1].replace(",", ""))
