@@ -144,12 +144,19 @@ class _DueRows:
 
     def among(self, ids: list[Any]) -> QuerySet[Any]:
         """Return those of the rows with these ids that may be deleted."""
-        rows = self.due.filter(database_for(self.due.db).has_pk_in(ids)).order_by("pk")
         if self.outboxes:
-            messages = dict(rows.values_list("pk", "message_id"))
+            messages = dict(self.still_due(ids).values_list("pk", "message_id"))
             stored = still_stored(set(messages.values()), self.outboxes)
-            free = [pk for pk, message_id in messages.items() if message_id not in stored]
-            rows = rows.filter(pk__in=free)
+            ids = [pk for pk, message_id in messages.items() if message_id not in stored]
+        return self.still_due(ids)
+
+    def still_due(self, ids: list[Any]) -> QuerySet[Any]:
+        """Return the rows with these ids that match ``due`` and ``unneeded``.
+
+        Do not filter the result by another list of ids. PostgreSQL 15 may search the index once for
+        each combination of their values.
+        """
+        rows = self.due.filter(database_for(self.due.db).has_pk_in(ids)).order_by("pk")
         return rows if self.unneeded is None else rows.filter(self.unneeded)
 
 
@@ -491,20 +498,19 @@ def _delete_chunk(rows: _DueRows, due: QuerySet[Any], most: int) -> tuple[int, b
     if due.model is Delivery:
         ids = read_in_order(due.values_list("pk", flat=True)[:most])
         return store_for(due.db).delete_by_id(ids), len(ids) == most
-    rechecks = rows.unneeded is not None
     if rows.archive is None:
-        gone = _delete_rows(due, most, rechecks=rechecks)
+        gone = _delete_rows(rows, due, most)
         return gone, gone == most
     # The archive may be slow, so no transaction is open while it runs. A row that changes in the
     # meantime no longer matches the filter and is not deleted.
     sizes = list(due.values_list("pk", "size")[:most])
     ids = first_within(sizes, ARCHIVE_BYTES)
-    archived = rows.archive.keep(due.filter(pk__in=ids))
-    gone = _delete_rows(due.filter(pk__in=archived), most, rechecks=rechecks)
+    archived = rows.archive.keep(rows.still_due(ids))
+    gone = _delete_rows(rows, rows.still_due(archived), most)
     return gone, len(sizes) == most or len(ids) < len(sizes)
 
 
-def _delete_rows(due: QuerySet[Any], most: int, *, rechecks: bool) -> int:
+def _delete_rows(rows: _DueRows, due: QuerySet[Any], most: int) -> int:
     database = database_for(due.db)
     # First lock the rows in index order, then delete them by id. A DELETE with the condition itself
     # would wait for locked rows, and two such statements could deadlock.
@@ -515,14 +521,13 @@ def _delete_rows(due: QuerySet[Any], most: int, *, rechecks: bool) -> int:
         with database.transaction() as cursor:
             database.walk_indexes(cursor)
             ids = sorted(locked[:most])
-            if ids and rechecks:
+            if ids and rows.unneeded is not None:
                 # A replay may have created a delivery between this statement's snapshot and its lock.
-                still_due = due.filter(database.has_pk_in(ids)).order_by()
-                ids = sorted(still_due.values_list("pk", flat=True))
+                ids = sorted(rows.still_due(ids).order_by().values_list("pk", flat=True))
             if ids:
                 # With a receiver of delete signals Django loads the rows: load only their keys.
-                rows = due.model._base_manager.using(due.db).filter(database.has_pk_in(ids))
-                rows.only("pk").delete()
+                chosen = due.model._base_manager.using(due.db).filter(database.has_pk_in(ids))
+                chosen.only("pk").delete()
         return len(ids)
 
     return database.retrying(delete)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import timedelta
 from io import StringIO
 from uuid import NAMESPACE_URL, uuid4, uuid5
@@ -9,6 +10,7 @@ from uuid import NAMESPACE_URL, uuid4, uuid5
 import pytest
 from django.core.management import call_command
 from django.db.models import F
+from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from django_outbox.consumers import consumer
@@ -25,7 +27,7 @@ from django_outbox.models import (
 from django_outbox.operations import prune as pruning
 from django_outbox.operations.messages.changes import REPLAY, Changed
 from django_outbox.operations.monitoring.retention import unpruned_for
-from tests.support.databases import on_every_database, on_every_database_and_mongodb
+from tests.support.databases import on_every_database, on_every_database_and_mongodb, on_postgresql
 from tests.support.deliveries import SETTINGS, book, booked, consume, send
 from tests.support.stored import stored
 
@@ -165,3 +167,22 @@ def test_very_many_rows_that_must_stay_are_not_inspected_by_every_run(database, 
     assert [pruning.prune(chunk=2, max_chunks=9).kept for _ in range(2)] == [3, 0]
     monkeypatch.setattr(pruning, "monotonic", lambda: 1e12)
     assert pruning.prune(chunk=2, max_chunks=9).kept == 3
+
+
+def archive(messages):
+    pass
+
+
+@on_postgresql
+@pytest.mark.parametrize("keys", [{}, {"ARCHIVE": f"{__name__}.archive"}])
+def test_no_query_combines_lists_of_ids(database, failed_order, outbox_settings, keys):
+    """PostgreSQL 15 may search the index once for each combination of their values."""
+    outbox_settings(**keys)
+    with CaptureQueriesContext(database.connection) as queries:
+        assert REPLAY.apply(OutboxMessage.objects.all()) == Changed(1)
+        consume()
+        age()
+        pruned = pruning.prune()
+    assert (pruned.published, pruned.processed) == (1, 2)
+    lists = re.compile(r'message"\."id" (?:IN|= ANY)')
+    assert max(len(lists.findall(each["sql"])) for each in queries) == 1

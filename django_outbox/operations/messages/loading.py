@@ -21,7 +21,8 @@ def in_parts(rows: OutboxMessageQuerySet) -> Iterator[list[Message]]:
     """Yield the messages in order, and load no more bytes at a time than a relay does in one claim."""
     rows = rows.order_by("id")
     for part in parts_by_size(rows.values_list("id", "size"), outbox_settings().batch_bytes):
-        yield messages_of(rows.filter(id__in=part))
+        # ``rows`` already has a list of ids. With a second one, PostgreSQL 15 may try each pair.
+        yield messages_of(rows.filter(id__range=(part[0], part[-1])))
 
 
 def messages_of(rows: OutboxMessageQuerySet) -> list[Message]:
