@@ -13,6 +13,7 @@ from django.db.models import F
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
+from django_outbox import conf
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.exceptions import RejectMessage
@@ -26,6 +27,7 @@ from django_outbox.models import (
 )
 from django_outbox.operations import prune as pruning
 from django_outbox.operations.messages.changes import REPLAY, Changed
+from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.monitoring.retention import unpruned_for
 from tests.support.databases import on_every_database, on_every_database_and_mongodb, on_postgresql
 from tests.support.deliveries import SETTINGS, book, booked, consume, send
@@ -186,3 +188,18 @@ def test_no_query_combines_lists_of_ids(database, failed_order, outbox_settings,
     assert (pruned.published, pruned.processed) == (1, 2)
     lists = re.compile(r'message"\."id" (?:IN|= ANY)')
     assert max(len(lists.findall(each["sql"])) for each in queries) == 1
+
+
+@on_every_database
+def test_a_replay_does_not_load_an_event_that_is_published_after_its_check(database, settings):
+    settings.OUTBOX = SETTINGS
+    send(*range(5))
+    rows = OutboxMessage.objects.order_by("id")
+    ids = list(rows.values_list("message_id", flat=True))
+    published = {"status": Status.PUBLISHED, "published_at": timezone.now()}
+    rows.update(**published, size=conf.outbox_settings().batch_bytes // 2)
+    rows.filter(message_id=ids[3]).update(status=Status.PENDING, published_at=None)
+    parts = in_parts(rows.published())
+    assert [each.id for each in next(parts)] == ids[:2]
+    rows.update(**published)
+    assert [each.id for each in next(parts)] == [ids[2], ids[4]]

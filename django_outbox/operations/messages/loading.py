@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
 from django.db.models import TextField
 from django.db.models.functions import Cast
@@ -20,9 +21,13 @@ _COLUMNS = tuple(column for column in MESSAGE_COLUMNS if column != "payload")
 def in_parts(rows: OutboxMessageQuerySet) -> Iterator[list[Message]]:
     """Yield the messages in order, and load no more bytes at a time than a relay does in one claim."""
     rows = rows.order_by("id")
-    for part in parts_by_size(rows.values_list("id", "size"), outbox_settings().batch_bytes):
+    found: list[Any] = list(rows.values_list("id", "size", "message_id"))
+    # The caller has not checked any rows that only start to match later.
+    known = {message_id for _, _, message_id in found}
+    for part in parts_by_size(found, outbox_settings().batch_bytes):
         # ``rows`` already has a list of ids. With a second one, PostgreSQL 15 may try each pair.
-        yield messages_of(rows.filter(id__range=(part[0], part[-1])))
+        messages = messages_of(rows.filter(id__range=(part[0], part[-1])))
+        yield [each for each in messages if each.id in known]
 
 
 def messages_of(rows: OutboxMessageQuerySet) -> list[Message]:
