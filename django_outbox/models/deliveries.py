@@ -190,6 +190,10 @@ class Delivery(models.Model):
     offered_at = models.DateTimeField(null=True, blank=True, editable=False)
     # How often an operator has requeued or replayed it, or NULL for never.
     requeues = models.IntegerField(null=True, blank=True, editable=False)
+    # When that last happened. A revoke from before this time no longer applies.
+    requeued_at = models.DateTimeField(null=True, blank=True, editable=False)
+    # For a replay of a delivery that was done: when it had succeeded.
+    succeeded_at = models.DateTimeField(null=True, blank=True, editable=False)
 
     objects = DeliveryQuerySet.as_manager()
 

@@ -1,0 +1,39 @@
+"""The stored marks of withdrawn work, and the note that an operator's discard leaves.
+
+Processes of earlier releases write and read these values too, so they must not change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+#: The start of a line in ``last_error`` that is not an error.
+NOTE: Final = "discarded: "
+#: The start of ``last_error`` in a message that the application has cancelled, and in its deliveries.
+CANCELLED: Final = f"{NOTE}cancelled by the application"
+#: The same for a replaced message. The id of the new message follows.
+REPLACED: Final = f"{NOTE}replaced by message "
+#: The field of a durable call's payload which says that it is revoked. It is one more than
+#: ``Delivery.requeues`` was at that time, so that a requeue ends the revoke.
+REVOKED: Final = "revoked"
+#: The maximum number of characters of an operator's reason that are stored in ``last_error``.
+REASON_LENGTH: Final = 500
+
+
+def is_revoked(payload: Mapping[str, Any], requeues: int | None) -> bool:
+    """Return whether a durable call has been revoked since it was last requeued."""
+    return int(payload.get(REVOKED, 0)) > (requeues or 0)
+
+
+def note_for(reason: str) -> str:
+    """Return the line for ``last_error`` that shows a discard's reason, or "" if the reason is blank."""
+    text = " ".join(reason.split())[:REASON_LENGTH]
+    if f"{NOTE}{text}".lower().startswith((CANCELLED, REPLACED)):
+        text = f'"{text}"'  # No release may take a note for a mark.
+    return text and f"{NOTE}{text}"
+
+
+def without_notes(error: str) -> str:
+    """Return a ``last_error`` without the lines from ``note_for()``."""
+    return "\n".join(line for line in error.split("\n") if not line.startswith(NOTE))

@@ -1,0 +1,74 @@
+"""Every row is in one stage, and the functions and the filters of ``recovery/`` agree about it."""
+
+from datetime import timedelta
+from itertools import product
+from uuid import uuid4
+
+import pytest
+from django.utils import timezone
+
+from django_outbox.databases.lifecycle import EXPIRED_REASON
+from django_outbox.messages.routing import Kind
+from django_outbox.models import Delivery, DeliveryStatus, Destination, OutboxMessage, Status
+from django_outbox.recovery.marks import CANCELLED, REPLACED, note_for
+from django_outbox.recovery.rules import Verb, allows, may
+from django_outbox.recovery.stages import Stage, Work, in_stage, stage_of
+from tests.support.databases import on_every_database, on_every_database_and_mongodb
+
+pytestmark = pytest.mark.usefixtures("database")
+CALL = {"kind": Kind.DURABLE_TASK, "topic": "durable-task.shop.pay"}
+EVENT = {"topic": "key.changed", "payload": {"revoked": "yes"}}
+MESSAGES = [EVENT, {**CALL, "payload": {}}, {**CALL, "payload": {"revoked": 1}}]
+ERRORS = [
+    CANCELLED,
+    f"{REPLACED}7",
+    EXPIRED_REASON,
+    "nack",
+    note_for("Cancelled by the application"),
+]
+
+
+def leases(now):
+    ends = (now + timedelta(hours=hours) for hours in (-1, 1))
+    return [{"attempts": 1, "lease_token": uuid4(), "lease_expires_at": end} for end in ends]
+
+
+def assert_agreement(table, works):
+    def found(condition):
+        return set(table.objects.filter(condition).values_list("message_id", flat=True))
+
+    for stage in Stage:
+        expected = {each.row.message_id for each in works if stage_of(each) is stage}
+        assert found(in_stage(table, stage)) == expected, stage
+    for verb in Verb:
+        expected = {each.row.message_id for each in works if allows(verb, each)}
+        assert found(may(verb, table)) == expected, verb
+
+
+@on_every_database_and_mongodb
+def test_messages_are_read_alike_in_python_and_in_the_database(database):
+    now = timezone.now()
+    details = [{}, {"leased_by": "relay"}, *({"last_error": each} for each in ERRORS)]
+    kinds = [EVENT] if database.connection.vendor == "mongodb" else MESSAGES
+    for kind, status in product(kinds, Status):
+        state = {"status": status, "published_at": now if status == "published" else None}
+        for each in details + leases(now) * (status == "pending"):
+            OutboxMessage.objects.create(message_id=uuid4(), **kind, **state, **each)
+    assert_agreement(OutboxMessage, [Work(each, now=now) for each in OutboxMessage.objects.all()])
+
+
+@on_every_database
+def test_deliveries_are_read_alike_in_python_and_in_the_database():
+    now, to, works = timezone.now(), Destination.objects.create(name="ledger"), []
+    details = [{}, {"started_at": now}, {"succeeded_at": now}, {"requeues": 1}, *leases(now)]
+    details += [{"is_running": True, "started_at": now, **each} for each in leases(now)]
+    details += [{"last_cause": each} for each in ("stopped", "expired", "crashed", "timed_out")]
+    details += [{"last_error": each} for each in ERRORS]
+    for kind, status, each in product(MESSAGES, DeliveryStatus, details):
+        message = OutboxMessage(message_id=uuid4(), **kind)
+        same = {"message_id": message.message_id, "topic": message.topic}
+        works.append(Work(message, Delivery(destination=to, status=status, **same, **each), now))
+    OutboxMessage.objects.bulk_create(each.message for each in works)
+    Delivery.objects.bulk_create(each.delivery for each in works)
+    assert set(map(stage_of, works)) == set(Stage)
+    assert_agreement(Delivery, works)
