@@ -74,13 +74,37 @@ def in_words(duration: timedelta) -> str:
 
 _UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 _DURATION = re.compile(r"(\d+(?:\.\d+)?) ?([smhdw]?)", re.IGNORECASE)
+_MONTH = "(0[1-9]|1[0-2])"
+_DAY = r"(0[1-9]|[12]\d|3[01])"
+_DAY_AND_MONTH = f"({_DAY}{_MONTH}|{_MONTH}{_DAY})"
+_COMPACT_DATE = re.compile(rf"(19|20)\d\d{_MONTH}{_DAY}")
+#: The numbers that are more likely a timestamp than seconds.
+_LIKE_TIMESTAMP = re.compile(
+    rf"""( (19|20)\d{{6}}(?<!00)          # 20261231, or a mistyped 20261232
+         | {_DAY_AND_MONTH}20\d\d(?<!00)  # 31122026
+         | [12]\d{{9}} | \d{{11,}}        # a Unix time, or 202612310830
+         )(\.\d+)?""",
+    re.VERBOSE,
+)
+#: The shorter numbers that may be a date, if the option takes one.
+_LIKE_SHORT_DATE = re.compile(
+    rf"""  20[1-3]\d(\.?{_MONTH}|\d{{3}}(?<!00))?            # 2026, 202612, 2026365
+         | [23]\d{_MONTH}{_DAY} | {_DAY_AND_MONTH}[23]\d  # 261231, 311226""",
+    re.VERBOSE,
+)
 
 
 def duration(text: str) -> timedelta:
     """Parse a duration such as ``90s``, ``15m``, ``2h``, ``3d`` or ``1w`` for argparse.
 
-    A number without a unit means seconds. Raise ``ArgumentTypeError`` if the text is invalid.
+    A number without a unit means seconds. Raise ``ArgumentTypeError`` if the text is invalid, or
+    is a number that looks like a timestamp.
     """
+    if _LIKE_TIMESTAMP.fullmatch(text.strip()):
+        raise ArgumentTypeError(
+            f"{text!r} looks like a date or a Unix time, but this option takes a duration such as 2h"
+            f" or 3d. If you mean seconds, write {text.strip()}s."
+        )
     found = _DURATION.fullmatch(text.strip())
     try:
         if found is not None:
@@ -97,10 +121,18 @@ def moment_or_age(text: str) -> datetime | timedelta:
 
     A value without a UTC offset is interpreted in the current time zone. Raise argparse's
     ``ArgumentTypeError`` if the text is invalid, or if a clock change skips or repeats that time.
+
+    A number such as ``20261231`` is a date. Any other number that looks like a date or a Unix time is
+    refused, and the remaining ones are seconds.
     """
-    if _DURATION.fullmatch(text.strip()):
-        return duration(text)
     typed = text.strip().upper()  # "t" and "z" are what they mean
+    if _DURATION.fullmatch(typed) and not _COMPACT_DATE.fullmatch(typed):
+        if _LIKE_TIMESTAMP.fullmatch(typed) or _LIKE_SHORT_DATE.fullmatch(typed):
+            raise ArgumentTypeError(
+                f"{text!r} looks like a date or a Unix time. Write a date as 2026-12-01, and a"
+                f" timestamp as 2026-12-01T08:30+01:00. If you mean seconds, write {typed}s."
+            )
+        return duration(text)
     try:
         day = parse_date(typed)
         found = datetime(day.year, day.month, day.day) if day else parse_datetime(typed)  # noqa: DTZ001 - it is given one below

@@ -325,6 +325,7 @@ class ActionCommand(OutboxCommand):
     reason_help: ClassVar[str] = "A note for the audit log. Do not include personal data."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         add_filters(parser, self.action.statuses)
         parser.add_argument(
             "--dry-run",

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, TextIO, cast
 
-from django.core.management.base import BaseCommand, CommandError, OutputWrapper, SystemCheckError
+from django.core.management.base import CommandError, OutputWrapper, SystemCheckError
 
+from django_outbox.encryption.commands import StrictCommand
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs.text import printable
 
@@ -40,7 +41,7 @@ class _EscapingOutput(OutputWrapper):
         super().write(_escaped(msg), style_func, ending)
 
 
-class OutboxCommand(BaseCommand):
+class OutboxCommand(StrictCommand):
     """Escapes line breaks and terminal controls in ``stdout`` and in the text of a ``CommandError``.
 
     Each ``write()`` is one line; use ``lines()`` for several. ``stderr`` is left alone, because Django's checks

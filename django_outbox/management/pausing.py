@@ -32,6 +32,7 @@ class PauseCommand(OutboxCommand, ABC):
     verb: ClassVar[str]
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         what = parser.add_mutually_exclusive_group()
         what.add_argument(
             "--topic",

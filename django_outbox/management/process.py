@@ -17,6 +17,7 @@ from django_outbox.databases import database_for
 from django_outbox.databases.connecting import without_pools
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.runners import Runner
+from django_outbox.encryption.commands import Tuning
 from django_outbox.history.recorder import recording_each
 from django_outbox.logs.safety import get_logger
 from django_outbox.management.output import OutboxCommand
@@ -147,10 +148,15 @@ def recording_history(aliases: Sequence[str]) -> AbstractContextManager[None]:
 def add_metrics_arguments(parser: ArgumentParser) -> None:
     """Add ``--metrics-port`` and ``--metrics-host``."""
     parser.add_argument(
-        "--metrics-port", type=int, metavar="PORT", help="Serve Prometheus metrics on this port."
+        "--metrics-port",
+        action=Tuning,
+        type=int,
+        metavar="PORT",
+        help="Serve Prometheus metrics on this port.",
     )
     parser.add_argument(
         "--metrics-host",
+        action=Tuning,
         default="127.0.0.1",
         metavar="HOST",
         help="The address for the metrics port. Use 0.0.0.0 for all interfaces. Default:"

@@ -26,9 +26,9 @@ def accept_djangos_options(subcommand: ArgumentParser) -> None:
     """Accept the options of every Django command, such as ``--settings``, after a subcommand too."""
     # Without a default, an option that was given before the subcommand keeps its value.
     add = partial(subcommand.add_argument, default=SUPPRESS, help=SUPPRESS)
-    add("-v", "--verbosity", type=int, choices=range(4))
+    add("-v", "--verbosity", action="store", type=int, choices=range(4))
     for option in ("--settings", "--pythonpath"):
-        add(option)
+        add(option, action="store")
     for option in ("--traceback", "--no-color", "--force-color"):
         add(option, action="store_true")
 

@@ -10,11 +10,12 @@ from datetime import timedelta
 from typing import Any
 
 from django.apps import apps
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 from django.db import connections
 
 from django_outbox.encryption import rotation
 from django_outbox.encryption.audit import Report
+from django_outbox.encryption.commands import StrictCommand, Tuning
 from django_outbox.encryption.exceptions import EncryptionError, one_line
 from django_outbox.encryption.fields import EncryptedField
 from django_outbox.encryption.management import add_ignore_argument
@@ -30,11 +31,12 @@ _LINE_EVERY = 10_000
 Work = list[tuple[rotation.Source, Location]]
 
 
-class RewritingCommand(BaseCommand):
+class RewritingCommand(StrictCommand):
     """Finds the tables, rewrites them in batches, and prints the progress and the results."""
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the arguments that select the database and control the batches."""
+        super().add_arguments(parser)
         parser.add_argument(
             "--dry-run", action="store_true", help="decrypt and count the values, but write nothing"
         )
@@ -45,12 +47,17 @@ class RewritingCommand(BaseCommand):
         )
         parser.add_argument(
             "--batch-size",
+            action=Tuning,
             type=int,
             default=500,
             help="the number of rows per transaction (default: 500)",
         )
         parser.add_argument(
-            "--pause", type=float, default=0.0, help="seconds to wait between batches (default: 0)"
+            "--pause",
+            action=Tuning,
+            type=float,
+            default=0.0,
+            help="seconds to wait between batches (default: 0)",
         )
         add_ignore_argument(parser)
 

@@ -7,17 +7,19 @@ from argparse import ArgumentParser
 from pathlib import Path
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_outbox.conf import outbox_settings
+from django_outbox.encryption.commands import StrictCommand
 from django_outbox.event_types.asyncapi import asyncapi_document
 from django_outbox.event_types.registry import all_event_types
 
 
-class Command(BaseCommand):
+class Command(StrictCommand):
     help = "Print the AsyncAPI 3.0 document of all registered event types, as JSON."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         parser.add_argument(
             "--title",
             default="",

@@ -35,6 +35,7 @@ class Command(OutboxCommand):
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         add_message_ids(parser, "Select the requests that were made for these messages.")
         parser.add_argument(
             "--consumer", metavar="NAME", help="Select the requests of this consumer."

@@ -30,6 +30,7 @@ from django_outbox.deliveries.runners import (
     run_together,
 )
 from django_outbox.deliveries.workers import DeliveryWorkers, Workers
+from django_outbox.encryption.commands import Tuning
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import message_count_text
 from django_outbox.logs.pika import quiet_pika
@@ -81,6 +82,7 @@ class Command(ProcessCommand):
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         parser.add_argument(
             "--queue",
             action="append",
@@ -96,13 +98,15 @@ class Command(ProcessCommand):
         )
         parser.add_argument(
             "--consumers",
-            default="",
-            help="Comma-separated names of the consumers to run. Default: all consumers.",
+            action="append",
+            default=[],
+            help="Comma-separated names of the consumers to run. Can be repeated. Default: all consumers.",
         )
         tasks = parser.add_mutually_exclusive_group()
         tasks.add_argument(
             "--tasks",
             nargs="*",
+            action="extend",
             metavar="QUEUE",
             help="Run only Django tasks from the database, and the consumers that --consumers"
             " names. Name the task queues to use, or none for all queues.",
@@ -116,6 +120,7 @@ class Command(ProcessCommand):
         )
         parser.add_argument(
             "--processes",
+            action=Tuning,
             type=positive,
             metavar="NUMBER",
             help="Run this many worker processes under a supervisor, which replaces each one that"
@@ -123,6 +128,7 @@ class Command(ProcessCommand):
         )
         parser.add_argument(
             "--concurrency",
+            action=Tuning,
             type=positive,
             default=1,
             metavar="THREADS",
@@ -131,6 +137,7 @@ class Command(ProcessCommand):
         )
         parser.add_argument(
             "--max-messages",
+            action=Tuning,
             type=positive,
             metavar="NUMBER",
             help="Recycle a process after this many messages. Failed attempts count too. Without"
@@ -138,6 +145,7 @@ class Command(ProcessCommand):
         )
         parser.add_argument(
             "--max-memory",
+            action=Tuning,
             type=positive,
             metavar="MEGABYTES",
             help="Recycle a process, as --max-messages does, if it has more resident memory than"
@@ -154,6 +162,7 @@ class Command(ProcessCommand):
         add_databases_argument(parser)
         parser.add_argument(
             "--prefetch",
+            action=Tuning,
             type=int,
             default=100,
             help="How many messages to fetch in advance, per queue or partition of a broker."
@@ -169,6 +178,7 @@ class Command(ProcessCommand):
         )
         parser.add_argument(
             "--liveness-file",
+            action=Tuning,
             type=Path,
             metavar="PATH",
             help="A file that is updated between messages while the command runs, and deleted"
@@ -288,7 +298,7 @@ def _stop(
 def _workers(
     aliases: Sequence[str], options: Mapping[str, Any], quota: Quota, on_turn: Callable[[], object]
 ) -> Workers:
-    names = [name.strip() for name in options["consumers"].split(",") if name.strip()]
+    names = [name.strip() for name in ",".join(options["consumers"]).split(",") if name.strip()]
     if _uses_database(options):
         return DeliveryWorkers(
             aliases,

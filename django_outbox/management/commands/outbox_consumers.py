@@ -56,6 +56,7 @@ class Command(OutboxCommand):
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         what = parser.add_mutually_exclusive_group()
         what.add_argument(
             "--store",

@@ -73,6 +73,7 @@ class Command(OutboxCommand):
     _has_written = False
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         parser.add_argument(
             "--queue",
             nargs="+",

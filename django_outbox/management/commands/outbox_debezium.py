@@ -6,11 +6,12 @@ from argparse import ArgumentParser
 from itertools import chain
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 from django.db import Error as DatabaseError
 
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.capturing import SLOT_WAIT, Log, log_class
+from django_outbox.encryption.commands import StrictCommand, Tuning
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.operations.debezium import (
     broker_findings,
@@ -20,7 +21,7 @@ from django_outbox.operations.debezium import (
 )
 
 
-class Command(BaseCommand):
+class Command(StrictCommand):
     help = (
         "Prints the Debezium connector's configuration for the routes that use Debezium,"
         " either as JSON for Kafka Connect or as application.properties for Debezium Server."
@@ -28,6 +29,7 @@ class Command(BaseCommand):
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         parser.add_argument(
             "--server",
             action="store_true",
@@ -48,6 +50,7 @@ class Command(BaseCommand):
         )
         parser.add_argument(
             "--wait",
+            action=Tuning,
             type=int,
             default=SLOT_WAIT,
             metavar="SECONDS",

@@ -28,6 +28,7 @@ class Command(OutboxCommand):
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         parser.add_argument(
             "rows",
             metavar="ROWS",

@@ -5,8 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser
 from typing import Any
 
-from django.core.management.base import BaseCommand
-
+from django_outbox.encryption.commands import StrictCommand, Tuning
 from django_outbox.management.arguments import (
     ProgressLine,
     add_database_argument,
@@ -18,17 +17,19 @@ from django_outbox.operations.audit import audited
 from django_outbox.operations.prune import Pruned, prune
 
 
-class Command(BaseCommand):
+class Command(StrictCommand):
     """Deletes old rows and prints how many rows of each kind were deleted."""
 
     help = "Deletes messages, inbox rows and stored responses older than OUTBOX['RETENTION']."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         parser.add_argument(
             "--dry-run", action="store_true", help="Count the rows without deleting them."
         )
         parser.add_argument(
             "--max-seconds",
+            action=Tuning,
             type=float,
             default=None,
             help="Do not start deleting more rows after this many seconds.",

@@ -18,6 +18,7 @@ from django_outbox.databases import Database
 from django_outbox.deliveries.destinations import routed_consumers
 from django_outbox.deliveries.runners import drain_together, run_together
 from django_outbox.deliveries.workers import DeliveryWorkers
+from django_outbox.encryption.commands import Tuning
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs.pika import quiet_pika
 from django_outbox.management.arguments import (
@@ -74,6 +75,7 @@ class Command(ProcessCommand):
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         parser.add_argument(
             "--once",
             action="store_true",
@@ -82,12 +84,16 @@ class Command(ProcessCommand):
         )
         add_databases_argument(parser)
         parser.add_argument(
-            "--batch-size", type=positive, help="The maximum number of messages in one batch."
+            "--batch-size",
+            action=Tuning,
+            type=positive,
+            help="The maximum number of messages in one batch.",
         )
         served = parser.add_mutually_exclusive_group()
         served.add_argument(
             "--topics",
             nargs="+",
+            action="extend",
             type=topic_pattern,
             metavar="PATTERN",
             help="Publish only these topics. '*' matches one word and '#' matches any number of"
@@ -96,6 +102,7 @@ class Command(ProcessCommand):
         served.add_argument(
             "--tasks",
             nargs="*",
+            action="extend",
             metavar="QUEUE",
             help="Run only Django tasks, one at a time and highest priority first. Name the"
             " queues to use, or none for all queues.",
@@ -107,12 +114,14 @@ class Command(ProcessCommand):
         )
         parser.add_argument(
             "--liveness-file",
+            action=Tuning,
             type=Path,
             metavar="PATH",
             help="A file that is updated while the relay runs, and deleted when it stops.",
         )
         parser.add_argument(
             "--readiness-file",
+            action=Tuning,
             type=Path,
             metavar="PATH",
             help="A file that exists while the relay can reach the database and every broker.",

@@ -7,8 +7,9 @@ from argparse import ArgumentParser
 from pathlib import Path
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
+from django_outbox.encryption.commands import StrictCommand
 from django_outbox.event_types.asyncapi import (
     Snapshot,
     breaking_changes,
@@ -18,10 +19,11 @@ from django_outbox.event_types.asyncapi import (
 from django_outbox.event_types.registry import all_event_types
 
 
-class Command(BaseCommand):
+class Command(StrictCommand):
     help = "Writes a snapshot of all event types, or checks them for breaking changes."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         parser.add_argument(
             "action",
             choices=["write", "check", "compare"],

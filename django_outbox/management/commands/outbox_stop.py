@@ -10,6 +10,7 @@ from django.core.management.base import CommandError
 
 from django_outbox.databases import serving
 from django_outbox.databases.outboxes import serving_message
+from django_outbox.encryption.commands import Tuning
 from django_outbox.logs.times import duration
 from django_outbox.management.arguments import (
     add_database_argument,
@@ -31,6 +32,7 @@ class Command(OutboxCommand):
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         parser.add_argument(
             "message_id", type=message_id, help="The id of the message, or of the task's result."
         )
@@ -45,6 +47,7 @@ class Command(OutboxCommand):
         )
         parser.add_argument(
             "--timeout",
+            action=Tuning,
             type=duration,
             default=timedelta(seconds=TIMEOUT),
             metavar="DURATION",

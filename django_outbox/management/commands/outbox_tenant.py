@@ -11,9 +11,10 @@ from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
 from django.core.management import call_command, get_commands, load_command_class
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 from django.db import Error as DatabaseError
 
+from django_outbox.encryption.commands import StrictCommand
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.exceptions import OutboxError
@@ -23,7 +24,7 @@ from django_outbox.management.process import ProcessCommand
 from django_outbox.operations.tenants import Retirement, retire_tenant
 
 
-class Command(BaseCommand):
+class Command(StrictCommand):
     """Runs another command for one tenant or for each.
 
     If it fails with a ``CommandError`` or a database error, it still runs for the remaining
@@ -36,6 +37,7 @@ class Command(BaseCommand):
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         chosen = parser.add_mutually_exclusive_group(required=True)
         chosen.add_argument("--name", help="The name of one tenant.")
         chosen.add_argument(

@@ -41,6 +41,7 @@ class Command(OutboxCommand):
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         instead = parser.add_mutually_exclusive_group()
         instead.add_argument(
             "--dry-run",

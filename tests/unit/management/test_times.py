@@ -48,6 +48,33 @@ def test_a_day_begins_where_its_clock_does(settings):
     assert begin == datetime(2026, 3, 8, 5, tzinfo=UTC)
 
 
+@pytest.mark.parametrize("text", ["20261231", " 20261231 ", "20261231T0000"])
+def test_a_date_needs_no_hyphens(text):
+    assert moment_or_age(text) == moment_or_age("2026-12-31")
+
+
+@pytest.mark.parametrize("parse", [moment_or_age, duration])
+@pytest.mark.parametrize(
+    "text", ["1798761600", "1798761600.5", "1798761600000", "202612310830", "20261232", "31122026"]
+)
+def test_a_number_like_a_timestamp_is_seconds_only_with_its_unit(parse, text):
+    with pytest.raises(ArgumentTypeError, match=f"{text}s"):
+        parse(text)
+    assert parse(f"{text}s") == timedelta(seconds=float(text))
+
+
+@pytest.mark.parametrize("text", ["2026", "202612", "2026365", "261231", "311226", "20260231"])
+def test_a_shortened_or_impossible_date_is_refused(text):
+    with pytest.raises(ArgumentTypeError, match="2026-12-01"):
+        moment_or_age(text)
+
+
+def test_ordinary_numbers_are_seconds():
+    minutes, hours = range(0, 86_400, 60), range(0, 800 * 86_400, 3_600)
+    for seconds in (90, 2_000, 315_360_000, *minutes, *hours):
+        assert moment_or_age(str(seconds)) == timedelta(seconds=seconds)
+
+
 def test_an_age_is_told_from_a_time():
     assert moment_or_age("2h") == timedelta(hours=2)
 

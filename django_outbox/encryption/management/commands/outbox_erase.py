@@ -7,9 +7,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from django_outbox.encryption.audit import Report, audited
+from django_outbox.encryption.commands import StrictCommand
 from django_outbox.encryption.erasure import (
     NOT_FOUND,
     deleted_tenants,
@@ -38,7 +39,7 @@ from django_outbox.encryption.tenancy import detected
 _NAMED = 20
 
 
-class Command(BaseCommand):
+class Command(StrictCommand):
     """The command that erases a person.
 
     System checks are skipped, because after a restore one of them fails until ``--again`` has run.
@@ -52,6 +53,7 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the argument that names the person, ``--again``, and the other options."""
+        super().add_arguments(parser)
         parser.add_argument(
             "subject", nargs="?", metavar="KIND:ID", help="the person, such as customer:7"
         )

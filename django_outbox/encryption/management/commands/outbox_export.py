@@ -6,9 +6,8 @@ import json
 from argparse import ArgumentParser
 from typing import Any
 
-from django.core.management.base import BaseCommand
-
 from django_outbox.encryption.audit import audited
+from django_outbox.encryption.commands import StrictCommand
 from django_outbox.encryption.erasure import export_subject
 from django_outbox.encryption.erasure.left_out import ADVICE, left_out
 from django_outbox.encryption.management import (
@@ -19,13 +18,14 @@ from django_outbox.encryption.management import (
 from django_outbox.encryption.subjects import Subject
 
 
-class Command(BaseCommand):
+class Command(StrictCommand):
     """Print a person's rows and stored messages."""
 
     help = "Print a person's rows and stored messages as JSON. The output is in plaintext."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the argument that names the person, and the options that choose the tenant."""
+        super().add_arguments(parser)
         parser.add_argument("subject", metavar="KIND:ID", help="the person, such as customer:7")
         add_tenant_arguments(parser)
 

@@ -12,11 +12,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 from django.db import close_old_connections
 
 from django_outbox.encryption import conf, jwe, rotation
 from django_outbox.encryption.audit import audited
+from django_outbox.encryption.commands import StrictCommand, SubcommandParser
 from django_outbox.encryption.keys.keyrings import KEY_BYTES, Key, KeyState, entry_of
 from django_outbox.encryption.keys.report import key_report
 from django_outbox.encryption.kms import KeyService, WrappedKeys
@@ -41,7 +42,7 @@ _NOT_VERIFIED = (
 )
 
 
-class Command(BaseCommand):
+class Command(StrictCommand):
     """Manage encryption keys. System checks are skipped, so it can run before keys are set up."""
 
     help = (
@@ -52,7 +53,8 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the subcommands and their options."""
-        actions = parser.add_subparsers(dest="action", required=True)
+        super().add_arguments(parser)
+        actions = parser.add_subparsers(dest="action", required=True, parser_class=SubcommandParser)
         generate = actions.add_parser("generate", help="print a new random key as a keyring entry")
         generate.add_argument("--kid", help="the id of the new key (default: today's date)")
         generate.add_argument(

@@ -11,6 +11,7 @@ from django.core.management.base import CommandError
 
 from django_outbox.databases import database_for
 from django_outbox.deliveries.runners import run_together
+from django_outbox.encryption.commands import Tuning
 from django_outbox.management.arguments import database_errors_in_words, outbox_errors_in_words
 from django_outbox.management.outboxes import Outboxes, add_databases_argument, served_aliases
 from django_outbox.management.process import (
@@ -37,12 +38,14 @@ class Command(ProcessCommand):
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
         parser.add_argument(
             "--once", action="store_true", help="Send the webhooks that are due, then exit."
         )
         add_databases_argument(parser)
         parser.add_argument(
             "--liveness-file",
+            action=Tuning,
             type=Path,
             metavar="PATH",
             help="A file that is updated while the command runs, and deleted when it stops.",
