@@ -25,13 +25,12 @@ from django_outbox.logs import message_count_text
 from django_outbox.logs.times import moment_or_age
 from django_outbox.management.outboxes import in_each_outbox
 from django_outbox.management.output import OutboxCommand
-from django_outbox.messages.routing import TASK_CONSUMERS, fitting_topic, pattern_regex
+from django_outbox.messages.routing import fitting_topic, pattern_regex
 from django_outbox.models import AuditEntry, Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.messages.changes import Action, Changed, Progress
 from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import YEARS, Selection
-from django_outbox.operations.messages.task_names import patterns_of_task
 
 
 @contextmanager
@@ -92,15 +91,10 @@ def add_database_argument(parser: ArgumentParser) -> None:
 
 # The options that select messages.
 
-_FILTERS = (
-    "topic",
-    "task",
-    "aggregate",
-    "error",
-    "since",
-    "until",
-    "message_ids",
-    "correlation_id",
+#: The help text of a group of filters.
+HOW_FILTERS_COMBINE = (
+    "A message must match every option that you give, except that --task and --topic add up: it must"
+    " match either of them. If an option can be repeated, the message must match one of its values."
 )
 
 
@@ -109,11 +103,7 @@ def add_filters(parser: ArgumentParser, statuses: Sequence[Status]) -> None:
 
     ``--status`` is added only if there are several ``statuses``. The first one is its default.
     """
-    group = parser.add_argument_group(
-        "which messages",
-        "A message must match every option that you give. If an option has several values,"
-        " the message must match one of them.",
-    )
+    group = parser.add_argument_group("which messages", HOW_FILTERS_COMBINE)
     if len(statuses) > 1:
         group.add_argument(
             "--status",
@@ -153,14 +143,16 @@ def add_shared_filters(group: ArgumentParser | _ArgumentGroup, *, error: str, mo
         type=topic_pattern,
         metavar="PATTERN",
         help="Select by topic or pattern. '*' matches one word and '#' matches any number of"
-        " words, as in 'invoice.*'.",
+        " words, as in 'invoice.*'. Can be repeated.",
     )
     group.add_argument(
         "--task",
         action="append",
         type=task_name,
         metavar="NAME",
-        help="Select the calls of this Django task or durable Celery task.",
+        help="Select the calls of this Django task or durable Celery task, or the deliveries"
+        " and dead letters of this consumer task. Can be repeated. With --topic, a message is"
+        " selected if it matches either option.",
     )
     group.add_argument(
         "--error",
@@ -197,10 +189,10 @@ def add_message_ids(group: ArgumentParser | _ArgumentGroup, text: str) -> None:
 
 
 def task_name(text: str) -> str:
-    """Return the name of a task as its topics have it, or raise ``ArgumentTypeError``."""
-    if not (name := fitting_topic(text)) or "*" in text or "#" in text:
+    """Validate a command-line argument as the name of one task, and return it."""
+    if not fitting_topic(text) or "*" in text or "#" in text:
         raise ArgumentTypeError("must be the full name of one task. For a pattern, use --topic.")
-    return name
+    return text.strip()
 
 
 def not_empty(text: str) -> str:
@@ -244,51 +236,57 @@ def selection_from(options: Mapping[str, Any], statuses: Sequence[Status]) -> Se
 
     Raise ``CommandError`` unless the options contain either filters or ``--all``, but not both.
     """
-    given = [name for name in _FILTERS if options.get(name)]
-    if options["all"] and given:
-        raise CommandError(
-            "--all cannot be combined with filters. Remove either --all or the filters."
-        )
-    if not options["all"] and not given:
+    # Measure ages with the database's clock, which also set the messages' timestamps.
+    selection = parse_selection(options, lambda: read_clock(outbox_alias()))
+    if not options["all"] and selection == Selection():
         raise CommandError(
             "No messages are selected. Give a filter (--topic, --task, --aggregate, --error,"
             " --since, --until, --id, --correlation-id), or --all. Add --dry-run to preview"
             " the result."
         )
-    type_, _, id_ = (options["aggregate"] or "").partition(":")
     chosen = options.get("status") or [statuses[0]]
-    return replace(
-        # Measure ages with the database's clock, which also set the messages' timestamps.
-        shared_selection(options, lambda: read_clock(outbox_alias())),
-        statuses=frozenset(Status(status) for status in chosen),
-        aggregate_type=type_,
-        aggregate_id=id_,
-        correlation_id=(options["correlation_id"] or "").strip(),
-    )
+    return replace(selection, statuses=frozenset(Status(status) for status in chosen))
 
 
-def shared_selection(options: Mapping[str, Any], now: Callable[[], datetime]) -> Selection:
-    """Return the ``Selection`` described by the options that ``add_shared_filters()`` adds.
+def parse_selection(options: Mapping[str, Any], now: Callable[[], datetime]) -> Selection:
+    """Return the ``Selection`` that a command's filters describe, for messages or dead letters.
 
-    An age such as ``2h`` is subtracted from ``now()``.
+    An age such as ``2h`` is subtracted from ``now()``. Raise ``CommandError`` if a value is invalid, or
+    if filters are combined with ``--all``.
     """
-    since, until = (_moment(name, options[name], now) for name in ("since", "until"))
-    of_tasks = [
-        it for name in options["task"] or () for it in patterns_of_task(name, *TASK_CONSUMERS)
-    ]
-    return Selection(
-        topics=(*(options["topic"] or ()), *of_tasks),
+    try:
+        # The keywords of call_command() have not been through argparse.
+        since, until = (_moment(name, options[name], now) for name in ("since", "until"))
+        ids = tuple(message_id(str(each)) for each in options["message_ids"] or ())
+    except ArgumentTypeError as error:
+        raise CommandError(str(error)) from None
+    type_, _, id_ = (options["aggregate"] or "").partition(":")
+    selection = Selection(
+        topics=tuple(options["topic"] or ()),
+        tasks=tuple(options["task"] or ()),
         error=options["error"] or "",
         since=since,
         until=until,
-        message_ids=tuple(options["message_ids"] or ()),
+        message_ids=ids,
+        aggregate_type=type_,
+        aggregate_id=id_,
+        correlation_id=(options.get("correlation_id") or "").strip(),
+        cause=options.get("cause") or "",
+        location=options.get("location") or "",
     )
+    if options["all"] and selection != Selection():
+        raise CommandError(
+            "--all cannot be combined with filters. Remove either --all or the filters."
+        )
+    return selection
 
 
 def _moment(name: str, given: Any, now: Callable[[], datetime]) -> datetime | None:
     """Return the time that the option ``name`` gives, or raise ``CommandError`` if it is out of range."""
     if given is None:
         return None
+    if isinstance(given, str):
+        given = moment_or_age(given)
     with suppress(OverflowError):
         moment: datetime = now() - given if isinstance(given, timedelta) else given
         if moment.year in YEARS:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from argparse import ArgumentParser
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
 from difflib import get_close_matches
 from shlex import quote
@@ -24,6 +25,7 @@ from django_outbox.management.arguments import (
     not_empty,
 )
 from django_outbox.management.dead_deliveries import order_warning, requeue_warnings
+from django_outbox.messages.routing import fitting_topic
 from django_outbox.models import Delivery, Destination, Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
@@ -44,7 +46,12 @@ from django_outbox.operations.messages.deliveries import (
 from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.states import count_overtaken
-from django_outbox.operations.messages.task_names import declared_durable_tasks, is_call
+from django_outbox.operations.messages.task_names import (
+    consumer_of_task,
+    declared_durable_tasks,
+    destinations_of_tasks,
+    is_call,
+)
 
 #: The most consumers or reasons that a hint names.
 _NAMED = 10
@@ -52,6 +59,8 @@ _NAMED = 10
 
 class ChangingCommand(ActionCommand):
     """Changes outbox messages, the calls of tasks in both tables, or the deliveries of one consumer."""
+
+    _nouns: tuple[str, str]
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)
@@ -68,7 +77,7 @@ class ChangingCommand(ActionCommand):
     def run(self, selection: Selection, progress: ProgressLine, options: dict[str, Any]) -> None:
         self.action = self._action_for(selection)
         selection = replace(selection, is_for_undo=self.action is RESTORE)
-        self._mention_similar(options["task"] or [])
+        self._mention_similar(selection.tasks)
         destinations = self._destinations(selection, options)
         if not destinations:
             self._mention_deliveries(selection)
@@ -87,9 +96,12 @@ class ChangingCommand(ActionCommand):
             # Scripts rely on --consumer to leave scheduled and paused calls alone.
             self._mention_calls(calls)
             calls = None
+        if selection.tasks and selection.topics and not options["consumer"]:
+            self._mention_deliveries(selection, besides=destinations)
+        self._nouns = _nouns(selection, destinations, calls)
         which, logged = f"({selection.describe()})", described(selection)
-        if options["task"] and not options["topic"]:
-            which = f"of {', '.join(options['task'])} ({replace(selection, topics=()).describe()})"
+        if selection.tasks and not selection.topics:
+            which = f"of {', '.join(selection.tasks)} ({replace(selection, tasks=()).describe()})"
         elif options["consumer"]:
             which = f"of {options['consumer'].strip().removeprefix('consumer:')} {which}"
         if options["consumer"]:
@@ -118,16 +130,16 @@ class ChangingCommand(ActionCommand):
             entry.count = first.changed + done.changed
             entry.skipped = first.in_flight + done.in_flight
         progress.end()
-        self.stdout.write(f"{self.done} {_in_words(entry.count, calls)} {which}.")
+        self.stdout.write(f"{self.done} {self._in_words(entry.count)} {which}.")
         if first.in_flight:
             raise CommandError(
-                f"Skipped {_in_words(entry.skipped, calls)} that a relay or a worker has taken. Run"
+                f"Skipped {self._in_words(entry.skipped)} that a relay or a worker has taken. Run"
                 " this command again in a moment.",
                 returncode=LEFT_ALONE,
             )
         if done.in_flight:
             raise CommandError(
-                f"Skipped {_in_words(done.in_flight, calls)} that a handler is running. If the handler"
+                f"Skipped {self._in_words(done.in_flight)} that a handler is running. If the handler"
                 " fails, run this command again. To interrupt it, use outbox_stop.",
                 returncode=LEFT_ALONE,
             )
@@ -145,14 +157,16 @@ class ChangingCommand(ActionCommand):
         """Return the consumers or the publisher whose deliveries the options select."""
         if options["consumer"] is not None:
             return [consumer_named(options["consumer"].strip())]
-        are_calls = options["task"] or _names_delivered_calls(selection)
-        return [it for it in operable_destinations() if it.runs_tasks] if are_calls else []
+        if not (selection.tasks or _names_delivered_calls(selection)):
+            return []
+        runners = [it for it in operable_destinations() if it.runs_tasks]
+        return runners + destinations_of_tasks(selection.tasks, outbox_alias())
 
     def _in_outbox(
         self, selection: Selection, destination: Destination, options: dict[str, Any]
     ) -> Search | None:
         """Return a search for the selected calls without a delivery, or None unless tasks are selected."""
-        if not destination.runs_tasks:
+        if options["consumer"] and not destination.runs_tasks:
             return None
         own = is_call(destination.name) if options["consumer"] else Q()
         return selection.search(self.action.takes, own, is_tried=self.action.is_for_tried)
@@ -169,16 +183,22 @@ class ChangingCommand(ActionCommand):
             groups.update(
                 MessageGroup(it.status, it.topic, it.error.partition("\n")[0]) for it in free
             )
-        self.stdout.write(f"Would {self.action.name} {_in_words(groups.total(), calls)} {which}.")
+        self.stdout.write(f"Would {self.action.name} {self._in_words(groups.total())} {which}.")
         for line in largest_groups(groups):
             self.stdout.write(line)
         if running := selected.running():
-            self.stdout.write(f"Would skip {_in_words(running, calls)} that a handler is running.")
+            self.stdout.write(f"Would skip {self._in_words(running)} that a handler is running.")
 
-    def _mention_similar(self, names: list[str]) -> None:
+    def _in_words(self, number: int) -> str:
+        one, several = self._nouns
+        return f"{number:,} {one if number == 1 else several}"
+
+    def _mention_similar(self, names: tuple[str, ...]) -> None:
         """Suggest a task for each name that looks mistyped. It is no error, because a task may be gone."""
         declared = declared_durable_tasks() if names else set()
-        for name in sorted(set(names) - declared):
+        for name in sorted(
+            {fitting_topic(it) for it in names if not consumer_of_task(it)} - declared
+        ):
             longer = sorted(each for each in declared if each.endswith(f".{name}"))
             # The name may be that of a Django task, and those are not registered anywhere.
             close = [] if task_backends() else get_close_matches(name, declared, cutoff=0.9)
@@ -194,11 +214,14 @@ class ChangingCommand(ActionCommand):
                 f" To {self.action.name} them, run it again without --consumer, and with --task NAME."
             )
 
-    def _mention_deliveries(self, selection: Selection) -> None:
+    def _mention_deliveries(
+        self, selection: Selection, besides: Sequence[Destination] = ()
+    ) -> None:
         """Say which deliveries match the same filters, because their messages count as published."""
         if not uses_deliveries(outbox_settings()):
             return
-        rows = SelectedDeliveries(self.action, selection, operable_destinations()).changeable()
+        others = operable_destinations().exclude(id__in=[it.id for it in besides])
+        rows = SelectedDeliveries(self.action, selection, others).changeable()
         by_name = rows.values_list("destination__kind", "destination__name").annotate(
             number=Count("id")
         )
@@ -217,7 +240,10 @@ class ChangingCommand(ActionCommand):
         of_message = selection.aggregate_type or selection.correlation_id
         if Status.DEAD in selection.statuses and not of_message:
             dead = DeadDeliveries.stored_in(outbox_alias())
-            if number := dead.destinations and dead.everywhere(selection).count():
+            if (
+                number := dead.destinations
+                and dead.everywhere(selection).exclude(destination__in=besides).count()
+            ):
                 self.stderr.write(
                     f"Dead deliveries that also match: {number:,}. This command does not change them."
                     f" Run outbox_dead_letters --{self.action.name} with the same filters."
@@ -233,6 +259,12 @@ def _names_delivered_calls(selection: Selection) -> bool:
     return deliveries.exists() and not every_message().filter(named, ~is_call()).exists()
 
 
-def _in_words(number: int, calls: Search | None) -> str:
-    one, several = ("call", "calls") if calls else ("delivery", "deliveries")
-    return f"{number:,} {one if number == 1 else several}"
+def _nouns(
+    selection: Selection, destinations: Sequence[Destination], calls: Search | None
+) -> tuple[str, str]:
+    """Return what the output calls one and several of the selected rows."""
+    if calls is None:
+        return "delivery", "deliveries"
+    if (selection.tasks and selection.topics) or not all(it.runs_tasks for it in destinations):
+        return "message", "messages"
+    return "call", "calls"

@@ -19,15 +19,16 @@ from django_outbox.management.arguments import (
 )
 from django_outbox.management.outboxes import in_each_outbox
 from django_outbox.management.output import OutboxCommand
+from django_outbox.messages.routing import fitting_topic
 from django_outbox.models import PauseKind
 from django_outbox.operations.audit import Actor
-from django_outbox.operations.messages.task_names import patterns_of_task
+from django_outbox.operations.messages.task_names import consumer_of_task, patterns_of_task
 from django_outbox.operations.pauses import active_pauses
 from django_outbox.operations.pauses.status import other_pauses
 
 
 class PauseCommand(OutboxCommand, ABC):
-    """The base class of a command that acts on one topic, consumer or queue."""
+    """The base class of a command that acts on topics, consumers or queues."""
 
     verb: ClassVar[str]
 
@@ -36,24 +37,31 @@ class PauseCommand(OutboxCommand, ABC):
         what = parser.add_mutually_exclusive_group()
         what.add_argument(
             "--topic",
+            action="append",
             type=topic_pattern,
             metavar="PATTERN",
-            help=f"{self.verb} this topic, or the topics of this pattern.",
+            help=f"{self.verb} this topic, or the topics of this pattern. Can be repeated.",
         )
         what.add_argument(
-            "--consumer", type=not_empty, metavar="NAME", help=f"{self.verb} this consumer."
+            "--consumer",
+            action="append",
+            type=not_empty,
+            metavar="NAME",
+            help=f"{self.verb} this consumer. Can be repeated.",
         )
         what.add_argument(
             "--queue",
+            action="append",
             type=not_empty,
             metavar="NAME",
-            help=f"{self.verb} this RabbitMQ or Kafka queue, with all of its consumers.",
+            help=f"{self.verb} this RabbitMQ or Kafka queue, with all of its consumers. Can be repeated.",
         )
         what.add_argument(
             "--task",
+            action="append",
             type=task_name,
             metavar="NAME",
-            help=f"{self.verb} this Django task or durable Celery task.",
+            help=f"{self.verb} this Django task, durable Celery task or consumer task. Can be repeated.",
         )
         parser.add_argument(
             "--reason", type=not_empty, help="Why you are doing this. Do not include personal data."
@@ -69,13 +77,21 @@ class PauseCommand(OutboxCommand, ABC):
     @in_each_outbox
     @database_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
-        target = {kind: options[kind] for kind in PauseKind.values if options[kind] is not None}
         with outbox_errors_in_words():
             actor = Actor.of_command()
-            topics = patterns_of_task(options["task"]) if options["task"] else []
-            for each in [{"topic": topic} for topic in topics] or [target]:
+            for each in self.targets(options) or [{}]:
                 self.run(each, replace(actor, name=options["by"] or actor.name), options)
             self.finish()
+
+    def targets(self, options: dict[str, Any]) -> list[dict[str, str]]:
+        """Return a target for ``run()`` for each topic, consumer and queue that the options name."""
+        named = [(kind, name) for kind in PauseKind.values for name in options[kind] or ()]
+        for task in options["task"] or ():
+            if consumer := consumer_of_task(task):
+                named.append(("consumer", consumer))
+            else:
+                named += [("topic", each) for each in patterns_of_task(fitting_topic(task))]
+        return [{kind: name} for kind, name in dict.fromkeys(named)]
 
     def finish(self) -> None:
         """Write what follows the results of ``run()``."""

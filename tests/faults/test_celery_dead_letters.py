@@ -197,9 +197,9 @@ def test_the_dead_letters_of_two_tasks_for_one_event_are_told_apart(
 
     assert listed() == tasks
     assert '"do": "raise"' in command("--id", str(message.id))
-    with pytest.raises(CommandError, match=re.escape("--error 'ledger.clumsy:'")):
+    with pytest.raises(CommandError, match=re.escape("--task ledger.clumsy")):
         command("--discard", "--id", str(message.id), "--reason", "done by hand")
-    hinted = ["--id", str(message.id), "--error", "ledger.clumsy:"]
+    hinted = ["--id", str(message.id), "--task", "ledger.clumsy"]
     assert "Would discard 1 message" in command("--discard", "--dry-run", *hinted)
 
     client, page = browse("view", "discard"), f"{PAGE}?queue={queue}.dead"

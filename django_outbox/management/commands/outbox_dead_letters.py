@@ -10,6 +10,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from shlex import quote
 from typing import Any, Final
 from uuid import UUID
 
@@ -22,13 +23,14 @@ from django_outbox.logs import message_count_text
 from django_outbox.logs.times import in_words, shown
 from django_outbox.management import dead_deliveries
 from django_outbox.management.arguments import (
+    HOW_FILTERS_COMBINE,
     ProgressLine,
     add_database_argument,
     add_shared_filters,
     aggregate_name,
     errors_in_words,
     not_empty,
-    shared_selection,
+    parse_selection,
 )
 from django_outbox.management.outboxes import in_each_outbox
 from django_outbox.management.output import OutboxCommand, lines
@@ -83,9 +85,7 @@ class Command(OutboxCommand):
             " choose the queue of one Kafka publisher. For dead deliveries in the database, write"
             " consumer:NAME or publisher:ALIAS, or only the name. Default: all of them.",
         )
-        group = parser.add_argument_group(
-            "which dead letters", "A dead letter must match every option that you give."
-        )
+        group = parser.add_argument_group("which dead letters", HOW_FILTERS_COMBINE)
         add_shared_filters(group, error="the reason", moment="Dead-lettered")
         group.add_argument(
             "--cause",
@@ -160,7 +160,9 @@ class Command(OutboxCommand):
             name.startswith(("consumer:", "publisher:")) or name.endswith(IN_TABLE)
             for name in names
         )
-        is_for_deliveries = bool(selection.aggregate_type or selection.location)
+        is_for_deliveries = bool(
+            selection.aggregate_type or selection.aggregate_id or selection.location
+        )
         stores = AllDeadLetters(needs_database=is_named or is_for_deliveries)
         if not is_main and not (names := stores.in_tables(names)):
             self.stdout.write("No such dead letters are stored here.")
@@ -192,6 +194,8 @@ class Command(OutboxCommand):
             which,
             options,
         )
+        if self._has_written and options["dry_run"]:
+            self.stdout.write(f"Selected: {selection.describe()}.")
         if not self._has_written:
             self.stdout.write(f"No dead letters in {', '.join(queues)} ({selection.describe()}).")
             for line in _why_none(selection, has_deliveries=bool(of_deliveries)):
@@ -342,6 +346,11 @@ def _why_none(selection: Selection, *, has_deliveries: bool) -> Iterator[str]:
             f"{selection.aggregate_type!r} was read as the type of an aggregate. If it is an id, write"
             f" --aggregate TYPE:{selection.aggregate_type}."
         )
+    if selection.tasks and broker_queues():
+        yield (
+            "On a broker, --task finds only Celery's messages. The dead letters of outbox_consume name"
+            " no task, so select them with --queue and --topic."
+        )
     is_known = False
     for message_id in selection.message_ids if has_deliveries else ():
         if changes := list(dead_deliveries.history(message_id)):
@@ -366,7 +375,7 @@ def _ambiguity(store: SearchableStore, queue: str, selection: Selection) -> str:
         if len(names := names - {""}) > 1:
             return (
                 f"Nothing was discarded from {queue!r}, because {message_id} has dead letters of several"
-                f" tasks: {', '.join(sorted(names))}. Choose one with --error '{min(names)}:', or in"
+                f" tasks: {', '.join(sorted(names))}. Choose one with --task {quote(min(names))}, or in"
                 " the admin."
             )
     return ""
@@ -378,21 +387,8 @@ def _selection(options: dict[str, Any]) -> Selection:
     Raise ``CommandError`` if options contradict each other or a required option is missing.
     """
     # Use the local clock, because dead letters get their timestamps from the consumers' clocks.
-    selection = shared_selection(options, lambda: datetime.now(UTC))
-    type_, _, id_ = (options["aggregate"] or "").partition(":")
-    selection = replace(
-        selection,
-        cause=options["cause"],
-        location=options["location"] or "",
-        aggregate_type=type_,
-        aggregate_id=id_,
-    )
-    given = selection != Selection()
-    if options["all"] and given:
-        raise CommandError(
-            "--all cannot be combined with filters. Remove either --all or the filters."
-        )
-    if options["decision"] is not None and not given and not options["all"]:
+    selection = parse_selection(options, lambda: datetime.now(UTC))
+    if options["decision"] is not None and selection == Selection() and not options["all"]:
         raise CommandError(
             "No dead letters are selected. Give a filter (--id, --topic, --task, --aggregate,"
             " --error, --since, --until), or --all. To list them first, omit --requeue and --discard."

@@ -7,15 +7,18 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
+from django_outbox.databases import outbox_alias
 from django_outbox.logs.times import duration, moment_or_age, with_zone
 from django_outbox.management.pausing import PauseCommand
+from django_outbox.models import PauseKind
 from django_outbox.operations.audit import Actor
 from django_outbox.operations.pauses import pause
 from django_outbox.operations.pauses.status import pause_warnings
+from django_outbox.operations.pauses.targets import held_topics
 
 
 class Command(PauseCommand):
-    """Pauses one topic, consumer or queue, or lists the active pauses if none is given."""
+    """Pauses topics, consumers or queues, or lists the active pauses if none is given."""
 
     help = (
         "Pauses a topic, a consumer or a queue until outbox_resume is run or the given time has"
@@ -38,6 +41,14 @@ class Command(PauseCommand):
             metavar="TIME",
             help="Resume automatically at this time, such as 2030-01-31T08:00.",
         )
+
+    def targets(self, options: dict[str, Any]) -> list[dict[str, str]]:
+        """Return the targets. If one of several cannot be paused, refuse before any is."""
+        targets = super().targets(options)
+        for target in targets[1:]:  # pause() checks the first one before it changes anything.
+            [(kind, name)] = target.items()
+            held_topics(PauseKind(kind), name.strip(), outbox_alias())
+        return targets
 
     def run(self, target: dict[str, str], by: Actor, options: dict[str, Any]) -> None:
         """Pause a topic, consumer or queue, and warn about running processes that ignore the pause.

@@ -12,7 +12,7 @@ from django_outbox.operations.pauses import resume
 
 
 class Command(PauseCommand):
-    """Ends the pause of one topic, consumer or queue."""
+    """Ends the pauses of topics, consumers or queues."""
 
     help = (
         "Resumes a topic, a consumer or a queue that was paused. Name it as outbox_pause lists it."

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
@@ -170,7 +171,13 @@ class DeadLetterTable:
         ``dead``.
         """
         rows = StoredDeadLetter.objects.using(self.alias).filter(
-            selection.common_filter(self.alias, time="dead_at", error="reason", cause="cause"),
+            selection.common_filter(
+                self.alias,
+                time="dead_at",
+                error="reason",
+                cause="cause",
+                of_tasks=self._of_tasks(queue, selection.tasks),
+            ),
             status=DeadLetterStatus.DEAD,
             queue=self._keys[queue],
         )
@@ -200,6 +207,22 @@ class DeadLetterTable:
             (names.get(row.queue, row.queue.removeprefix(":")), row)
             for row in rows.defer("content").order_by("id")
         ]
+
+    def _of_tasks(self, queue: str, names: Sequence[str]) -> Q:
+        """Return a filter for the queue's dead letters that were sent to these Celery tasks.
+
+        ``letter_of()`` puts the task's name before the reason, unless the topic is that name. An event's
+        topic can also equal a task's name, so the headers decide for those rows.
+        """
+        if not names:
+            return Q()
+        namesakes = StoredDeadLetter.objects.using(self.alias).filter(
+            status=DeadLetterStatus.DEAD, queue=self._keys[queue], topic__in=names
+        )
+        rows = namesakes.iterator(STEP)
+        others = [row.id for row in rows if self._with_body(queue, row).task not in names]
+        is_in_reason = Q(reason__regex=f"^({'|'.join(map(re.escape, names))}): ")
+        return is_in_reason | (Q(topic__in=names) & ~Q(id__in=others))
 
     def _belongs(self, shown: str, name: str) -> bool:
         queue = self._configured.get(shown)

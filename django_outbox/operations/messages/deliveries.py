@@ -177,15 +177,17 @@ class SelectedDeliveries:
             statuses += [DeliveryStatus.PENDING, DeliveryStatus.BLOCKED]
         own = Selection(
             topics=selection.topics,
+            tasks=selection.tasks,
             error=selection.error,
             is_for_undo=selection.is_for_undo,
             message_ids=selection.message_ids,
         )
-        found: Q = own.common_filter(alias, time="finished_at")
+        found: Q = own.delivery_filter(alias)
         of_message = replace(
             selection,
             statuses=frozenset(),
             topics=(),
+            tasks=(),
             error="",
             is_for_undo=False,
             message_ids=(),

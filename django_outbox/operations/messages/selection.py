@@ -16,12 +16,16 @@ from django.utils.translation import gettext as _
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc
 from django_outbox.logs.times import with_zone
-from django_outbox.messages.routing import matches, pattern_regex
+from django_outbox.messages.routing import TASK_CONSUMERS, fitting_topic, matches, pattern_regex
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.messages.outcomes import Outcome, has_delivery
 from django_outbox.operations.messages.search import IndexRows, Match, Search, rows_of_time
 from django_outbox.operations.messages.states import MessageState
-from django_outbox.operations.messages.task_names import calls_task
+from django_outbox.operations.messages.task_names import (
+    calls_task,
+    destinations_of_tasks,
+    patterns_of_task,
+)
 
 if TYPE_CHECKING:
     from django_outbox.transports.dead_letters import DeadLetter
@@ -64,6 +68,11 @@ class Selection:
     """The name of the Django task or durable task whose calls to match."""
     topics: tuple[str, ...] = ()
     """Topic patterns in the same syntax as in routes. A message must match at least one."""
+    tasks: tuple[str, ...] = ()
+    """The names of tasks whose work matches in addition to ``topics``, whereas ``task`` narrows them.
+
+    The work of a consumer task is its deliveries and its dead letters.
+    """
     error: str = ""
     """Text that ``last_error`` must contain, ignoring case."""
     is_for_undo: bool = False
@@ -114,10 +123,20 @@ class Selection:
         return self.outcome or self.state
 
     @property
+    def _patterns(self) -> list[str]:
+        """Return ``topics``, and the topic patterns of the calls of ``tasks``."""
+        names = map(fitting_topic, self.tasks)
+        return [
+            *self.topics,
+            *(it for name in names for it in patterns_of_task(name, *TASK_CONSUMERS)),
+        ]
+
+    @property
     def is_indexed(self) -> bool:
         """Return whether an index covers all filters, so that counting and paginating is cheap."""
         return not (
             self.topics
+            or self.tasks
             or self.outcome
             or self.task
             or self.error
@@ -204,14 +223,21 @@ class Selection:
         return run(replace(self, after=after, before=before or 0))
 
     def common_filter(
-        self, using: str, *, time: str, error: str = "last_error", cause: str = "last_cause"
+        self,
+        using: str,
+        *,
+        time: str,
+        error: str = "last_error",
+        cause: str = "last_cause",
+        of_tasks: Q | None = None,
     ) -> Q:
         """Return the filters that messages, deliveries and stored dead letters have in common.
 
         The keywords name the columns that hold the time for ``since`` and ``until``, the error and its cause.
+        ``of_tasks`` matches the rows that belong to ``tasks`` although their topic does not say so.
         """
-        found = Q()
-        for pattern in self.topics:
+        found = of_tasks or Q()
+        for pattern in self._patterns:
             found |= Q(topic__regex=pattern_regex(pattern))
         if self.task:
             found &= calls_task(self.task)
@@ -227,15 +253,26 @@ class Selection:
             found &= Q((f"{time}__lt", as_parameter(self.until, connections[using])))
         return found
 
+    def delivery_filter(self, using: str) -> Q:
+        """Return ``common_filter()`` for deliveries. Their times are those at which they finished."""
+        consumers = destinations_of_tasks(self.tasks, using)
+        of_tasks = Q(destination__in=consumers) if consumers else None
+        return self.common_filter(using, time="finished_at", of_tasks=of_tasks)
+
     def selects(self, letter: DeadLetter) -> bool:
-        """Return whether a dead letter matches the topic, error, cause, message id and time filters.
+        """Return whether a dead letter matches the topic, task, error, cause, message id and time filters.
 
         The time filters apply to the time when the message was dead-lettered. All other filters are
         ignored.
         """
         given_up_at = letter.given_up_at
+        patterns = self._patterns
         return (
-            (not self.topics or any(matches(each, letter.topic) for each in self.topics))
+            (
+                not patterns
+                or letter.task in self.tasks
+                or any(matches(each, letter.topic) for each in patterns)
+            )
             and self.error.lower() in letter.reason.lower()
             and self.cause in ("", letter.cause)
             and (not self.message_ids or letter.id in self.message_ids)
@@ -259,7 +296,10 @@ class Selection:
             yield "task", _("task"), self.task
         if self.statuses:
             yield "statuses", _("status"), _(" or ").join(sorted(self.statuses))
-        if self.topics:
+        if self.tasks:
+            topics = (f"{_('topic')} {each}" for each in self.topics)
+            yield "tasks", _("task"), _(" or ").join((*self.tasks, *topics))
+        elif self.topics:
             yield "topic", _("topic"), _(" or ").join(self.topics)
         if self.aggregate_type or self.aggregate_id:
             name = filter(None, (self.aggregate_type, self.aggregate_id))
@@ -310,6 +350,7 @@ class Selection:
             "state": MessageState,
             "outcome": Outcome,
             "topics": tuple,
+            "tasks": tuple,
             "since": datetime.fromisoformat,
             "until": datetime.fromisoformat,
             "moved_until": datetime.fromisoformat,

@@ -1,10 +1,12 @@
 """Convert between the name of a task and the topics of its messages.
 
 A task is a Django task or a durable Celery task. Each of the two kinds is run by one built-in consumer.
+A consumer task has no topics of its own, and is found through its consumer.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
 from typing import Final
 
@@ -12,6 +14,8 @@ from django.conf import settings
 from django.db.models import Q
 
 from django_outbox.conf import has_durable_setting, task_backends
+from django_outbox.consumers.registry import all_consumers
+from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import (
     DJANGO_TASKS,
@@ -21,6 +25,7 @@ from django_outbox.messages.routing import (
     fitting_topic,
     pattern_regex,
 )
+from django_outbox.models import Destination, DestinationKind
 from django_outbox.startup.lazy import on_use
 
 #: The start of the topics of each consumer that runs tasks.
@@ -77,6 +82,23 @@ def calls_task(name: str) -> Q:
     regexes = (Q(topic__regex=pattern_regex(it)) for it in patterns_of_task(name, TASK_CONSUMER))
     of_django = is_call(TASK_CONSUMER) & Q(*regexes, _connector=Q.OR)
     return Q(topic=f"{DURABLE_TASKS}.{name}") | of_django
+
+
+def consumer_of_task(name: str) -> str:
+    """Return the name of a consumer task's consumer, or "" if no such task gets deliveries."""
+    return next((each.name for each in all_consumers() if each.task_name == name), "")
+
+
+def destinations_of_tasks(names: Collection[str], using: str) -> list[Destination]:
+    """Return the stored consumers of the consumer tasks with these names.
+
+    A task that is no longer declared is found if its consumer had the task's name, as is the default.
+    """
+    if not (names and has_deliveries(using)):
+        return []
+    gone = set(names) - {each.name for each in all_consumers()} - set(_PREFIXES)
+    consumers = Destination.objects.using(using).filter(kind=DestinationKind.CONSUMER)
+    return list(consumers.filter(name__in={*map(consumer_of_task, names), *gone}))
 
 
 def task_of(topic: str) -> str:

@@ -218,3 +218,13 @@ def test_a_day_is_replayed_out_of_three_million_messages(database):
 def test_dead_letters_are_mentioned_if_no_dead_message_matches(database, name, options):
     said = run(name, "--topic", "invoice.*", *options)
     assert ("outbox_dead_letters" in said) == (name != "outbox_replay")
+
+
+def test_keywords_mean_the_same_as_options(database):
+    message = stored(Status.DEAD, topic="invoice.paid")
+    stored(Status.DEAD, topic="invoice.paid")
+    filters = {"topic": "invoice.*", "id": str(message.message_id), "stdout": StringIO()}
+    call_command("outbox_requeue", since=f"{timezone.now() + 48 * AN_HOUR:%Y%m%d}", **filters)
+    assert statuses() == ["dead", "dead"]
+    call_command("outbox_requeue", since="3d", status="dead", **filters)
+    assert statuses() == ["pending", "dead"]
