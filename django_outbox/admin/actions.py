@@ -45,6 +45,7 @@ from django_outbox.messages.routing import fitting_topic
 from django_outbox.models import (
     AuditEntry,
     Delivery,
+    OutboxMessage,
     OutboxMessageQuerySet,
     Status,
 )
@@ -57,7 +58,9 @@ from django_outbox.operations.messages.changes import (
     RESTORE,
     Action,
     Changed,
+    Messages,
     count_reasons,
+    id_chunks,
 )
 from django_outbox.operations.messages.deliveries import (
     applies_to,
@@ -65,8 +68,15 @@ from django_outbox.operations.messages.deliveries import (
     was_interrupted,
 )
 from django_outbox.operations.messages.failed import failures_among
+from django_outbox.operations.messages.forgotten import (
+    Include,
+    discarded_text,
+    forgotten_text,
+    skipped_among,
+)
 from django_outbox.operations.messages.outcomes import (
     Outcome,
+    dead_letters,
     deciding_deliveries,
     has_delivery,
     has_outcomes,
@@ -159,17 +169,15 @@ class MessageAction:
             )
             parts.append(text % done.in_flight)
         if done.forgotten:
-            text = ngettext(
-                "%d is so old that a consumer may have forgotten handling it. It went only to"
-                " consumers that had failed on it or were added later.",
-                "%d are so old that a consumer may have forgotten handling them. They went only to"
-                " consumers that had failed on them or were added later.",
-                done.forgotten,
-            )
-            parts.append(text % done.forgotten)
+            parts += [_("Skipped:"), forgotten_text(done.forgotten), str(INCLUDING)]
+        if done.discarded:
+            parts += [_("Skipped:"), discarded_text(done.discarded)]
         return with_skipped(" ".join(parts), done.others)
 
 
+INCLUDING = gettext_lazy(
+    "To accept a repeat, tick “Include messages that an inbox may have forgotten” when you confirm."
+)
 RESTORING = gettext_lazy(
     "These discarded messages will run after all, however long ago they were discarded. A scheduled"
     " call or retry keeps its time. Messages that have expired, were stopped or were cancelled by the"
@@ -214,7 +222,7 @@ ACTIONS = {
             gettext_lazy("Replay"),
             gettext_lazy(
                 "Published messages are sent again to every consumer with their original"
-                " message ids. A consumer skips a message that it has already handled."
+                " message ids. A consumer skips a message as long as its inbox records it."
                 " Deliveries that have failed run again, even if they were then discarded."
                 " A replayed Celery task runs again, so a filter includes Celery tasks only if"
                 " it selects them by message id, correlation id or topic. The calls of durable tasks"
@@ -366,10 +374,11 @@ class BulkOnMessages(MessagesBulkAction):
         def record(done: Changed) -> None:
             step.record(
                 done.changed,
-                done.in_flight + done.others + done.forgotten,
+                done.in_flight + done.others + done.forgotten + done.discarded,
                 after=max(ids),
                 in_flight=done.in_flight,
                 forgotten=step.plan.get("forgotten", 0) + done.forgotten,
+                discarded=step.plan.get("discarded", 0) + done.discarded,
             )
 
         action, reason, chunk = (
@@ -378,7 +387,8 @@ class BulkOnMessages(MessagesBulkAction):
             among.filter(pk__in=ids),
         )
         if not action.changes_deliveries or (selection and not selection.outcome):
-            action.action.apply(chunk, reason=reason, record=record)
+            include = Include.ALL if step.plan.get("include_forgotten") else Include.NONE
+            action.action.apply(chunk, reason=reason, record=record, include=include)
             return
         if step.plan.get("skips_interrupted"):
             chunk = _without_interrupted(chunk)
@@ -398,10 +408,11 @@ class BulkOnMessages(MessagesBulkAction):
 
     def report(self, entry: AuditEntry) -> str:
         """Return a text that tells the user how many messages were changed and skipped."""
-        in_flight, forgotten = ((entry.plan or {}).get(it, 0) for it in ("in_flight", "forgotten"))
-        others = entry.skipped - in_flight - forgotten
+        names = ("in_flight", "forgotten", "discarded")
+        in_flight, forgotten, discarded = ((entry.plan or {}).get(it, 0) for it in names)
+        others = entry.skipped - in_flight - forgotten - discarded
         return self._action(entry.plan or {}).report(
-            Changed(entry.count, in_flight, others, forgotten)
+            Changed(entry.count, in_flight, others, forgotten, discarded)
         )
 
     def origin(self, entry: AuditEntry) -> str:
@@ -477,7 +488,13 @@ def confirmation_page(
                 overtaken += count_passed(rows)
                 interrupted = rows.filter(was_interrupted()).values_list("topic", flat=True)
                 seen = seen.with_interrupted(Counter(interrupted))
+    forgotten, discarded = Counter[str](), Counter[str]()
+    if action.action is REPLAY and not seen.has_rest:
+        forgotten, discarded = _not_replayed(action, chosen, among)
+        seen = replace(seen, by_topic=seen.by_topic - forgotten - discarded)
     context = {
+        "forgotten": forgotten and forgotten_text(forgotten.total()),
+        "discarded": discarded and discarded_text(discarded.total()),
         "title": action.title,
         "action": action,
         "chosen": seen.chosen,
@@ -491,9 +508,8 @@ def confirmation_page(
         else [],
         "discards": [] if seen.has_rest else _discards(action, chosen, among),
         "overtaken": overtaken,
-        "failed_elsewhere": len(failures_among(among.filter(pk__in=chosen.ids)))
-        if chosen.ids and action.action in (REQUEUE, DISCARD)
-        else 0,
+        "failed_elsewhere": action.action in (REQUEUE, DISCARD)
+        and _has_failed_elsewhere(chosen, among),
         "from_task": _task_of_origin(request),
         "form": form or ReasonForm(),
         "back": _back(admin, request, chosen),
@@ -501,6 +517,33 @@ def confirmation_page(
         "list_query": _list_query(request, chosen),
     }
     return admin.respond(request, "confirm.html", context)
+
+
+def _has_failed_elsewhere(chosen: Chosen, among: OutboxMessageQuerySet) -> bool:
+    if chosen.selection is None:
+        return bool(failures_among(among.filter(pk__in=chosen.ids)))
+    if chosen.selection.outcome is not Outcome.DEAD:
+        return False
+    own = chosen.selection.messages(among).filter(message_id=OuterRef("message_id"))
+    with database_for(among.db).reading_many():
+        return dead_letters().using(among.db).filter(~has_none(own)).exists()
+
+
+def _not_replayed(
+    action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet
+) -> tuple[Counter[str], Counter[str]]:
+    """Count by topic the chosen messages that a replay skips as forgotten, and as discarded."""
+    forgotten, discarded = Counter[str](), Counter[str]()
+    takes = action.takes_now(chosen.selection)
+    messages: Messages = among.filter(takes, pk__in=chosen.ids)
+    if chosen.selection is not None:
+        messages = chosen.selection.search(takes, Q(id__lte=chosen.last_id(among)), among=among)
+    for ids in id_chunks(messages):
+        rows = OutboxMessage.objects.using(among.db).filter(pk__in=ids)
+        skipped, topics = skipped_among(rows), rows.values_list("topic", flat=True)
+        forgotten.update(topics.filter(message_id__in=skipped.forgotten))
+        discarded.update(topics.filter(message_id__in=skipped.discarded))
+    return forgotten, discarded
 
 
 def _discards(
@@ -533,6 +576,8 @@ def _apply(
     title, selection = str(action.title), chosen.selection
     plan = replace(chosen, last=chosen.last_id(among)).plan(reason)
     plan |= {"action": action.slug, "from_task": _task_of_origin(request)}
+    if action.action is REPLAY:
+        plan["include_forgotten"] = bool(request.POST.get("include_forgotten"))
     if action.name == REQUEUE.name and action.changes_deliveries:
         plan["skips_interrupted"] = skips_interrupted(request.POST)
     if selection is None:

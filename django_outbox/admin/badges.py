@@ -35,7 +35,7 @@ def note_outcomes(messages: Iterable[OutboxMessage]) -> None:
         unfinished = [each for each in own if each.outcome not in succeeded]
         message.errors = [(it.name, it.error) for it in unfinished if it.error]
         message.errors += [(it.name, it.error) for it in failed]
-        if failed and not unfinished:
+        if failed and (not unfinished or any(each.is_in_table for each in failed)):
             message.outcome = failed[0].progress
         elif own:
             outcome, cause = own[0].outcome, own[0].cause

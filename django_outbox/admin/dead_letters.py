@@ -27,6 +27,7 @@ from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import as_utc, read_clock
 from django_outbox.exceptions import OutboxError
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
+from django_outbox.operations.dead_letters.table import end_handled
 from django_outbox.operations.messages.faults import Fault, FaultGroup, fault_groups, summarised
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
@@ -56,6 +57,7 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     selection, dead = form.selection(), DeadDeliveries.stored_in(outbox_alias())
     if selection is not None and (url := _of_deliveries(links, dead, form, selection)):
         return HttpResponseRedirect(url)
+    end_handled(outbox_alias())
     if request.method == "POST" or request.GET.get("queue") or request.GET.get("id"):
         return letter_queues.page(admin, request)
     context: dict[str, Any] = {"title": _("Dead letters"), "form": form, "unknown": []}

@@ -22,6 +22,7 @@ from django_outbox.operations.stored_consumers import (
     Stored,
     check_removal,
     compared,
+    kept_text,
     remove,
     remove_patterns,
 )
@@ -39,7 +40,10 @@ class RemovalForm(ReasonForm):
     with_deliveries = forms.BooleanField(
         required=False,
         label=gettext_lazy("Also delete its open and dead deliveries"),
-        help_text=gettext_lazy("They will never be handled."),
+        help_text=gettext_lazy(
+            "They will never be handled. This also deletes all discarded deliveries, so a replay can run"
+            " their messages."
+        ),
     )
 
 
@@ -70,6 +74,8 @@ def removal_page(site: DestinationAdmin, request: HttpRequest, pk: int) -> HttpR
             text = _("Not all deliveries have been deleted yet. Submit the form again.")
             site.message_user(request, text, messages.WARNING)
         else:
+            if kept := _kept(stored):
+                return site.redirect_with_message(request, kept)
             return site.redirect_with_message(request, _("Removed."), level=messages.SUCCESS)
     context = {
         "title": _("Remove patterns") if stored.is_in_use else _("Remove"),
@@ -77,9 +83,15 @@ def removal_page(site: DestinationAdmin, request: HttpRequest, pk: int) -> HttpR
         "stored": stored,
         "open": stored.deliveries.open().count(),
         "dead": stored.deliveries.dead().count(),
+        "kept": _kept(stored),
         "form": form,
     }
     return site.respond(request, "remove.html", context)
+
+
+def _kept(stored: Stored) -> str:
+    number = 0 if stored.is_in_use else stored.standing_discards().count()
+    return kept_text(number) if number else ""
 
 
 def _remove(request: HttpRequest, stored: Stored, given: dict[str, Any]) -> None:

@@ -17,6 +17,7 @@ from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
 
 from django_outbox.admin import actions
 from django_outbox.admin.arguments import (
@@ -52,6 +53,7 @@ from django_outbox.operations.dead_letters.actions import (
     read,
     shortfall,
 )
+from django_outbox.operations.dead_letters.inboxes import forgotten_text
 from django_outbox.operations.dead_letters.queues import ON_BROKER
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.messages.selection import Selection
@@ -99,7 +101,12 @@ class BulkOnLetters(MessagesBulkAction):
             return True  # A queue that is not in the settings is listed only while it has dead letters.
         selection = replace(Selection.from_json(plan[SELECTION]), after=plan["after"])
         visit = known.store_of(queue).change(
-            queue, selection, decision, reason=plan["reason"], seconds=step.seconds_left
+            queue,
+            selection,
+            decision,
+            reason=plan["reason"],
+            seconds=step.seconds_left,
+            include_forgotten=plan.get("include_forgotten", False),
         )
         changed, problem = visit.requeued + visit.discarded, shortfall(queue, visit)
         if visit.interruption:
@@ -112,16 +119,19 @@ class BulkOnLetters(MessagesBulkAction):
             len(selection.letter_keys or selection.message_ids),
         )
         has_rest = visit.seen < visit.total and not 0 < named <= done
-        goes_on = has_rest and bool(visit.last or changed)
+        goes_on = has_rest and bool(visit.last or changed or visit.handled)
         if has_rest and not goes_on:
             text = _(
                 "Only the first %d dead letters were read. Use outbox_dead_letters for the rest."
             )
             problem = f"{problem} {text % visit.seen}".strip()
         refused = visit.refused.total() if visit.last or not goes_on else 0
+        forgotten = visit.forgotten if visit.last or not goes_on else 0
         step.record(
             changed,
-            refused,
+            refused + forgotten,
+            forgotten=plan.get("forgotten", 0) + forgotten,
+            handled=plan.get("handled", 0) + visit.handled,
             after=visit.last,
             done=done,
             note=problem or plan.get("note", ""),
@@ -131,11 +141,25 @@ class BulkOnLetters(MessagesBulkAction):
 
     def report(self, entry: AuditEntry) -> str:
         """Return a text that tells the user how many dead letters were changed."""
-        return str(ACTIONS[self.name].done % entry.count)
+        parts, plan = [str(ACTIONS[self.name].done % entry.count)], entry.plan or {}
+        if plan.get("handled"):
+            parts.append(_handled_text(plan["handled"]))
+        if plan.get("forgotten"):
+            parts += [_("Skipped:"), forgotten_text(plan["forgotten"]), str(actions.INCLUDING)]
+        return " ".join(parts)
 
     def origin(self, entry: AuditEntry) -> str:
         """Return the path of the page of dead letters."""
         return Links(self.admin.admin_site, self.request).page("dead_letters")
+
+
+def _handled_text(number: int) -> str:
+    text = ngettext(
+        "%d more is only removed, because all of its consumers have handled it since.",
+        "%d more are only removed, because all of their consumers have handled them since.",
+        number,
+    )
+    return text % number
 
 
 def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
@@ -276,8 +300,10 @@ def _apply(
     if not form.is_valid():
         carried = {name: request.POST.getlist(name) for name in _CARRIED}
         matching, now = len(chosen), read_clock(outbox_alias())
-        found = store.find(queue, selection) if takes_all else None
-        if found and found.is_cut:
+        asks = name == "requeue"
+        found = store.find(queue, selection, asks_inboxes=asks) if takes_all or asks else None
+        forgotten, handled = (found.visit.forgotten, found.visit.handled) if found else (0, 0)
+        if found and found.is_cut and takes_all:
             if filters != Selection():
                 raise BadRequest(
                     "A broker cannot count the matches of a filter. Remove the filter."
@@ -290,7 +316,10 @@ def _apply(
             "action": ACTIONS[name],
             "queue": queue,
             "parts": list(filters.parts()),
-            "matching": matching,
+            "matching": matching - forgotten - handled,
+            "forgotten": forgotten and forgotten_text(forgotten),
+            "handled": handled and _handled_text(handled),
+            "has_unread": asks and takes_all and found and found.is_cut,
             "carried": [(name, each) for name, values in carried.items() for each in values],
             "form": form,
             "key": uuid4(),
@@ -299,12 +328,19 @@ def _apply(
         return admin.respond(request, "confirm_letters.html", context)
     which = f"{queue}: {selection.describe() if takes_all else ', '.join(map(str, selection.message_ids))}"
     title, reason = str(ACTIONS[name].title), form.cleaned_data["reason"]
+    include = bool(request.POST.get("include_forgotten"))
     left = request.GET.copy()
     left.pop("id", None)
     left.pop("after", None)
     return BulkOnLetters(admin, request, name).start(
-        {"queue": queue, SELECTION: selection.as_json(), "after": 0, "reason": reason},
-        f"{queue}: {described(selection)}",
+        {
+            "queue": queue,
+            SELECTION: selection.as_json(),
+            "after": 0,
+            "reason": reason,
+            "include_forgotten": include,
+        },
+        f"{queue}: {described(selection)}" + ", including forgotten ones" * include,
         reason=reason,
         back=f"{request.path}?{left.urlencode()}",
         write_admin_log=partial(audit_selection, request, which, title, reason),

@@ -24,6 +24,8 @@ from django_outbox.event_types.registry import all_event_types
 from django_outbox.logs.times import local
 from django_outbox.messages.routing import form_problem, pattern_regex
 from django_outbox.models import OutboxMessageQuerySet
+from django_outbox.operations.dead_letters.queues import uses_table
+from django_outbox.operations.dead_letters.table import end_handled
 from django_outbox.operations.messages.outcomes import Outcome, has_outcomes
 from django_outbox.operations.messages.selection import YEARS, FoundMessages, Selection
 from django_outbox.operations.messages.states import MessageState, with_state
@@ -282,6 +284,8 @@ class MessageList(ChangeList):
         messages = cast("OutboxMessageQuerySet", self.root_queryset)
         if selection is None:
             return messages.none()
+        if uses_table():
+            end_handled(messages.db)
         if selection.is_indexed:
             return selection.messages(messages).order_by(*selection.index_order)
         self.found = selection.find(

@@ -23,7 +23,7 @@ from django_outbox.operations.audit import Actor
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.pauses import NAME_LENGTH, TEXT_LENGTH, active_pauses, pause, resume
 from django_outbox.operations.pauses.status import other_pauses, pause_warnings
-from django_outbox.operations.pauses.targets import queue_names
+from django_outbox.operations.pauses.targets import queue_names, why_ignored
 
 _TEXT = {"class": "vTextField", "autocomplete": "off"}
 
@@ -82,7 +82,7 @@ def list_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
     context = {
         "title": _("Pauses"),
         "pauses": [
-            (each, task_of(each.name) if each.kind == PauseKind.TOPIC else "")
+            (each, task_of(each.name) if each.kind == PauseKind.TOPIC else "", why_ignored(each))
             for each in active_pauses()
         ],
         "others": [(each, links.button(each.button)) for each in other_pauses()],

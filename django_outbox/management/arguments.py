@@ -29,6 +29,7 @@ from django_outbox.messages.routing import fitting_topic, pattern_regex
 from django_outbox.models import AuditEntry, Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.messages.changes import Action, Changed, Progress
+from django_outbox.operations.messages.forgotten import discarded_text, forgotten_text
 from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import YEARS, Selection
 
@@ -355,16 +356,18 @@ class ActionCommand(OutboxCommand):
             f"messages.{self.action.name}", which, reason=options.get("reason", "")
         ) as entry:
             done = self.apply(search, progress.counting_in(entry), options)
-            entry.count, entry.skipped = done.changed, done.in_flight + done.forgotten
+            entry.count, entry.skipped = (
+                done.changed,
+                done.in_flight + done.forgotten + done.discarded,
+            )
         progress.end()
-        if not (done.changed or done.in_flight or done.forgotten):
+        if not (entry.count or entry.skipped):
             self._say_nothing_matches(selection, options)
             return
         self.stdout.write(
             f"{self.done} {message_count_text(done.changed)} ({selection.describe()})."
         )
-        if done.forgotten:
-            self.stdout.write(f"Skipped {forgotten_text(done.forgotten)}")
+        self._say_skipped("Skipped", done.forgotten, done.discarded)
         if done.in_flight:
             raise CommandError(
                 f"Skipped {message_count_text(done.in_flight)} that a relay is publishing. Run"
@@ -394,24 +397,34 @@ class ActionCommand(OutboxCommand):
         """
         return found
 
-    def forgotten(self, ids: list[int], options: dict[str, Any]) -> set[int]:
-        """Return those of these primary keys that ``Changed.forgotten`` would count."""
-        return set()
+    def skipped(self, ids: list[int], options: dict[str, Any]) -> tuple[set[int], set[int]]:
+        """Return those of these primary keys that ``Changed`` would count as forgotten, and as discarded."""
+        return set(), set()
+
+    def _say_skipped(self, verb: str, forgotten: int, discarded: int) -> None:
+        if forgotten:
+            self.stdout.write(
+                f"{verb} {forgotten_text(forgotten)} To accept a repeat, add --include-forgotten."
+            )
+        if discarded:
+            self.stdout.write(f"{verb} {discarded_text(discarded)}")
 
     def _preview(self, selection: Selection, search: Search, options: dict[str, Any]) -> None:
         found: Counter[MessageGroup] = Counter()
-        in_flight = forgotten = 0
+        in_flight = forgotten = discarded = 0
         for batch in search.batches():
-            skipped = self.forgotten([match.id for match in batch.matches], options)
+            old, bypassing = self.skipped([match.id for match in batch.matches], options)
             for match in batch.matches:
                 if match.is_in_flight:
                     in_flight += 1
-                elif match.id in skipped:
+                elif match.id in old:
                     forgotten += 1
+                elif match.id in bypassing:
+                    discarded += 1
                 else:
                     error = match.error.partition("\n")[0].strip()
                     found[MessageGroup(match.status, match.topic, error)] += 1
-        if not (found or in_flight or forgotten):
+        if not (found or in_flight or forgotten or discarded):
             self._say_nothing_matches(selection, options)
             return
         groups = self.groups(found, options)
@@ -419,8 +432,7 @@ class ActionCommand(OutboxCommand):
         self.stdout.write(f"Would {self.action.name} {number} ({selection.describe()}).")
         for line in largest_groups(groups):
             self.stdout.write(line)
-        if forgotten:
-            self.stdout.write(f"Would skip {forgotten_text(forgotten)}")
+        self._say_skipped("Would skip", forgotten, discarded)
         if in_flight:
             self.stdout.write(
                 f"Would skip {message_count_text(in_flight)} that a relay is publishing."
@@ -491,15 +503,6 @@ class ProgressLine(AbstractContextManager["ProgressLine"]):
         else:
             self._next = monotonic() + _PROGRESS
             self._stream.write(f"{text} so far.")
-
-
-def forgotten_text(number: int) -> str:
-    """Return the number of messages that a replay skips because of their age, and what to do about it."""
-    return (
-        f"{message_count_text(number)} older than OUTBOX['RETENTION']['processed'], which a consumer"
-        " may have handled although its inbox has no record. Consumers that failed on them or were"
-        " added later are not skipped. To run another consumer anyway, add --consumer NAME --force."
-    )
 
 
 def largest_groups(groups: Counter[MessageGroup]) -> Iterator[str]:

@@ -101,6 +101,7 @@ EXPENDABLE: Final = frozenset(
         "django_outbox.quota",
         "django_outbox.relayprocess",
         "django_outbox.scheduletiming",
+        "django_outbox.storeddeadletter.protects_inbox",
         "django_outbox.storedfailure",
         "django_outbox.storedresponse",
         "django_outbox.taskrun",

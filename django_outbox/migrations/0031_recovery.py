@@ -17,4 +17,24 @@ class Migration(migrations.Migration):
             name="succeeded_at",
             field=models.DateTimeField(blank=True, editable=False, null=True),
         ),
+        migrations.AddField(
+            model_name="storeddeadletter",
+            name="protects_inbox",
+            field=models.BooleanField(editable=False, null=True),
+        ),
+        migrations.AlterField(
+            model_name="storeddeadletter",
+            name="status",
+            field=models.CharField(
+                choices=[
+                    ("dead", "dead"),
+                    ("requeued", "requeued"),
+                    ("discarded", "discarded"),
+                    ("handled", "handled"),
+                ],
+                default="dead",
+                max_length=10,
+                verbose_name="status",
+            ),
+        ),
     ]

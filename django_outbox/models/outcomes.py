@@ -100,12 +100,14 @@ class DeadLetterStatus(models.TextChoices):
     DEAD = "dead", _("dead")
     REQUEUED = "requeued", _("requeued")
     DISCARDED = "discarded", _("discarded")
+    HANDLED = "handled", _("handled")
+    """All of its consumers have handled the message since, for example after a replay."""
 
 
 class StoredDeadLetter(models.Model):
     """A message that was moved from a broker's dead-letter queue to the database.
 
-    After a requeue or a discard, the row stays without its content until it is pruned.
+    Once it is no longer dead, the row stays without its content until it is pruned.
     """
 
     id = models.BigAutoField(primary_key=True)
@@ -128,6 +130,8 @@ class StoredDeadLetter(models.Model):
     dead_at = models.DateTimeField(_("dead-lettered at"))
     # When the row got its status. The retention period starts then.
     changed_at = models.DateTimeField(_("changed at"))
+    # True if it arrived before pruning could delete an inbox row of its message. NULL from older releases.
+    protects_inbox = models.BooleanField(null=True, editable=False)
 
     class Meta:
         required_db_features = DATABASE_FEATURES

@@ -1,16 +1,81 @@
-"""Find out which inbox rows must stay, because their message can still be replayed or requeued."""
+"""Decide how long an inbox remembers a message, and whether it may have forgotten one.
+
+Pruning keeps an inbox row while this database can bring its message back. But older releases did not,
+a cache does not, and nobody knows what waits on a broker or in another service. So for a message that is
+older than the inbox's retention period, a missing row does not prove that the consumer has yet to handle it.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
+from datetime import datetime
+from enum import Enum, auto
+from typing import Any
 from uuid import UUID
 
+from django.db.models import Q, QuerySet
+
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.registry import all_consumers
+from django_outbox.consumers.inbox import InboxCache, inbox_alias, inbox_for, remembered
+from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import outbox_alias
+from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption.scanning.locations import has_table, is_configured
-from django_outbox.models import OutboxMessage
+from django_outbox.encryption.tenancy import configured
+from django_outbox.messages import Message
+from django_outbox.models import (
+    AuditedMessage,
+    DeadLetterStatus,
+    OutboxMessage,
+    ProcessedMessage,
+    StoredDeadLetter,
+)
 from django_outbox.tenants import current_tenant
+
+
+class Memory(Enum):
+    """What an inbox says about a message."""
+
+    HANDLED = auto()
+    UNHANDLED = auto()
+    """No success is known, and the inbox would still record one. Sending the message repeats nothing."""
+    FORGOTTEN = auto()
+    """The consumer may have handled the message, and its inbox row may have been pruned."""
+
+
+def is_old(message: Message, now: datetime) -> bool:
+    """Return whether an inbox row of this message can have outlived ``RETENTION["processed"]``."""
+    age = outbox_settings().retention.processed
+    return age is not None and message.created_at is not None and now - message.created_at > age
+
+
+def recall(
+    consumer: Consumer | None, messages: Sequence[Message], now: datetime, *, is_kept: bool = False
+) -> list[Memory]:
+    """Return what the consumer's inbox says about each message. Replays and requeues both rely on this.
+
+    :param consumer: None for an inbox that we cannot read, which is assumed to have our retention period.
+    :param is_kept: Whether pruning is known to have kept the inbox rows of these messages.
+    """
+    handled = remembered(consumer, messages) if consumer else set()
+
+    def memory_of(message: Message) -> Memory:
+        if message.id in handled:
+            return Memory.HANDLED
+        return Memory.FORGOTTEN if is_old(message, now) and not is_kept else Memory.UNHANDLED
+
+    return [memory_of(each) for each in messages]
+
+
+def follows_dead_letters(consumer: Consumer) -> bool:
+    """Return whether this outbox's table of dead letters keeps the consumer's inbox rows from being pruned."""
+    alias, hook = inbox_alias(consumer), configured()
+    if isinstance(inbox_for(alias, consumer.mode), InboxCache):
+        return False
+    is_shared = hook and (consumer.database or hook.is_shared(ProcessedMessage))
+    if hook and is_shared and not hook.is_shared(StoredDeadLetter):
+        return False  # The inbox is also pruned in other tenants, which do not see this table.
+    return outbox_alias() in outboxes_of_inbox(alias)
 
 
 def outboxes_of_inbox(alias: str) -> tuple[str, ...]:
@@ -24,8 +89,40 @@ def outboxes_of_inbox(alias: str) -> tuple[str, ...]:
     )
 
 
-def still_stored(message_ids: Collection[UUID], outboxes: Iterable[str]) -> set[UUID]:
-    """Return those of the message ids that one of these outboxes has."""
-    rows = OutboxMessage.objects.filter(message_id__in=message_ids).order_by()
-    ids = rows.values_list("message_id", flat=True)
-    return {each for alias in outboxes for each in ids.using(alias)}
+def returnable_letters(alias: str) -> QuerySet[StoredDeadLetter]:
+    """Return the stored dead letters that can be requeued, or may still be on their way after a requeue."""
+    requeued = Q(_is_recent(), status=DeadLetterStatus.REQUEUED)
+    return StoredDeadLetter.objects.using(alias).filter(requeued | Q(status=DeadLetterStatus.DEAD))
+
+
+def _is_recent() -> Q:
+    age = outbox_settings().retention.processed
+    return Q() if age is None else Q(changed_at__gte=DatabaseNow() - age)
+
+
+def still_stored(
+    message_ids: Collection[UUID], outboxes: Iterable[str], doomed: Sequence[QuerySet[Any]] = ()
+) -> set[UUID]:
+    """Return those of the message ids that one of these databases can bring back, or has recently requeued.
+
+    The rows in ``doomed`` are ignored, because pruning is about to delete them.
+    """
+    found: set[UUID] = set()
+    for alias in outboxes if message_ids else ():
+        sources: list[QuerySet[Any]] = [
+            OutboxMessage.objects.using(alias),
+            returnable_letters(alias),
+            # A requeue straight from a broker's queue leaves no other trace.
+            AuditedMessage.objects.using(alias).filter(_is_recent(), change="requeue"),
+        ]
+        for rows in (each for each in sources if has_table(each.model, alias)):
+            own = _among(rows, message_ids)
+            for gone in doomed:
+                if (gone.model, gone.db) == (rows.model, alias):
+                    own -= _among(gone, message_ids)
+            found.update(message_id for _, message_id in own)
+    return found
+
+
+def _among(rows: QuerySet[Any], message_ids: Collection[UUID]) -> set[tuple[int, UUID]]:
+    return set(rows.filter(message_id__in=message_ids).order_by().values_list("pk", "message_id"))

@@ -1,7 +1,7 @@
 """Delete finished messages, inbox rows and other records whose retention period has ended.
 
 Pending messages are never deleted, and neither are messages that a delivery needs. The records that keep an
-effect from being repeated stay as long as their message. Only one process prunes a database at a time. It skips locked
+effect from being repeated stay as long as their message or its stored dead letter. Only one process prunes a database at a time. It skips locked
 rows and uses short transactions, so it does not block relays, producers or consumers. An
 interruption does not undo completed deletions. If an archive is configured, messages are archived
 before they are deleted.
@@ -133,7 +133,7 @@ class _DueRows:
     unneeded: Q | None = None
     """The condition for the rows that need not stay."""
     outboxes: tuple[str, ...] = ()
-    """The databases in which a row's message must no longer exist."""
+    """The databases that must no longer be able to bring a row's message back."""
     status: str = ""
     """What distinguishes the rows from others with the same name."""
 
@@ -189,7 +189,7 @@ def prune(
 
     walks = {} if dry_run or (max_seconds is None and max_chunks is None) else _walks
     visited: set[tuple[object, ...]] = set()
-    doomed: list[QuerySet[Any]] = []  # The messages that a dry run has counted.
+    doomed: list[QuerySet[Any]] = []  # The rows that a dry run has counted.
     kept = 0
 
     def delete(rows: _DueRows) -> bool:
@@ -227,6 +227,7 @@ def prune(
                 return
             if alias == outbox_alias() and not dry_run:
                 on_use("operations.bulk.cancel_abandoned")(alias)
+                on_use("operations.dead_letters.table.end_handled")(alias)
             delivers = alias == outbox_alias() and has_deliveries(alias)
             # Deliveries go first, because a message stays for as long as it has any.
             for rows in _due_deliveries(alias) if delivers else ():
@@ -239,8 +240,9 @@ def prune(
             for due_rows in _due_rows(alias, archive, is_partitioned=months is not None):
                 is_message = due_rows.due.model is OutboxMessage
                 rows = _not_needed(due_rows, dry_run) if is_message and delivers else due_rows
-                if dry_run and is_message:
+                if dry_run:
                     doomed.append(rows.due.filter(rows.unneeded or Q()))
+                if dry_run and is_message:
                     # Do not count rows that would be removed by dropping their partition.
                     rows = replace(rows, due=rows.due.exclude(dropped))
                 is_complete &= delete(rows)
@@ -469,16 +471,14 @@ def _older_than(status: Status, age: timedelta) -> dict[str, Any]:
 
 
 def _count(rows: _DueRows, chunk: int, doomed: list[QuerySet[Any]]) -> int:
-    """Return the number of rows that pruning would delete after the messages in ``doomed``."""
+    """Return the number of rows that pruning would delete after those in ``doomed``."""
     if not rows.outboxes:
         return rows.due.filter(rows.unneeded or Q()).count()
     walk, number = Walk(rows.column), 0
     while not walk.is_finished:
         found = rows.due.filter(pk__in=walk.read(rows.due, chunk))
         ids = list(found.values_list("message_id", flat=True))
-        stored = still_stored(ids, rows.outboxes)
-        for messages in doomed:
-            stored -= set(messages.filter(message_id__in=ids).values_list("message_id", flat=True))
+        stored = still_stored(ids, rows.outboxes, doomed)
         number += sum(each not in stored for each in ids)
         walk.advance(chunk, 0)
     return number

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, TextIO
 
 from django.db import Error as DatabaseError
+from django.utils.translation import ngettext
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import with_reactions
@@ -32,6 +33,7 @@ from django_outbox.models import (
 from django_outbox.operations.diagnoses.renames import describe
 from django_outbox.operations.messages.changes import id_chunks
 from django_outbox.operations.messages.deliveries import operable_destinations
+from django_outbox.operations.messages.forgotten import bypassed_discards
 from django_outbox.operations.monitoring.renames import likely_renames
 
 _FINISHED = (DeliveryStatus.DONE, DeliveryStatus.DISCARDED)
@@ -63,6 +65,22 @@ class Stored:
         return Delivery.objects.using(self.destination._state.db).filter(
             destination=self.destination
         )
+
+    def standing_discards(self) -> DeliveryQuerySet:
+        """Return the discarded deliveries without which a replay would run their messages after all."""
+        return self.deliveries.filter(bypassed_discards(self.deliveries))
+
+
+def kept_text(number: int) -> str:
+    """Return the explanation of why a removal keeps so many discarded deliveries."""
+    text = ngettext(
+        "The entry stays with %d discarded delivery, without which a replay would run its message on"
+        " the new transport. Remove the entry again after that delivery has been pruned.",
+        "The entry stays with %d discarded deliveries, without which a replay would run their messages"
+        " on the new transport. Remove the entry again after those deliveries have been pruned.",
+        number,
+    )
+    return text % number
 
 
 def stored_destinations(using: str | None = None) -> list[Stored]:
@@ -184,10 +202,11 @@ def remove(
     """Delete a stored consumer or publisher, and return how many deliveries were deleted with it.
 
     Each chunk of deliveries commits by itself. If the call is interrupted, repeat it. The messages
-    and the inbox are not changed.
+    and the inbox are not changed. If there are ``standing_discards()``, they stay, and so does the
+    entry, without any patterns.
 
-    :param with_deliveries: Whether to delete pending, blocked and dead deliveries too, which are
-        then never handled.
+    :param with_deliveries: Whether to delete those too, and the pending, blocked and dead deliveries,
+        which are then never handled.
     :param progress: Called after each chunk with the number of deliveries deleted so far.
     :raises RemovalRefused: If the consumer or publisher is still in use, or if it has pending,
         blocked or dead deliveries and ``with_deliveries`` is false.
@@ -195,9 +214,9 @@ def remove(
     check_removal(stored, with_deliveries=with_deliveries)
     remove_patterns(stored, stored.undeclared_patterns)
     database, deleted = database_for(stored.deliveries.db), 0
-    deletable = (
-        stored.deliveries if with_deliveries else stored.deliveries.filter(status__in=_FINISHED)
-    )
+    deletable = stored.deliveries
+    if not with_deliveries:
+        deletable = deletable.filter(~bypassed_discards(deletable), status__in=_FINISHED)
     for ids in id_chunks(deletable):
         database.retrying(deletable.filter(id__in=ids).only("id").delete)
         deleted += len(ids)
@@ -210,6 +229,8 @@ def remove(
             rows = Destination.objects.using(database.alias).filter(pk=stored.destination.pk)
             list(rows.select_for_update())
             check_removal(stored, with_deliveries=with_deliveries)
+            if not with_deliveries and stored.standing_discards().exists():
+                return 0
             return rows.delete()[1].get(Delivery._meta.label, 0)
 
     return deleted + database.retrying(delete_the_rest)

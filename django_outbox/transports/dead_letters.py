@@ -96,6 +96,10 @@ class Visit:
     """
     requeued_ids: set[UUID] = field(default_factory=set, repr=False, compare=False)
     """The ids of the messages that were requeued from the table of dead letters."""
+    forgotten: int = 0
+    """The number of old dead letters that a requeue skips, because an inbox may have forgotten them."""
+    handled: int = 0
+    """The number of dead letters that a requeue only removes, because their consumers have handled them."""
 
 
 class DeadLetterStore(Protocol):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pika
@@ -14,6 +15,7 @@ from django_outbox.operations.dead_letters.queues import dead_letter_queues
 from tests.support.plants import Plant
 from tests.support.threads import wait_until
 
+_DEAD_AT = (datetime.now(UTC) - timedelta(hours=1)).isoformat(timespec="seconds")
 IN_TABLE = {"DEAD_LETTERS_IN": "table"}
 #: ``OUTBOX`` for a consumer whose attempts run out quickly.
 QUICKLY_INTO_TABLE = {
@@ -26,7 +28,7 @@ dead = StoredDeadLetter.objects.filter(status=DeadLetterStatus.DEAD)
 def give_up(plant: Plant, *messages: Message, reason: str = "ValueError", **changes: Any) -> None:
     """Put the messages into the dead-letter queue, as a consumer would."""
     notes = {"x-outbox-reason": reason, "x-outbox-queue": plant.queue, "x-outbox-attempts": 10}
-    notes["x-outbox-dead-at"] = "2026-12-01T08:00:00+00:00"
+    notes["x-outbox-dead-at"] = _DEAD_AT
     before = plant.broker.count(plant.dead_letter_queue)
     for message in messages:
         properties = pika.BasicProperties(

@@ -420,6 +420,13 @@ def consumer_task_named(name: str, app_path: str) -> ConsumerMixin | None:
     return task if isinstance(task, ConsumerMixin) else None
 
 
+def consumer_tasks(app_path: str) -> list[ConsumerMixin]:
+    """Return all consumer tasks of the app with this import path, or of the current app."""
+    app: Any = find_app(app_path) if app_path else compat.current_app_itself()
+    compat.import_task_modules(app)
+    return [each for each in list(app.tasks.values()) if isinstance(each, ConsumerMixin)]
+
+
 def _handler_for(run: Any) -> Handler:
     """Return ``run``, or a function that passes it the payload if ``pydantic=True`` expects that."""
 

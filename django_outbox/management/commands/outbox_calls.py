@@ -117,7 +117,9 @@ class Command(OutboxCommand):
         self, calls: list[ExternalCall], options: dict[str, Any], entry: AuditEntry
     ) -> None:
         with outbox_errors_in_words():
-            visits = requeue_for(calls, options["reason"], is_bounded=False)
+            visits = requeue_for(
+                calls, options["reason"], is_bounded=False, is_named=bool(options["message_ids"])
+            )
         number = sum(visit.requeued for visit in visits.values())
         entry.details = resolution(options["took_effect"], number)
         self.stdout.write(f"Dead letters requeued: {number:,}.")

@@ -23,10 +23,13 @@ from django_outbox.models import DestinationKind
 from django_outbox.operations import merging, sequences
 from django_outbox.operations.audit import audited
 from django_outbox.operations.dead_letters.deliveries import queue_of
+from django_outbox.operations.pauses import active_pauses
+from django_outbox.operations.pauses.targets import why_ignored
 from django_outbox.operations.stored_consumers import (
     Stored,
     check_pattern_removal,
     check_removal,
+    kept_text,
     older_relays,
     remove,
     remove_patterns,
@@ -110,7 +113,8 @@ class Command(OutboxCommand):
         how.add_argument(
             "--delete-deliveries",
             action="store_true",
-            help="With --remove: also delete the open and dead deliveries, which are then never handled.",
+            help="With --remove: also delete the open and dead deliveries, which are then never handled,"
+            " and the discarded ones that keep a replay from running their messages.",
         )
         parser.add_argument(
             "--dry-run",
@@ -206,8 +210,9 @@ class Command(OutboxCommand):
             self.stdout.write(f"{verb} {' '.join(patterns)} from {name}.")
             return
         check_removal(stored, with_deliveries=with_deliveries)
+        kept = 0 if with_deliveries else stored.standing_discards().count()
         if options["dry_run"]:
-            number = stored.deliveries.count()
+            number = stored.deliveries.count() - kept
         else:
             with (
                 audited("consumers.remove", name) as entry,
@@ -215,7 +220,16 @@ class Command(OutboxCommand):
             ):
                 number = remove(stored, with_deliveries=with_deliveries, progress=progress)
                 entry.count = number
-        self.stdout.write(f"{verb} {name} and its deliveries ({number:,}).")
+        if kept:
+            self.stdout.write(
+                f"{verb} the patterns of {name} and its deliveries that are not needed ({number:,}). {kept_text(kept)}"
+                " To lift the discards now, add --delete-deliveries."
+            )
+        else:
+            self.stdout.write(f"{verb} {name} and its deliveries ({number:,}).")
+        for pause in active_pauses():
+            if pause.name == stored.destination.name and (problem := why_ignored(pause)):
+                self.stdout.write(f"Warning: {problem}")
 
 
 def _flag(option: str) -> str:

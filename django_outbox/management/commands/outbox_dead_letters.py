@@ -10,6 +10,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from math import inf
 from shlex import quote
 from typing import Any, Final
 from uuid import UUID
@@ -43,7 +44,9 @@ from django_outbox.operations.dead_letters.actions import (
     content,
     dead_letters,
     shortfall,
+    unsent_of,
 )
+from django_outbox.operations.dead_letters.inboxes import forgotten_text
 from django_outbox.operations.dead_letters.mover import move_queue, problem_of
 from django_outbox.operations.dead_letters.queues import (
     IN_TABLE,
@@ -53,10 +56,11 @@ from django_outbox.operations.dead_letters.queues import (
     keeps_in_table,
 )
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
+from django_outbox.operations.dead_letters.table import end_handled
 from django_outbox.operations.messages.faults import fault_groups
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.startup.parts import uses_celery
-from django_outbox.transports.dead_letters import DeadLetter, Decision
+from django_outbox.transports.dead_letters import DeadLetter, Decision, Visit
 
 #: How many ids are listed for each reason and topic. ``-v 2`` lists all that were read.
 _NAMED: Final = 3
@@ -134,6 +138,12 @@ class Command(OutboxCommand):
             " do. Requires OUTBOX['CONSUMERS']['DEAD_LETTERS_IN'] = 'table'.",
         )
         parser.add_argument(
+            "--include-forgotten",
+            action="store_true",
+            help="With --requeue: also send the messages that are so old that an inbox may have"
+            " forgotten handling them. Their effects may be repeated.",
+        )
+        parser.add_argument(
             "--dry-run",
             action="store_true",
             help="With --requeue, --discard or --move: show how many dead letters match, without"
@@ -150,6 +160,8 @@ class Command(OutboxCommand):
     @errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
         selection = _selection(options)
+        if options["include_forgotten"] and options["decision"] is not Decision.REQUEUE:
+            raise CommandError("--include-forgotten can only be used with --requeue.")
         names = options["queue"] or ()
         self._has_written, is_main = False, not is_secondary(outbox_alias())
         if options["move"]:
@@ -167,6 +179,8 @@ class Command(OutboxCommand):
         if not is_main and not (names := stores.in_tables(names)):
             self.stdout.write("No such dead letters are stored here.")
             return
+        if stores.table:
+            end_handled(stores.table.alias, inf)
         queues = stores.queues(names)
         of_deliveries = [each for each in queues if each in stores.deliveries.destinations]
         if is_for_deliveries and not (queues := tuple(of_deliveries)):
@@ -179,6 +193,7 @@ class Command(OutboxCommand):
                 "No queues are configured in the settings. Specify one with --queue."
             )
         decision, which = options["decision"], f"{', '.join(queues)}: {described(selection)}"
+        which += ", including forgotten ones" * options["include_forgotten"]
         self._requeued = defaultdict[str, set[UUID]](set)
         visit = partial(self._visit, stores, selection, options)
         if decision is Decision.REQUEUE and of_deliveries:
@@ -277,6 +292,7 @@ class Command(OutboxCommand):
         # A message that is requeued from the table can fail again before the broker's queue is read.
         requeued = self._requeued[queue.removesuffix(ON_BROKER).removesuffix(IN_TABLE)]
         selection = replace(selection, except_ids=frozenset(requeued))
+        include = options["include_forgotten"] or None
         try:
             if decision is Decision.DISCARD and (problem := _ambiguity(store, queue, selection)):
                 return problem
@@ -288,16 +304,20 @@ class Command(OutboxCommand):
                         decision,
                         reason=options["reason"],
                         progress=progress,
+                        include_forgotten=include,
                     )
                 requeued |= visit.requeued_ids
                 done = visit.requeued + visit.discarded
                 entry.count += done
-                entry.skipped += visit.refused.total()
+                entry.skipped += visit.refused.total() + visit.forgotten
                 if done:
                     self._write(f"{_DONE[decision]} {message_count_text(done)} from {queue}.")
+                self._explain_unsent(queue, visit, "Removed", "Skipped")
                 return shortfall(queue, visit)
             is_shown = bool(selection.message_ids) and decision is None
-            found = store.find(queue, selection, with_bodies=is_shown)
+            asks = decision is Decision.REQUEUE and bool(unsent_of(selection, include))
+            asks |= decision is None and not is_shown and stores.is_on_broker(queue)
+            found = store.find(queue, selection, with_bodies=is_shown, asks_inboxes=asks)
         except DeadLettersUnavailable as error:
             return str(error)
         is_delivery = queue in stores.deliveries.destinations
@@ -310,10 +330,27 @@ class Command(OutboxCommand):
                 self._write(lines(_page(queue, letter, facts)))
         elif found.letters:
             if decision is not None:
-                number = "at least " * found.is_cut + message_count_text(found.matching)
+                visit = replace(found.visit, forgotten=0) if include else found.visit
+                changed = found.matching - visit.forgotten - visit.handled
+                number = "at least " * found.is_cut + message_count_text(changed)
                 self._write(f"Would {decision.name.lower()} {number} from {queue}.")
+                self._explain_unsent(queue, visit, "Would remove", "Would skip")
             self._write(lines(_list(found, sys.maxsize if verbosity > 1 else _NAMED, aggregates)))
+            if decision is None and found.visit.handled:
+                self._write(
+                    f"Handled since by all consumers: {found.visit.handled:,}. A requeue only removes those."
+                )
         return shortfall(queue, found.visit)
+
+    def _explain_unsent(self, queue: str, visit: Visit, removed: str, skipped: str) -> None:
+        if visit.handled:
+            number = message_count_text(visit.handled)
+            self._write(f"{removed} {number} from {queue} that all consumers have handled since.")
+        if visit.forgotten:
+            self._write(
+                f"{skipped} {message_count_text(visit.forgotten)} in {queue}."
+                f" {forgotten_text(visit.forgotten)} To accept that, add --include-forgotten."
+            )
 
     def _write(self, text: str) -> None:
         self._has_written = True

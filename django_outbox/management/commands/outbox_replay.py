@@ -15,13 +15,13 @@ from django_outbox.management.arguments import ActionCommand, MessageGroup, outb
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import Status
 from django_outbox.operations.messages.changes import REPLAY, Changed, Progress
-from django_outbox.operations.messages.forgotten import forgotten_among
+from django_outbox.operations.messages.forgotten import Include, skipped_among
 from django_outbox.operations.messages.replay_to_consumer import (
     destination_of,
     forced_consumer,
-    forgotten_by,
     kinds_for,
     replay_to_consumer,
+    skipped_for,
 )
 from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import Selection, every_message
@@ -49,11 +49,23 @@ class Command(ActionCommand):
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)
         parser.add_argument(
-            "--new-consumer",
             "--consumer",
             metavar="NAME",
             default="",
             help="Send only to this consumer or Celery task. The outbox rows are not changed.",
+        )
+        parser.add_argument(
+            "--new-consumer",
+            metavar="NAME",
+            default="",
+            help="Like --consumer, for a consumer that has handled none of the messages. If it belongs"
+            " to another service, it gets old messages too.",
+        )
+        parser.add_argument(
+            "--include-forgotten",
+            action="store_true",
+            help="Also send the messages that are so old that an inbox may have forgotten handling"
+            " them. Their effects may be repeated.",
         )
         parser.add_argument(
             "--force",
@@ -71,6 +83,10 @@ class Command(ActionCommand):
 
     @outbox_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
+        if len({options["consumer"], options["new_consumer"]} - {"", None}) > 1:
+            raise CommandError("--consumer and --new-consumer name different consumers. Give one.")
+        options["include"] = _included(options)
+        options["new_consumer"] = options["new_consumer"] or options["consumer"]
         if options["queue"] and not options["new_consumer"]:
             raise CommandError("--queue can only be used with --new-consumer NAME.")
         if options["force"] and not options["new_consumer"]:
@@ -83,7 +99,7 @@ class Command(ActionCommand):
         which = super().describe(selection, options)
         if name := options["new_consumer"]:
             which += f", only to {name}" + ", forced" * options["force"]
-        return which
+        return which + ", including forgotten ones" * options["include_forgotten"]
 
     def takes(self, selection: Selection, options: dict[str, Any]) -> Q:
         takes = super().takes(selection, options)
@@ -98,20 +114,34 @@ class Command(ActionCommand):
     def apply(self, search: Search, progress: Progress, options: dict[str, Any]) -> Changed:
         name, queue = options["new_consumer"], options["queue"]
         if not name:
-            return super().apply(search, progress, options)
+            return REPLAY.apply(search, progress=progress, include=options["include"])
         sent = replay_to_consumer(
-            search, name, queue=queue, force=options["force"], progress=progress
+            search,
+            name,
+            queue=queue,
+            force=options["force"],
+            include=options["include"],
+            progress=progress,
         )
         self._say_not_taken(sent.not_taken, name)
-        return Changed(sent.sent, forgotten=sent.forgotten)
+        return Changed(sent.sent, forgotten=sent.forgotten, discarded=sent.discarded)
 
-    def forgotten(self, ids: list[int], options: dict[str, Any]) -> set[int]:
-        name, queue, found = options["new_consumer"], options["queue"], set[int]()
-        for chunk in () if options["force"] else chunks(ids):
+    def skipped(self, ids: list[int], options: dict[str, Any]) -> tuple[set[int], set[int]]:
+        name, queue, include = options["new_consumer"], options["queue"], options["include"]
+        forgotten, discarded = set[int](), set[int]()
+        for chunk in chunks(ids):
             rows = every_message().filter(id__in=chunk)
-            skipped = forgotten_by(name, queue, rows) if name else forgotten_among(rows).ids
-            found.update(rows.filter(message_id__in=skipped).values_list("id", flat=True))
-        return found
+            if name:
+                with destination_of(name, queue) as destination:
+                    topics = set(rows.values_list("topic", flat=True))
+                    rows = rows.filter(topic__in=list(filter(destination.takes, topics)))
+            found = (
+                skipped_for(name, queue, rows, include) if name else skipped_among(rows, include)
+            )
+            pks = rows.values_list("id", flat=True)
+            forgotten.update(pks.filter(message_id__in=found.forgotten))
+            discarded.update(pks.filter(message_id__in=found.discarded))
+        return forgotten, discarded
 
     def groups(
         self, found: Counter[MessageGroup], options: dict[str, Any]
@@ -135,3 +165,9 @@ class Command(ActionCommand):
     def _say_not_taken(self, number: int, name: str) -> None:
         if number:
             self.stderr.write(f"Skipped {number:,} with topics that {name!r} does not handle.")
+
+
+def _included(options: dict[str, Any]) -> Include:
+    if options["include_forgotten"] or options["force"]:
+        return Include.ALL
+    return Include.UNSEEN if options["message_ids"] or options["new_consumer"] else Include.NONE

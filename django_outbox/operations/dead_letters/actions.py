@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import UTC, datetime
 from time import monotonic
 from typing import Any, Final, Protocol
 from uuid import UUID
@@ -24,6 +24,8 @@ from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable
 from django_outbox.messages import Message, json_fault
 from django_outbox.operations.audit_trail import note_changes
+from django_outbox.operations.dead_letters.inboxes import Inboxes
+from django_outbox.operations.inbox_retention import Memory
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.publishers.registry import configured_brokers
 from django_outbox.transports.dead_letters import (
@@ -110,11 +112,19 @@ class SearchableStore(Protocol):
     def count(self, queues: Sequence[str]) -> dict[str, int | None]:
         """Return the number of dead letters in each queue, or None if it is unknown."""
 
-    def find(self, queue: str, selection: Selection, *, with_bodies: bool = False) -> FoundLetters:
+    def find(
+        self,
+        queue: str,
+        selection: Selection,
+        *,
+        with_bodies: bool = False,
+        asks_inboxes: bool = False,
+    ) -> FoundLetters:
         """Return the first dead letters in the queue that match the selection.
 
         The result also says how many dead letters were inspected and how many of those match. The
-        bodies are empty unless ``with_bodies`` is set.
+        bodies are empty unless ``with_bodies`` is set. With ``asks_inboxes``, the result's ``visit``
+        counts the matches that a requeue would not send, as ``forgotten`` and ``handled``.
         """
 
     def change(
@@ -126,6 +136,7 @@ class SearchableStore(Protocol):
         reason: str = "",
         progress: Callable[[int], object] = ...,
         seconds: float | None = None,
+        include_forgotten: bool | None = None,
     ) -> Visit:
         """Requeue or discard the matching dead letters, as ``decision`` says, and return the
         counts.
@@ -133,6 +144,9 @@ class SearchableStore(Protocol):
         ``reason`` is logged, so it must not contain personal data. ``progress`` is called with the
         number of dead letters inspected so far. ``seconds`` is a time limit, which some stores
         ignore. If it ends the work early, the result's ``seen`` is less than its ``total``.
+
+        A requeue skips the dead letters that an inbox may have forgotten, unless ``include_forgotten``
+        is true. By default, it is true if the selection names message ids.
         """
 
 
@@ -152,6 +166,9 @@ class BrokerQueues:
     def _own(self, queue: str) -> str:
         return queue.removesuffix(self._suffix)
 
+    def _inboxes(self, queue: str) -> Inboxes:
+        return Inboxes(self._own(queue), datetime.now(UTC))  # The database may be down.
+
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
         """Return the dead-letter queues of the named queues, or of all queues if none are named."""
         return tuple(each + self._suffix for each in self._store.queues([*map(self._own, names)]))
@@ -161,20 +178,30 @@ class BrokerQueues:
         numbers = self._store.count([*map(self._own, queues)])
         return {queue: numbers[self._own(queue)] for queue in queues}
 
-    def find(self, queue: str, selection: Selection, *, with_bodies: bool = False) -> FoundLetters:
+    def find(
+        self,
+        queue: str,
+        selection: Selection,
+        *,
+        with_bodies: bool = False,
+        asks_inboxes: bool = False,
+    ) -> FoundLetters:
         """Return the dead letters in the queue that match the selection.
 
         Only the first ``SHOWN`` dead letters are inspected, unless the selection names message ids.
         """
         letters: list[DeadLetter] = []
+        inboxes, answers = self._inboxes(queue), Counter[Memory]()
 
         def note(letter: DeadLetter) -> Decision:
             if selection.selects(letter):
                 letters.append(letter if with_bodies else replace(letter, body=b""))
+                answers.update(inboxes.recall([letter]) if asks_inboxes else ())
             return Decision.KEEP
 
         most = self._reach if selection.message_ids else SHOWN
         visit = self._store.visit(self._own(queue), note, most)
+        visit.forgotten, visit.handled = answers[Memory.FORGOTTEN], answers[Memory.HANDLED]
         numbers = Counter((each.topic, each.reason) for each in letters)
         latest = {(each.topic, each.reason): each.given_up_at for each in letters}
         groups = tuple(
@@ -192,6 +219,7 @@ class BrokerQueues:
         reason: str = "",
         progress: Callable[[int], object] = lambda seen: None,
         seconds: float | None = None,
+        include_forgotten: bool | None = None,
     ) -> Visit:
         """Requeue or discard the matching dead letters, as ``decision`` says, and return the counts.
 
@@ -199,6 +227,8 @@ class BrokerQueues:
         ``seconds`` is ignored.
         """
         seen, decided = 0, list[tuple[UUID, str]]()
+        inboxes, skipped = self._inboxes(queue), Counter[Memory]()
+        unsent = unsent_of(selection, include_forgotten) if decision is Decision.REQUEUE else ()
 
         def decide(letter: DeadLetter) -> Decision:
             nonlocal seen
@@ -206,6 +236,9 @@ class BrokerQueues:
             progress(seen)
             if not selection.selects(letter):
                 return Decision.KEEP
+            if unsent and (memory := inboxes.recall([letter])[0]) in unsent:
+                skipped[memory] += 1
+                return Decision.DISCARD if memory is Memory.HANDLED else Decision.KEEP
             decided.append((letter.id, queue))
             if not selection.message_ids:
                 return decision
@@ -227,12 +260,22 @@ class BrokerQueues:
             return decision
 
         visit = self._store.visit(self._own(queue), decide, self._reach)
+        visit.forgotten = skipped[Memory.FORGOTTEN]
+        if decision is Decision.REQUEUE:
+            visit.handled, visit.discarded = visit.discarded, 0
         log_change(queue, visit, reason)
         # A broker does not say which dead letters it has refused, and works without the database.
         if visit.requeued + visit.discarded == len(decided):
             with suppress(DatabaseError):
                 note_changes(decision.name.lower(), decided)
         return visit
+
+
+def unsent_of(selection: Selection, include_forgotten: bool | None) -> tuple[Memory, ...]:
+    """Return the answers of the inboxes for which a requeue does not send a dead letter."""
+    if include_forgotten is None and selection.message_ids:
+        return ()
+    return (Memory.HANDLED,) if include_forgotten else (Memory.HANDLED, Memory.FORGOTTEN)
 
 
 # What the two kinds of dead letter in the database have in common.

@@ -18,6 +18,7 @@ from django_outbox.exceptions import OutboxError
 from django_outbox.models import ExternalCall, StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import SearchableStore
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
+from django_outbox.operations.dead_letters.inboxes import forgotten_text
 from django_outbox.operations.dead_letters.queues import IN_TABLE, ON_BROKER, dead_letter_queues
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.dead_letters.table import DeadLetterTable, redis_queues
@@ -37,17 +38,19 @@ def requeue_for(
     *,
     is_bounded: bool = True,
     with_brokers: bool = True,
+    is_named: bool = False,
 ) -> dict[str, Visit]:
     """Requeue the dead letters of the messages for which these external requests were made.
 
     Only the dead-letter queues of the consumer that made a request are searched. If ``is_bounded``
     is true, only the first ``REACH`` dead letters of a broker's queue are read. If ``with_brokers``
-    is false, none are.
+    is false, none are. Dead letters that an inbox may have forgotten are refused, unless ``is_named``
+    says that the operator has given their ids.
 
     Return a ``Visit`` with the counts for each queue name. If a broker is unreachable, the error is
     in ``Visit.interruption`` and is not raised.
     """
-    requeue = partial(_requeue, reason=reason, is_bounded=is_bounded)
+    requeue = partial(_requeue, reason=reason, is_bounded=is_bounded, is_named=is_named)
     listed = listed_aliases()
     if not listed:
         return requeue(calls, with_brokers=with_brokers)
@@ -65,7 +68,12 @@ def requeue_for(
 
 
 def _requeue(
-    calls: Sequence[ExternalCall], *, reason: str, is_bounded: bool, with_brokers: bool
+    calls: Sequence[ExternalCall],
+    *,
+    reason: str,
+    is_bounded: bool,
+    with_brokers: bool,
+    is_named: bool,
 ) -> dict[str, Visit]:
     stores = AllDeadLetters(needs_database=True, is_bounded=is_bounded, with_brokers=with_brokers)
     wanted: defaultdict[str, set[UUID]] = defaultdict(set)
@@ -79,7 +87,16 @@ def _requeue(
         try:
             if ids := tuple(_message_ids(wanted[queue], store, queue)):
                 selection = Selection(message_ids=ids)
-                visits[queue] = store.change(queue, selection, Decision.REQUEUE, reason=reason)
+                visits[queue] = visit = store.change(
+                    queue,
+                    selection,
+                    Decision.REQUEUE,
+                    reason=reason,
+                    include_forgotten=None if is_named else False,
+                )
+                if visit.forgotten:
+                    advice = "To accept that, use outbox_dead_letters --requeue --include-forgotten"
+                    visit.refused[f"{forgotten_text(visit.forgotten)} {advice}"] = visit.forgotten
         except OutboxError as error:
             visits[queue] = Visit(total=0, interruption=str(error))
     return visits

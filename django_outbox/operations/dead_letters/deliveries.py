@@ -72,7 +72,14 @@ class DeadDeliveries:
         numbers = dict(dead.values_list("destination_id").annotate(Count("id")))
         return {queue: numbers.get(self.destinations[queue], 0) for queue in queues}
 
-    def find(self, queue: str, selection: Selection, *, with_bodies: bool = False) -> FoundLetters:
+    def find(
+        self,
+        queue: str,
+        selection: Selection,
+        *,
+        with_bodies: bool = False,
+        asks_inboxes: bool = False,
+    ) -> FoundLetters:
         """Return one page of the matching dead deliveries, and count all of them by topic and reason."""
         matching = self.matching(queue, selection)
         rows, next_after = page_of(matching, selection)
@@ -101,12 +108,13 @@ class DeadDeliveries:
         reason: str = "",
         progress: Callable[[int], object] = lambda seen: None,
         seconds: float | None = None,
+        include_forgotten: bool | None = None,
     ) -> Visit:
         """Requeue or discard the matching dead deliveries, oldest first, and return the counts.
 
         They are changed in chunks, each in its own transaction. After each chunk, ``progress`` is
         called with the number of deliveries read so far. No further chunk starts once ``seconds``
-        have passed.
+        have passed. None is skipped as forgotten, because a dead delivery has not been handled.
         """
         visit, dead = (
             Visit(total=0, last=selection.after),

@@ -37,6 +37,7 @@ from django_outbox.logs.text import printable, storable_text
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import read
 from django_outbox.operations.dead_letters.content import content_of
+from django_outbox.operations.dead_letters.inboxes import message_in
 from django_outbox.operations.dead_letters.own_transports import dead_letter_queue_of, raw_letter
 from django_outbox.operations.dead_letters.queues import (
     ON_REDIS,
@@ -45,6 +46,8 @@ from django_outbox.operations.dead_letters.queues import (
     keeps_in_table,
     own_stores,
 )
+from django_outbox.operations.dead_letters.table import end_handled
+from django_outbox.operations.inbox_retention import is_old, returnable_letters
 from django_outbox.publishers.registry import all_brokers
 from django_outbox.runtime.threads import start_thread
 from django_outbox.tenants import TENANT_HEADER, tenant_of
@@ -68,6 +71,8 @@ logger = get_logger("django_outbox.operations.dead_letters")
 
 #: Seconds between two looks at the dead-letter queues.
 INTERVAL: Final = 3.0
+#: Seconds between two searches for stored dead letters that have been handled since.
+_ENDING_INTERVAL: Final = 30.0
 #: Seconds for which a queue is left alone after some of its dead letters could not be stored.
 _AFTER_FAILURE: Final = 30.0
 #: The size in bytes of the largest message that is moved, and of the messages in one INSERT. Encoding
@@ -159,7 +164,13 @@ class DeadLetterMover:
                 for alias, broker in brokers.items()
                 if (monitor := broker.monitor(())) is not None
             }
+            ended_at = monotonic()
             while not stop.is_set:
+                if monotonic() > ended_at + _ENDING_INTERVAL:
+                    with suppress(Exception):  # It must not stop the moving. A list raises it too.
+                        end_handled(outbox_alias())
+                    _release_connections()
+                    ended_at = monotonic()
                 empty = {key for each in monitors.items() for key in self._empty(*each)}
                 moved = self._move(stop, skip=empty)
                 # Even a busy mover pauses, so that other readers get the queue's lock.
@@ -347,6 +358,12 @@ def _store(alias: str, queue: DeadLetterQueue, taken: Sequence[TakenLetter]) -> 
     by_print = {sha256(prefix + each.identity).hexdigest(): each for each in taken}
     rows = {key: _row(alias, queue, each, key, now) for key, each in by_print.items()}
     stored = StoredDeadLetter.objects.using(alias)
+    if late := [row for row in rows.values() if not row.protects_inbox]:
+        # If a requeued message fails again, its earlier row has protected the inbox until now.
+        earlier = returnable_letters(alias).filter(message_id__in=[row.message_id for row in late])
+        protected = set(earlier.filter(protects_inbox=True).values_list("message_id", flat=True))
+        for row in late:
+            row.protects_inbox = row.message_id in protected
 
     def write() -> None:
         with database.durable():
@@ -376,6 +393,7 @@ def _row(
     # The time comes from a header, which can hold a year that no database accepts.
     at = letter.given_up_at
     is_plausible = at is not None and datetime(1971, 1, 1, tzinfo=UTC) < at
+    message = message_in(letter)
     return StoredDeadLetter(
         fingerprint=fingerprint,
         queue=queue.key,
@@ -387,4 +405,5 @@ def _row(
         content=content_of(taken.raw, fingerprint),
         dead_at=as_parameter(min(at, now) if at and is_plausible else now, connection),
         changed_at=as_parameter(now, connection),
+        protects_inbox=message.id == letter.id and not is_old(message, now),
     )

@@ -53,6 +53,11 @@ def own_stores() -> dict[str, OwnStore]:
     return {alias: OwnStore(each) for alias, each in found if isinstance(each, Requeueable)}
 
 
+def uses_table() -> bool:
+    """Return whether any broker or transport stores its dead letters in the table."""
+    return keeps_in_table() or bool(own_stores())
+
+
 def dead_letter_queues(stored: Iterable[str] = ()) -> dict[str, DeadLetterQueue]:
     """Return a dict of the known dead-letter queues, without connecting to a broker.
 

@@ -16,7 +16,11 @@ from django_outbox.operations.dead_letters.actions import (
     dead_letters,
 )
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
-from django_outbox.operations.dead_letters.queues import ON_BROKER, keeps_in_table, own_stores
+from django_outbox.operations.dead_letters.queues import (
+    ON_BROKER,
+    keeps_in_table,
+    uses_table,
+)
 from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.publishers.registry import all_brokers
 
@@ -47,7 +51,7 @@ class AllDeadLetters:
         if delivers or needs_database or outbox_settings().celery.app:
             self.deliveries = DeadDeliveries.stored_in(outbox_alias())
             self._tables.append(self.deliveries)
-        if needs_database or keeps_in_table() or own_stores():
+        if needs_database or uses_table():
             self.table = DeadLetterTable(outbox_alias())
             self._tables.append(self.table)
         self._in_tables = {queue: store for store in self._tables for queue in store.queues()}

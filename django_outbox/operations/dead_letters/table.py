@@ -9,9 +9,12 @@ from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
+from math import inf
+from time import monotonic
 from typing import Final, NoReturn
 from uuid import UUID
 
+from django.db import Error as DatabaseError
 from django.db import connections
 from django.db.models import Count, Max, Min, Q, QuerySet
 
@@ -20,7 +23,7 @@ from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, rea
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.encryption.tenancy import configured
-from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage
+from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.operations.audit_trail import note_changes
 from django_outbox.operations.dead_letters.actions import (
@@ -31,8 +34,10 @@ from django_outbox.operations.dead_letters.actions import (
     log_change,
     page_of,
     read,
+    unsent_of,
 )
 from django_outbox.operations.dead_letters.content import raw_in
+from django_outbox.operations.dead_letters.inboxes import Inboxes
 from django_outbox.operations.dead_letters.queues import (
     IN_TABLE,
     ON_REDIS,
@@ -40,8 +45,9 @@ from django_outbox.operations.dead_letters.queues import (
     keeps_in_table,
     own_stores,
 )
+from django_outbox.operations.inbox_retention import Memory
 from django_outbox.operations.messages.selection import Selection
-from django_outbox.tenants import TenantRefused, bound_to_outbox, refuse_misplaced
+from django_outbox.tenants import TenantRefused, bound_to_outbox, current_tenant, refuse_misplaced
 from django_outbox.transports.dead_letters import (
     DeadLetter,
     Decision,
@@ -53,6 +59,10 @@ from django_outbox.transports.dead_letters import (
 
 #: The number of dead letters that are requeued or discarded in one step.
 STEP: Final = 200
+#: The seconds for which a page, a pruner or a consumer process looks for handled dead letters at a time.
+_GLANCE: Final = 0.5
+#: The id after which such a search continues, by database, tenant and queue.
+_positions: dict[tuple[str, str | None, str], int] = {}
 
 
 class DeadLetterTable:
@@ -99,7 +109,14 @@ class DeadLetterTable:
         """Return the number of dead letters in each queue."""
         return {queue: self.matching(queue, Selection()).count() for queue in queues}
 
-    def find(self, queue: str, selection: Selection, *, with_bodies: bool = False) -> FoundLetters:
+    def find(
+        self,
+        queue: str,
+        selection: Selection,
+        *,
+        with_bodies: bool = False,
+        asks_inboxes: bool = False,
+    ) -> FoundLetters:
         """Return one page of the queue's dead letters that match the selection, with summary counts.
 
         The counts cover the matches on all pages. They are grouped once by cause, and once by the
@@ -112,10 +129,16 @@ class DeadLetterTable:
         by_cause = list(matching.values_list("cause").annotate(Count("id"), Max("changed_at")))
         causes = Counter({cause: number for cause, number, _ in by_cause})
         total = causes.total()
+        visit = Visit(total, seen=total)
+        if asks_inboxes:
+            inboxes = self._inboxes(queue)
+            for part in _parts(matching):
+                answers = self._recall(queue, inboxes, self._whole(inboxes.maybe_forgotten(part)))
+                visit.forgotten += len(answers[Memory.FORGOTTEN])
         return FoundLetters(
             queue,
             tuple(self._with_body(queue, row) if with_bodies else _letter(row) for row in rows),
-            Visit(total, seen=total),
+            visit,
             groups=groups_of(matching, error="reason", dead_at="dead_at"),
             matching=total,
             causes=tuple(causes.most_common(GROUPS)),
@@ -140,6 +163,7 @@ class DeadLetterTable:
         reason: str = "",
         progress: Callable[[int], object] = lambda seen: None,
         seconds: float | None = None,
+        include_forgotten: bool | None = None,
     ) -> Visit:
         """Requeue or discard the queue's dead letters that match the selection, oldest first.
 
@@ -151,12 +175,18 @@ class DeadLetterTable:
         newest = rows.order_by("-id").values_list("id", flat=True).first() or 0
         matching = self.matching(queue, selection).filter(id__lte=newest)
         visit = Visit(total=0, last=selection.after)
+        inboxes, unsent = self._inboxes(queue), unsent_of(selection, include_forgotten)
         with ExitStack() as stack:
             send: SendBack | None = None
             for ids in chunks_of(matching, STEP, visit, seconds):
                 step = rows.filter(id__in=ids, status=DeadLetterStatus.DEAD)
                 if decision is Decision.REQUEUE:
                     send = send or stack.enter_context(self._returning(queue))
+                    answers = self._recall(queue, inboxes, list(step) if unsent else [])
+                    visit.handled += self._end(answers[Memory.HANDLED])
+                    if Memory.FORGOTTEN in unsent:
+                        visit.forgotten += len(answers[Memory.FORGOTTEN])
+                        step = step.exclude(id__in=answers[Memory.FORGOTTEN])
                     self._requeue(queue, step, send, visit)
                 elif decision is Decision.DISCARD:
                     named = step.values_list("message_id", flat=True)
@@ -165,6 +195,26 @@ class DeadLetterTable:
                 progress(visit.seen)
         log_change(queue, visit, reason)
         return visit
+
+    def end_handled(self, seconds: float = inf) -> None:
+        """Give the status ``handled`` to the dead letters whose message all of their consumers have handled.
+
+        After ``seconds``, only one more chunk of each queue is read. The next call with a time limit
+        continues from there.
+        """
+        ends = monotonic() + seconds
+        hook = configured()
+        # In a shared table, only the content says in which tenant's inbox to look.
+        is_mixed = hook is not None and hook.is_shared(StoredDeadLetter)
+        for queue in self._configured:
+            inboxes, key = self._inboxes(queue), (self.alias, current_tenant(), queue)
+            after = _positions.pop(key, 0) if seconds < inf else 0
+            for part in _parts(self.matching(queue, Selection()), after):
+                rows = self._whole(part if is_mixed else inboxes.maybe_handled(part))
+                self._end(self._recall(queue, inboxes, rows)[Memory.HANDLED])
+                if len(part) == STEP and monotonic() > ends:
+                    _positions[key] = part[-1].id
+                    break
 
     def matching(self, queue: str, selection: Selection) -> QuerySet[StoredDeadLetter]:
         """Return the queue's stored dead letters that match the selection and have the status
@@ -223,6 +273,32 @@ class DeadLetterTable:
         others = [row.id for row in rows if self._with_body(queue, row).task not in names]
         is_in_reason = Q(reason__regex=f"^({'|'.join(map(re.escape, names))}): ")
         return is_in_reason | (Q(topic__in=names) & ~Q(id__in=others))
+
+    def _inboxes(self, queue: str) -> Inboxes:
+        return Inboxes(self._keys[queue], read_clock(self.alias))
+
+    def _dead(self, ids: list[int]) -> QuerySet[StoredDeadLetter]:
+        rows = StoredDeadLetter.objects.using(self.alias)
+        return rows.filter(id__in=ids, status=DeadLetterStatus.DEAD)
+
+    def _whole(self, rows: Sequence[StoredDeadLetter]) -> list[StoredDeadLetter]:
+        """Load those of the rows that are still dead with their content."""
+        return list(self._dead([row.id for row in rows])) if rows else []
+
+    def _end(self, ids: list[int]) -> int:
+        return self._mark(self._dead(ids), DeadLetterStatus.HANDLED) if ids else 0
+
+    def _recall(
+        self, queue: str, inboxes: Inboxes, rows: Sequence[StoredDeadLetter]
+    ) -> defaultdict[Memory, list[int]]:
+        """Group the ids of the rows by what their inboxes say. Unreadable rows are left out."""
+        __traceback_hide__ = True
+        letters = [it for row in rows if (it := self._with_body(queue, row)).headers or it.body]
+        answers = inboxes.recall(letters, {row.id for row in rows if row.protects_inbox})
+        found = defaultdict[Memory, list[int]](list)
+        for letter, memory in zip(letters, answers, strict=True):
+            found[memory].append(letter.row_id)
+        return found
 
     def _belongs(self, shown: str, name: str) -> bool:
         queue = self._configured.get(shown)
@@ -291,6 +367,22 @@ class DeadLetterTable:
         return rows.update(status=status, content=None, changed_at=now)
 
 
+def end_handled(alias: str, seconds: float = _GLANCE) -> None:
+    """Call ``DeadLetterTable.end_handled()`` if this database has dead letters and allows it."""
+    # The caller reports an outage or wrong settings itself, and a list must work on a read-only server.
+    with suppress(DatabaseError, OutboxError, ImportError):
+        if has_table(StoredDeadLetter, alias) and any(stored_queues(alias)):
+            DeadLetterTable(alias).end_handled(seconds)
+
+
+def _parts(rows: QuerySet[StoredDeadLetter], after: int = 0) -> Iterator[list[StoredDeadLetter]]:
+    """Yield the rows after this id in chunks, without their content."""
+    rows = rows.only("message_id", "topic", "reason", "protects_inbox").order_by("id")
+    while part := list(rows.filter(id__gt=after)[:STEP]):
+        yield part
+        after = part[-1].id
+
+
 def redis_queues(alias: str) -> set[str]:
     """Return the ``alias:name`` of each queue of Celery tasks on Redis that has rows in the table.
 
@@ -321,9 +413,12 @@ def expired(status: DeadLetterStatus, alias: str) -> QuerySet[StoredDeadLetter] 
         DeadLetterStatus.DEAD: retention.dead,
         DeadLetterStatus.REQUEUED: retention.published,
         DeadLetterStatus.DISCARDED: retention.discarded,
+        DeadLetterStatus.HANDLED: retention.published,
     }[status]
     if age is None or not has_table(StoredDeadLetter, alias):
         return None
+    if status is DeadLetterStatus.REQUEUED:  # It protects the inbox rows of its message.
+        age = max(age, retention.processed or age)
     rows = StoredDeadLetter.objects.using(alias).filter(status=status)
     return rows.filter(changed_at__lt=DatabaseNow() - age).order_by("changed_at")
 

@@ -25,7 +25,7 @@ def paused(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         PauseKind.CONSUMER: _("The consumer '%(name)s' has been paused for %(time)s."),
         PauseKind.QUEUE: _("The queue '%(name)s' has been paused for %(time)s."),
     }
-    for each in stats.pauses:
+    for each in (it for it in stats.pauses if not it.problem):
         words = {"name": each.name, "time": in_words(stats.taken_at - each.paused_at)}
         advice = _("Its messages wait until somebody resumes it. None are lost.")
         if each.ends_at is not None:
@@ -36,6 +36,12 @@ def paused(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 def pause_ignored(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report the running processes that do not obey a pause."""
+    for seen in stats.pauses:
+        if seen.problem:
+            summary = _("The consumer '%s' does not obey its pause.") % seen.name
+            yield Diagnosis(
+                "pause_ignored", Level.WARNING, seen.name, summary, seen.problem, _button()
+            )
     older = [each.name for each in stats.relays_alive if "pauses" not in each.features]
     if older and any(each.topics for each in stats.pauses):
         yield Diagnosis(

@@ -20,7 +20,7 @@ from django_outbox.deliveries.replay import clear_for_replay
 from django_outbox.messages.routing import CELERY_TASKS, EVENT_KINDS, INCOMING_WEBHOOKS, MAIL, Kind
 from django_outbox.models import OutboxMessageQuerySet, Status
 from django_outbox.operations.audit_trail import note_changes
-from django_outbox.operations.messages.forgotten import Forgotten, forgotten_among
+from django_outbox.operations.messages.forgotten import Include, Skipped, skipped_among
 from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.task_names import is_call
@@ -50,6 +50,8 @@ class Changed:
 
     They are still delivered to the consumers that have failed on them or were added later.
     """
+    discarded: int = 0
+    """The number of messages that a replay skipped because it would have got around their discard."""
 
 
 #: A callback that is called inside each chunk's transaction. If it raises an exception, the chunk is undone.
@@ -201,44 +203,52 @@ class Action:
         chunk: int = CHUNK,
         progress: Progress | None = None,
         record: Record | None = None,
+        include: Include = Include.NONE,
     ) -> Changed:
         """Requeue, discard or replay the messages, with one transaction per chunk, and return the counts.
 
         ``reason`` is stored only by a discard. ``record`` is called with each chunk's counts inside
         its transaction, and ``progress`` after it with the number of messages inspected so far.
         Locks are held only briefly, and an interruption does not undo completed chunks. If the
-        database aborts a transaction, the chunk is retried.
+        database aborts a transaction, the chunk is retried. ``include`` says which old messages a
+        replay sends although an inbox may have forgotten them.
         """
-        changed = in_flight = forgotten = seen = 0
+        changed = in_flight = forgotten = discarded = seen = 0
         database = database_for(every_message().db)
 
-        def change(ids: list[int], skipped: set[UUID]) -> Changed:
-            rows = every_message().filter(id__in=ids).exclude(message_id__in=skipped)
+        def change(ids: list[int], skipped: Skipped) -> Changed:
+            rows = every_message().filter(id__in=ids).exclude(message_id__in=skipped.ids)
             # Do not run at the same time as a claim. If a claim skipped these locked rows and this
             # transaction then rolled back, they would be published after their successors.
             with database.transaction_between_claims():
                 # Not count(): django-mongodb-backend 6 counts with a stage that transactions refuse.
                 counts = self.change(rows, reason), len(rows.in_flight().values_list("id"))
-                others = max(len(ids) - sum(counts) - len(skipped), 0)
-                done = Changed(*counts, others, len(skipped))
+                others = max(len(ids) - sum(counts) - len(skipped.ids), 0)
+                done = Changed(*counts, others, len(skipped.forgotten), len(skipped.discarded))
                 if record is not None:
                     record(done)
                 return done
 
         for ids in id_chunks(messages, chunk):
             rows = every_message().filter(id__in=ids)
-            old = forgotten_among(rows) if self.relies_on_inbox else Forgotten()
-            done = database.retrying(partial(change, ids, old.ids))
-            old.deliver_owed(database.alias)
+            skipped = (
+                skipped_among(rows.filter(self.takes), include)
+                if self.relies_on_inbox
+                else Skipped()
+            )
+            done = database.retrying(partial(change, ids, skipped))
+            skipped.deliver_owed(database.alias)
             changed += done.changed
             in_flight += done.in_flight
             forgotten += done.forgotten
+            discarded += done.discarded
             seen += len(ids)
             if progress is not None:
                 progress(seen)
         if changed:
             database.wake_relays()
-        return Changed(changed, in_flight, seen - changed - in_flight - forgotten, forgotten)
+        others = seen - changed - in_flight - forgotten - discarded
+        return Changed(changed, in_flight, others, forgotten, discarded)
 
 
 REQUEUE = Action(

@@ -42,6 +42,8 @@ class Failure(NamedTuple):
     progress: Progress
     name: str
     error: str
+    is_in_table: bool = False
+    """Whether it has a row in the table of dead letters."""
 
 
 def failures_among(messages: Iterable[OutboxMessage]) -> dict[UUID, list[Failure]]:
@@ -85,7 +87,10 @@ def _on_brokers(ids: Collection[UUID]) -> Iterator[tuple[UUID, Failure]]:
         for each in letters.defer("content"):
             moved.add(each.message_id)
             if each.status == DeadLetterStatus.DEAD:
-                yield each.message_id, Failure(Progress.DEAD, each.original_queue, each.reason)
+                yield (
+                    each.message_id,
+                    Failure(Progress.DEAD, each.original_queue, each.reason, is_in_table=True),
+                )
     alias = alias_for(ProcessedMessage)
     if not has_table(StoredFailure, alias):
         return

@@ -1,24 +1,26 @@
-"""Keep a replay from repeating effects whose inbox rows may have been deleted.
+"""Keep a replay from repeating an effect that an inbox may have forgotten, and from undoing a discard.
 
-Pruning keeps an inbox row while it finds the row's message in the outbox. But releases up to 0.5.0 did not,
-a cache does not, and some inbox rows have another id than their message. So for a message that is older than
-the inbox's retention period, a missing row does not prove that the consumer has yet to handle it.
+A broker sends a message to all of its consumers or to none. So if it must not reach one of them, the
+replay skips it, and only renews the deliveries for which that is safe.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
-from functools import cache, partial
+from enum import Enum, auto
+from functools import cache
 from uuid import UUID
 
-from django_outbox.causes import Cause
+from django.db.models import Q, QuerySet
+from django.utils.translation import ngettext
+
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import remembered
 from django_outbox.consumers.registry import Consumer, consumer_named, consumers_for, is_registered
-from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.clock import DatabaseNow, as_utc, read_clock
 from django_outbox.deliveries.destinations import (
     database_publishers,
     has_deliveries,
@@ -31,101 +33,230 @@ from django_outbox.models import (
     Delivery,
     DeliveryStatus,
     Destination,
+    DestinationKind,
     OutboxMessage,
     OutboxMessageQuerySet,
 )
+from django_outbox.operations.inbox_retention import Memory, recall
 from django_outbox.operations.messages.loading import in_parts
+from django_outbox.operations.receivers import (
+    bypasses_deliveries,
+    called_tasks,
+    outward_publishers,
+    publishers_of,
+)
+from django_outbox.recovery.rules import Verb, may
+
+
+class Include(Enum):
+    """Which of the messages that an inbox may have forgotten a replay sends anyway."""
+
+    NONE = auto()
+    UNSEEN = auto()
+    """Those that only another service may have forgotten. The operator has named them, or a new consumer."""
+    ALL = auto()
 
 
 @dataclass(slots=True)
-class Forgotten:
-    """The old messages that a consumer may have handled, although its inbox does not record them."""
+class Skipped:
+    """The ids of the messages that a replay must not publish again."""
 
-    ids: set[UUID] = field(default_factory=set)
-    owed: dict[int, list[int]] = field(default_factory=lambda: defaultdict(list))
-    """For each destination that has failed on some of them or was added later, their primary keys."""
+    forgotten: set[UUID] = field(default_factory=set)
+    """Old messages that a consumer may have handled, although no inbox is known to record them."""
+    discarded: set[UUID] = field(default_factory=set)
+    """Messages that would reach a consumer for which they were discarded."""
+    owed: dict[int, list[UUID]] = field(default_factory=lambda: defaultdict(list))
+    """Those that each destination has failed on, or that were published before it was added."""
+
+    @property
+    def ids(self) -> set[UUID]:
+        """All skipped messages."""
+        return self.forgotten | self.discarded
 
     def deliver_owed(self, using: str) -> None:
         """Replay the messages to those destinations, for which no effect can be repeated."""
-        for destination_id, pks in self.owed.items():
-            for messages in in_parts(OutboxMessage.objects.using(using).filter(pk__in=pks)):
+        for destination_id, ids in self.owed.items():
+            for messages in in_parts(OutboxMessage.objects.using(using).filter(message_id__in=ids)):
                 deliver_again(messages, destination_id, using)
 
 
-def forgotten_among(rows: OutboxMessageQuerySet, only: Consumer | None = None) -> Forgotten:
-    """Find the forgotten messages in one chunk of the outbox, for all known consumers or for ``only``."""
-    found, age = Forgotten(), outbox_settings().retention.processed
-    if age is None:
-        return found
-    old = rows.published().filter(created_at__lt=DatabaseNow() - age)
-    facts = {row[0]: row[1:] for row in old.values_list("message_id", "pk", "published_at")}
-    if not facts:
-        return found
-    history = _History(list(facts), rows.db)
-    receivers = cache(partial(history.receivers_of, only=only))
-    for messages in in_parts(old):
-        unproven: dict[Consumer, list[Message]] = defaultdict(list)
-        owed: list[tuple[Destination, UUID]] = []
-        for message in messages:
-            if message.id not in facts:
-                continue  # It has only just become old.
-            for consumer in receivers(message.topic):
-                stored, published_at = history.stored.get(consumer.name), facts[message.id][1]
-                if history.may_have_handled(stored, message.id, published_at):
+def forgotten_text(number: int) -> str:
+    """Return the number of messages that a replay skips because of their age, with the reason."""
+    text = ngettext(
+        "%d message older than OUTBOX['RETENTION']['processed']. A consumer here or in another service"
+        " may have handled it although its inbox has no record, and would repeat the effect. Consumers"
+        " on the database transport that failed on it or were added later are not skipped.",
+        "%d messages older than OUTBOX['RETENTION']['processed']. A consumer here or in another service"
+        " may have handled them although its inbox has no record, and would repeat the effects. Consumers"
+        " on the database transport that failed on them or were added later are not skipped.",
+        number,
+    )
+    return text % number
+
+
+def discarded_text(number: int) -> str:
+    """Return the number of messages that a replay skips because of a discard, and what to do about it."""
+    text = ngettext(
+        "%d message that was discarded or stopped for a consumer which has since left the database"
+        " transport, and would now get it. To send it to one consumer, use outbox_replay --consumer NAME."
+        " To lift the discard, use outbox_consumers --remove NAME --delete-deliveries.",
+        "%d messages that were discarded or stopped for a consumer which has since left the database"
+        " transport, and would now get them. To send them to one consumer, use outbox_replay --consumer"
+        " NAME. To lift the discards, use outbox_consumers --remove NAME --delete-deliveries.",
+        number,
+    )
+    return text % number
+
+
+def skipped_among(rows: OutboxMessageQuerySet, include: Include = Include.NONE) -> Skipped:
+    """Find the messages in one chunk of the outbox that a replay to all consumers skips."""
+    found = Skipped(discarded=discarded_among(rows))
+    old = _is_old() if include is not Include.ALL else Q(pk__in=[])
+    history = _History(rows.published().filter(old | Q(message_id__in=found.discarded)))
+    receivers, outward = cache(history.receivers_of), cache(outward_publishers)
+    unproven = defaultdict[Consumer | None, list[Message]](list)
+    owed: list[tuple[int, UUID]] = []
+    for message in history.messages:
+        places: list[tuple[str, str, Consumer | None]] = [
+            *((DestinationKind.CONSUMER, each.name, each) for each in receivers(message.topic)),
+            *((DestinationKind.PUBLISHER, alias, None) for alias in outward(message.topic)),
+        ]
+        for kind, name, consumer in places:
+            stored = history.stored.get((kind, name))
+            if history.may_have_handled(stored, message):
+                if consumer or include is Include.NONE:
                     unproven[consumer].append(message)
-                elif stored and history.is_owed(stored, message):
-                    owed.append((stored, message.id))
-        for consumer, its in unproven.items():
-            found.ids |= {each.id for each in its} - remembered(consumer, its)
-        for stored, message_id in owed:
-            if message_id in found.ids:
-                found.owed[stored.pk].append(facts[message_id][0])
+            elif consumer is None and message.id in found.discarded:
+                continue  # This broker would take it to the consumer for which it was discarded.
+            elif stored and history.is_owed(stored, message):
+                owed.append((stored.pk, message.id))
+    for consumer, messages in unproven.items():
+        found.forgotten |= _forgotten(consumer, messages, rows.db) - found.discarded
+    skipped = found.ids
+    for destination_id, message_id in owed:
+        if message_id in skipped:
+            found.owed[destination_id].append(message_id)
     return found
 
 
+def forgotten_among(rows: OutboxMessageQuerySet, consumer: Consumer | None) -> set[UUID]:
+    """Return the ids of the messages that one consumer may have forgotten. None is one of another service."""
+    history = _History(rows.published().filter(_is_old()))
+    stored = history.stored.get((DestinationKind.CONSUMER, consumer.name)) if consumer else None
+    unproven = [each for each in history.messages if history.may_have_handled(stored, each)]
+    return _forgotten(consumer, unproven, rows.db)
+
+
+def _is_old() -> Q:
+    age = outbox_settings().retention.processed
+    return Q(pk__in=[]) if age is None else Q(created_at__lt=DatabaseNow() - age)
+
+
+def _forgotten(consumer: Consumer | None, messages: list[Message], using: str) -> set[UUID]:
+    answers = zip(messages, recall(consumer, messages, read_clock(using)), strict=True)
+    return {message.id for message, memory in answers if memory is Memory.FORGOTTEN}
+
+
+def bypassed_discards(deliveries: QuerySet[Delivery]) -> Q:
+    """Return a filter for those of the deliveries whose discard a replay must respect, but would get around."""
+    stands = Q(~may(Verb.REPLAY, Delivery), status=DeliveryStatus.DISCARDED)
+    own = deliveries.filter(stands, destination__kind__in=DestinationKind.values).order_by()
+    columns = ("destination_id", "destination__kind", "destination__name", "topic")
+    topics = defaultdict[int, list[str]](list)
+    for pk, kind, name, topic in own.values_list(*columns).distinct():
+        # A route with only one publisher creates no delivery for it.
+        is_consumer = kind == DestinationKind.CONSUMER
+        if bypasses_deliveries(name, topic) if is_consumer else publishers_of(topic) == [name]:
+            topics[pk].append(topic)
+    places = (Q(destination_id=pk, topic__in=its) for pk, its in topics.items())
+    return stands & Q(*places, _connector=Q.OR) if topics else Q(pk__in=[])
+
+
+def discarded_among(rows: OutboxMessageQuerySet, names: Collection[str] | None = None) -> set[UUID]:
+    """Return the ids of the messages whose replay would undo a discard, for any consumer or for ``names``."""
+    if not has_deliveries(rows.db):
+        return set()
+    ids = list(rows.published().values_list("message_id", flat=True))
+    deliveries = Delivery.objects.using(rows.db).filter(message_id__in=ids)
+    if names is not None:
+        deliveries = deliveries.filter(
+            destination__in=stored_consumers(rows.db).filter(name__in=names)
+        )
+    by_name = defaultdict[str, set[UUID]](set)
+    bypassed = deliveries.filter(bypassed_discards(deliveries))
+    for name, message_id in bypassed.values_list("destination__name", "message_id"):
+        by_name[name].add(message_id)
+    found: set[UUID] = set()
+    for name, its in by_name.items():  # A replay to this consumer may have run some of them since.
+        messages = [each for each, _ in _without_bodies(rows.filter(message_id__in=its))]
+        found |= its - remembered(consumer_or_default(name), messages)
+    return found
+
+
+def _without_bodies(rows: OutboxMessageQuerySet) -> Iterator[tuple[Message, datetime | None]]:
+    """Yield each message with the time at which it was published."""
+    source = outbox_settings().source
+    for row in rows.only("message_id", "topic", "headers", "created_at", "published_at"):
+        message = Message(
+            id=row.message_id,
+            topic=row.topic,
+            body="",
+            headers=row.headers if isinstance(row.headers, dict) else {},
+            source=source,
+            created_at=as_utc(row.created_at),
+        )
+        yield message, row.published_at
+
+
 class _History:
-    """What the stored consumers and their deliveries say about some messages."""
+    """What the stored destinations and their deliveries say about some messages."""
 
-    def __init__(self, message_ids: Sequence[UUID], using: str) -> None:
-        self.stored: dict[str, Destination] = {}
-        self._deliveries: dict[tuple[int, UUID], Delivery] = {}
-        if has_deliveries(using):
-            self.stored = {each.name: each for each in stored_consumers(using)}
-            rows = Delivery.objects.using(using).filter(message_id__in=message_ids)
-            rows = rows.only("destination_id", "message_id", "status", "started_at", "last_cause")
-            self._deliveries = {(each.destination_id, each.message_id): each for each in rows}
+    def __init__(self, rows: OutboxMessageQuerySet) -> None:
+        loaded = list(_without_bodies(rows))
+        self.messages = [message for message, _ in loaded]
+        self.stored: dict[tuple[str, str], Destination] = {}
+        self._published_at = {message.id: moment for message, moment in loaded}
+        self._has_succeeded: dict[tuple[int, UUID], bool] = {}
+        self._replayable: set[tuple[int, UUID]] = set()
+        if not (loaded and has_deliveries(rows.db)):
+            return
+        destinations = Destination.objects.using(rows.db).filter(kind__in=DestinationKind.values)
+        self.stored = {(each.kind, each.name): each for each in destinations}
+        deliveries = Delivery.objects.using(rows.db).filter(message_id__in=list(self._published_at))
+        for each in deliveries.only("destination_id", "message_id", "status", "succeeded_at"):
+            has_succeeded = each.status == DeliveryStatus.DONE or each.succeeded_at is not None
+            self._has_succeeded[each.destination_id, each.message_id] = has_succeeded
+        replayable = deliveries.filter(may(Verb.REPLAY, Delivery))
+        self._replayable = set(replayable.values_list("destination_id", "message_id"))
 
-    def receivers_of(self, topic: str, only: Consumer | None) -> list[Consumer]:
+    def receivers_of(self, topic: str) -> list[Consumer]:
         """Return the consumers of this project that a replay of the topic may reach."""
-        if only is not None:
-            return [only] if not only.patterns or only.handles(topic) else []
-        found = {each.name: each for each in (*consumers_for(topic), *_celery_tasks_of(topic))}
+        found = {each.name: each for each in (*consumers_for(topic), *called_tasks(topic))}
         if _has_deliveries(topic):
-            for name, stored in self.stored.items():
-                if any(subscribes(each, topic) for each in stored.patterns):
+            for (kind, name), stored in self.stored.items():
+                is_subscribed = any(subscribes(each, topic) for each in stored.patterns)
+                if kind == DestinationKind.CONSUMER and is_subscribed:
                     found.setdefault(name, consumer_or_default(name))
         found.pop(TASK_CONSUMER, None)  # A task's stored result keeps it from running again.
         return list(found.values())
 
-    def may_have_handled(
-        self, stored: Destination | None, message_id: UUID, published_at: datetime | None
-    ) -> bool:
-        """Return False if the consumer has not finished the message, or was added after it."""
+    def may_have_handled(self, stored: Destination | None, message: Message) -> bool:
+        """Return False if the destination has not finished the message, or is a consumer that was added later."""
         if stored is None:
             return True
-        if delivery := self._deliveries.get((stored.pk, message_id)):
-            return delivery.status == DeliveryStatus.DONE
+        if (stored.pk, message.id) in self._has_succeeded:
+            return self._has_succeeded[stored.pk, message.id]
+        if stored.kind == DestinationKind.PUBLISHER:
+            return True  # It needed no entry while it was alone in its route.
+        published_at = self._published_at[message.id]
         return published_at is None or stored.created_at <= published_at
 
     def is_owed(self, stored: Destination, message: Message) -> bool:
-        """Return whether a replay to all consumers would run this one, which has not handled the message."""
-        delivery = self._deliveries.get((stored.pk, message.id))
-        if delivery is None:
-            return _has_deliveries(message.topic)
-        has_failed = delivery.started_at is not None and delivery.last_cause != Cause.STOPPED
-        return delivery.status == DeliveryStatus.DEAD or (
-            delivery.status == DeliveryStatus.DISCARDED and has_failed
-        )
+        """Return whether a replay to all consumers would renew this delivery, which has not succeeded."""
+        key = stored.pk, message.id
+        if stored.kind == DestinationKind.CONSUMER and not _has_deliveries(message.topic):
+            return False
+        return key in self._replayable or key not in self._has_succeeded
 
 
 def consumer_or_default(name: str) -> Consumer:
@@ -134,21 +265,4 @@ def consumer_or_default(name: str) -> Consumer:
 
 
 def _has_deliveries(topic: str) -> bool:
-    route = outbox_settings().routes.route_for(topic)
-    return route is not None and not set(route.publishers).isdisjoint(database_publishers())
-
-
-def _celery_tasks_of(topic: str) -> Iterator[Consumer]:
-    """Yield the consumers of the tasks that a ``CeleryPublisher`` calls for this topic."""
-    settings = outbox_settings()
-    route = settings.routes.route_for(topic)
-    for alias in route.publishers if route else ():
-        options = settings.publishers[alias].options if alias in settings.publishers else {}
-        tasks = options.get("TASKS")
-        if isinstance(tasks, Mapping):
-            from django_outbox.brokers.celery.events.format import task_for
-            from django_outbox.brokers.celery.task import consumer_task_named
-
-            name = task_for(tasks, topic)
-            if name and (task := consumer_task_named(name, options.get("APP", ""))):
-                yield task.outbox_consumer
+    return not set(publishers_of(topic)).isdisjoint(database_publishers())

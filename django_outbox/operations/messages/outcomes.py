@@ -1,7 +1,8 @@
 """The one state that operators see for a call or an event, whichever table has it.
 
 A message has the state of its outbox row until it is published. After that, it has the state of the
-delivery that most needs attention. One SQL expression decides this for badges, tabs and actions.
+delivery that most needs attention, or is dead if it has a row in the table of dead letters.
+One SQL expression decides this for badges, tabs and actions.
 """
 
 from __future__ import annotations
@@ -17,17 +18,21 @@ from django.db.models.lookups import In
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.conf import outbox_settings
+from django_outbox.databases import is_on_mongodb
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.deliveries.lifecycle import State, has_none
 from django_outbox.messages.routing import Kind
 from django_outbox.models import (
+    DeadLetterStatus,
     Delivery,
     DeliveryStatus,
     DestinationKind,
     OutboxMessageQuerySet,
     Pause,
     PauseKind,
+    StoredDeadLetter,
 )
+from django_outbox.operations.dead_letters.queues import uses_table
 from django_outbox.operations.messages.states import MessageState
 
 
@@ -67,7 +72,10 @@ class Outcome(TextChoices):
         own = _ranked().filter(message_id=OuterRef("message_id")).order_by("rank").values("rank")
         # A durable call never leaves for a broker, so its delivery must have been pruned.
         default = Case(When(kind=Kind.DURABLE_TASK, then=-1), default=_rank(Outcome.PUBLISHED))
-        worst = Coalesce(Subquery(own[:1]), default)
+        worst = Case(
+            When(has_dead_letter(), then=_rank(Outcome.DEAD)),
+            default=Coalesce(Subquery(own[:1]), default),
+        )
         found = among.published().filter(In(worst, [_rank(each) for each in self.parts]))
         for state in self.in_outbox:
             found |= state.messages(among)
@@ -114,8 +122,18 @@ _MEANINGS: Final = {
 
 
 def has_outcomes() -> bool:
-    """Return whether messages get deliveries. Otherwise, the outbox row has all that is known."""
-    return uses_deliveries(outbox_settings())
+    """Return whether messages get deliveries or stored dead letters. Otherwise, only the outbox row counts."""
+    return uses_deliveries(outbox_settings()) or (uses_table() and not is_on_mongodb())
+
+
+def dead_letters() -> QuerySet[StoredDeadLetter]:
+    """Return the rows of the table of dead letters that make their message dead."""
+    return StoredDeadLetter.objects.filter(status=DeadLetterStatus.DEAD)
+
+
+def has_dead_letter(*conditions: Q) -> Q:
+    """Return a filter for the messages with such a row that meets the conditions."""
+    return ~has_none(dead_letters().filter(*conditions, message_id=OuterRef("message_id")))
 
 
 def _operable() -> QuerySet[Delivery]:

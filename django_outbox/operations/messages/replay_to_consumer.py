@@ -13,7 +13,6 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from uuid import UUID
 
 from django_outbox.brokers.celery.events.format import task_for
 from django_outbox.conf import outbox_settings
@@ -39,9 +38,16 @@ from django_outbox.messages import Message
 from django_outbox.messages.routing import EVENT_KINDS, Kind, subscribes
 from django_outbox.models import OutboxMessageQuerySet
 from django_outbox.operations.messages.changes import CHUNK, Messages, Progress, id_chunks
-from django_outbox.operations.messages.forgotten import consumer_or_default, forgotten_among
+from django_outbox.operations.messages.forgotten import (
+    Include,
+    Skipped,
+    consumer_or_default,
+    discarded_among,
+    forgotten_among,
+)
 from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.selection import every_message
+from django_outbox.operations.receivers import sharing_a_queue
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.publishers.broker import Destination
 from django_outbox.publishers.registry import configured_brokers, publisher_for
@@ -179,6 +185,8 @@ class Sent:
     """The number of messages skipped because the consumer does not handle their topic."""
     forgotten: int = 0
     """The number of old messages skipped because the consumer's inbox may have forgotten them."""
+    discarded: int = 0
+    """The number of messages skipped because they were discarded for another consumer of the queue."""
 
 
 def replay_to_consumer(
@@ -187,6 +195,7 @@ def replay_to_consumer(
     *,
     queue: str = "",
     force: bool = False,
+    include: Include = Include.NONE,
     chunk: int = CHUNK,
     progress: Progress | None = None,
 ) -> Sent:
@@ -200,19 +209,20 @@ def replay_to_consumer(
     the messages that they have already processed.
 
     With ``force``, the messages are first removed from the consumer's inbox, so that its handler runs again.
-    Without it, old messages are skipped if the inbox may have forgotten them.
+    Without it, old messages are skipped if the inbox may have forgotten them, unless ``include`` covers them.
 
     :raises NoQueueOfConsumer: If the consumer's queue cannot be determined.
     :raises UnknownConsumer: If ``force`` is set and this project does not declare the consumer.
     :raises ReplayStopped: At the first message that the broker does not confirm.
     """
-    sent = seen = not_taken = forgotten = 0
+    sent = seen = not_taken = forgotten = discarded = 0
     kinds = kinds_for(name, queue, force=force)
     forced = forced_consumer(name, queue) if force else None
     with destination_of(name, queue) as destination:
         for ids in id_chunks(messages, chunk):
             rows = every_message().published().filter(kind__in=kinds, id__in=ids)
-            skipped = set() if force else forgotten_by(name, queue, rows)
+            unsent = skipped_for(name, queue, rows, Include.ALL if force else include)
+            skipped = unsent.ids
             for found in in_parts(rows):
                 taken = [message for message in found if destination.takes(message.topic)]
                 wanted = [message for message in taken if message.id not in skipped]
@@ -221,22 +231,26 @@ def replay_to_consumer(
                 _send(destination, wanted, sent)
                 sent += len(wanted)
                 not_taken += len(found) - len(taken)
-                forgotten += len(taken) - len(wanted)
+                forgotten += sum(each.id in unsent.forgotten for each in taken)
+                discarded += sum(each.id in unsent.discarded for each in taken)
             seen += len(ids)
             if progress is not None:
                 progress(seen)
-    return Sent(sent, not_taken, forgotten)
+    return Sent(sent, not_taken, forgotten, discarded)
 
 
-def forgotten_by(name: str, queue: str, rows: OutboxMessageQuerySet) -> set[UUID]:
-    """Return the ids of the old messages that the consumer may have handled, but does not remember."""
+def skipped_for(name: str, queue: str, rows: OutboxMessageQuerySet, include: Include) -> Skipped:
+    """Find the messages in one chunk of the outbox that a replay to the consumer ``name`` skips."""
+    found, is_on_broker = Skipped(), bool(queue) or not _patterns_in_database(name)
+    if is_on_broker and not _publisher_of_task(name, queue):
+        found.discarded = discarded_among(rows, sharing_a_queue(name, queue))
     try:
-        consumer = forced_consumer(name, queue)
-    except UnknownConsumer:
-        if queue or not _patterns_in_database(name):
-            return set()  # Its inbox belongs to another service.
-        consumer = consumer_or_default(name)
-    return forgotten_among(rows, consumer).ids
+        consumer: Consumer | None = forced_consumer(name, queue)
+    except UnknownConsumer:  # On a broker, its inbox belongs to another service.
+        consumer = None if is_on_broker else consumer_or_default(name)
+    if include is Include.NONE or (consumer and include is Include.UNSEEN):
+        found.forgotten = forgotten_among(rows, consumer) - found.discarded
+    return found
 
 
 def _send(destination: Destination, messages: list[Message], sent_before: int) -> None:

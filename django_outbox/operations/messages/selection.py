@@ -18,7 +18,12 @@ from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc
 from django_outbox.logs.times import with_zone
 from django_outbox.messages.routing import TASK_CONSUMERS, fitting_topic, matches, pattern_regex
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
-from django_outbox.operations.messages.outcomes import Outcome, has_delivery
+from django_outbox.operations.messages.outcomes import (
+    Outcome,
+    dead_letters,
+    has_dead_letter,
+    has_delivery,
+)
 from django_outbox.operations.messages.search import IndexRows, Match, Search, rows_of_time
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.messages.task_names import (
@@ -380,7 +385,9 @@ class Selection:
         if self.error:
             has_error = self.has_error()
             yield (
-                has_error | has_delivery(has_error, self.outcome)
+                has_error
+                | has_delivery(has_error, self.outcome)
+                | has_dead_letter(self.has_error("reason"))
                 if self.with_delivery_errors
                 else has_error
             )
@@ -438,10 +445,12 @@ class Selection:
         # Not a join: the planner misjudges the number of deliveries, and may read them for each message.
         pk = OutboxMessage.objects.filter(message_id=OuterRef("message_id")).values("pk")[:1]
         of_task = calls_task(self.task) if self.task else Q()
+        letters = dead_letters() if self.outcome is Outcome.DEAD else dead_letters().none()
         # The outbox comes first, so that a message which is published meanwhile is not missed.
         return [
             unpublished.rows.order_by(*unpublished.order).values_list("pk", flat=True),
             deliveries.using(messages.db).filter(of_task).values_list(Subquery(pk), flat=True),
+            letters.using(messages.db).values_list(Subquery(pk), flat=True),
         ]
 
     def _pending(self, messages: OutboxMessageQuerySet, *, is_tried: bool = False) -> IndexRows:

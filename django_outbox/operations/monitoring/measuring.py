@@ -33,7 +33,7 @@ from django_outbox.operations.monitoring.flow import (
 from django_outbox.operations.monitoring.stats import stats_of_due
 from django_outbox.operations.monitoring.status import with_flow
 from django_outbox.operations.monitoring.tallies import TASK, count_deliveries
-from django_outbox.operations.pauses.targets import broker_queues
+from django_outbox.operations.receivers import broker_queues
 
 #: Up to this many due messages, blocked deliveries and pending deliveries are few enough to read each.
 _PROBED: Final = 1_000

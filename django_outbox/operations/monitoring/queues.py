@@ -16,7 +16,7 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import matches
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.monitoring.flow import QUEUE, FlowRow
-from django_outbox.operations.pauses.targets import broker_queues
+from django_outbox.operations.receivers import broker_queues
 
 #: The number of most recently published messages among which a queue's backlog is looked for.
 _LATEST: Final = 5_000

@@ -49,6 +49,7 @@ from django_outbox.operations.monitoring.flow import ConsumerSeen, FlowRow, cons
 from django_outbox.operations.monitoring.renames import Rename
 from django_outbox.operations.monitoring.tallies import Tallies
 from django_outbox.operations.monitoring.task_queues import TaskQueue, task_queues
+from django_outbox.operations.pauses.targets import why_ignored
 from django_outbox.pauses.messages import held_back, rows_of
 
 # How many messages are in which state.
@@ -338,6 +339,8 @@ class PauseSeen:
 
     Only ``collect_status()`` fills this in.
     """
+    problem: str = ""
+    """Why the pause has no effect under the current settings, or an empty string."""
 
     @property
     def note(self) -> str:
@@ -466,7 +469,7 @@ class Stats:
         ``kind`` is ``"queue"`` or ``"consumer"``. A queue is also stopped by the pause of its
         consumer.
         """
-        for each in self.pauses:
+        for each in (it for it in self.pauses if not it.problem):
             if (each.kind, each.name) == (kind, name) or (kind == "queue" and name in each.queues):
                 return each
         return None
@@ -640,6 +643,7 @@ def _pauses(alias: str) -> tuple[PauseSeen, ...]:
             as_moment(each.paused_at, connection),
             each.ends_at and as_moment(each.ends_at, connection),
             tuple(each.topics.split()),
+            problem=why_ignored(each),
         )
         for each in Pause.objects.using(alias).active().order_by("id")
     )

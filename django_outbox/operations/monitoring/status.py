@@ -36,7 +36,7 @@ from django_outbox.operations.monitoring.stats import PauseSeen, Stats, collect_
 from django_outbox.operations.monitoring.subscriptions import with_subscriptions
 from django_outbox.operations.monitoring.tallies import count_deliveries
 from django_outbox.operations.monitoring.waiting_calls import with_calls_in_outbox
-from django_outbox.operations.pauses.targets import broker_queues
+from django_outbox.operations.receivers import broker_queues
 
 
 def collect_status(

@@ -28,7 +28,7 @@ from django_outbox.messages.routing import covers
 from django_outbox.models import Destination
 from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.stats import Stats
-from django_outbox.operations.pauses.targets import broker_queues
+from django_outbox.operations.receivers import broker_queues
 
 logger = get_logger("django_outbox.operations")
 

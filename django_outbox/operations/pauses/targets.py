@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Mapping, Sequence
 
-from django.utils.module_loading import import_string
 from django.utils.translation import gettext as _
 
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.consumers.activity import Report
 from django_outbox.consumers.registry import Consumer, all_consumers, with_reactions
-from django_outbox.databases import is_on_mongodb
-from django_outbox.deliveries.destinations import has_deliveries, stored_consumers
+from django_outbox.databases import is_on_mongodb, outbox_alias
+from django_outbox.deliveries.destinations import (
+    database_publishers,
+    has_deliveries,
+    stored_consumers,
+)
 from django_outbox.encryption.tenancy import configured
-from django_outbox.exceptions import PauseRefused
+from django_outbox.exceptions import ImproperlyConfiguredOutbox, PauseRefused
 from django_outbox.messages.routing import (
     Kind,
     Route,
@@ -24,12 +26,11 @@ from django_outbox.messages.routing import (
     overlap,
     pattern_regex,
 )
-from django_outbox.models import Pause, PauseKind
+from django_outbox.models import Delivery, Pause, PauseKind
 from django_outbox.operations.monitoring.flow import consumer_processes
-from django_outbox.publishers.local import LocalPublisher
-from django_outbox.publishers.registry import all_brokers, own_transports
+from django_outbox.operations.receivers import broker_queues, is_local, task_consumers
+from django_outbox.publishers.registry import own_transports
 from django_outbox.tenants import current_tenant
-from django_outbox.transports.queues import ConsumedQueue
 
 
 def held_topics(kind: PauseKind, name: str, alias: str) -> tuple[str, ...]:
@@ -53,9 +54,28 @@ def held_topics(kind: PauseKind, name: str, alias: str) -> tuple[str, ...]:
     return _of_consumer(name, reports, alias)
 
 
-def broker_queues() -> list[ConsumedQueue]:
-    """Return the queues that the settings define on all brokers."""
-    return [queue for broker in all_brokers() for queue in broker.queues()]
+def why_ignored(pause: Pause) -> str:
+    """Return why a consumer's pause does not stop it under the current settings, or an empty string.
+
+    That happens if the consumer has moved to another transport or service while it was paused.
+    """
+    if pause.kind != PauseKind.CONSUMER:
+        return ""
+    try:
+        topics = _of_consumer(pause.name, (), pause._state.db or outbox_alias())
+    except ImproperlyConfiguredOutbox:  # The system checks report it.
+        return ""
+    except PauseRefused as refusal:
+        if refusal.code == "shared_queue":
+            return ""  # The workers stop reading the whole queue.
+        if refusal.code == "shared_topic" and pause.topics:
+            return ""
+        reason = str(refusal)
+    else:
+        if set(topics) <= set(pause.topics.split()):
+            return ""
+        reason = _("The consumer now runs inside the relay. Pause it again.")
+    return _("The pause of '%s' has no effect.") % pause.name + f" {reason}"
 
 
 def queue_names() -> set[str]:
@@ -106,13 +126,14 @@ def _check_queue(name: str, reports: Sequence[Report]) -> None:
 
 def _of_consumer(name: str, reports: Sequence[Report], alias: str) -> tuple[str, ...]:
     _refuse_celery(name, [each for each in reports if each.consumer == name])
+    _refuse_called_task(name)
     consumers = all_consumers()
     consumer = next((each for each in consumers if each.name == name), None)
     if consumer is None:
         if any(each.name == name for each in with_reactions(consumers)):
             return ()  # An on_give_up function runs only on the database transport.
         # Only another deployment may declare it, such as a newer version of the code.
-        if has_deliveries(alias) and stored_consumers(alias).filter(name=name).exists():
+        if _gets_deliveries(name, alias):
             return ()
         text = _(
             "There is no consumer '%(name)s'. Declared: %(known)s. A Celery task cannot be paused as a"
@@ -161,7 +182,7 @@ def _inside_relay(consumer: Consumer, consumers: Sequence[Consumer]) -> tuple[st
     held = []
     for pattern in consumer.patterns:
         routes = [each for each in _routes_of(pattern) if may_subscribe(pattern, each.pattern)]
-        if not any(_is_local(alias) for route in routes for alias in route.publishers):
+        if not any(is_local(alias) for route in routes for alias in route.publishers):
             continue
         others = {
             each.name
@@ -173,7 +194,7 @@ def _inside_relay(consumer: Consumer, consumers: Sequence[Consumer]) -> tuple[st
             alias
             for route in _routes_of(pattern)
             for alias in route.publishers
-            if not _is_local(alias)
+            if not is_local(alias)
         }
         if others:
             text = _(
@@ -191,22 +212,41 @@ def _inside_relay(consumer: Consumer, consumers: Sequence[Consumer]) -> tuple[st
     return tuple(held)
 
 
-def _is_local(alias: str) -> bool:
-    with suppress(ImportError, KeyError):  # The system checks report it.
-        backend = import_string(outbox_settings().publishers[alias].backend)
-        return isinstance(backend, type) and issubclass(backend, LocalPublisher)
-    return False
-
-
 def _refuse_celery(name: str, reports: Sequence[Report]) -> None:
     for report in reports:
         if report.transport == "celery":
-            text = _(
-                "'%(name)s' cannot be paused here, because Celery workers receive its messages. Run 'celery"
-                " control cancel_consumer %(queue)s', and later 'add_consumer', or pause the topic."
-                " A pause by cancel_consumer ends when a worker restarts."
-            )
-            raise PauseRefused("celery", text % {"name": name, "queue": report.queue})
+            raise _read_by_celery(name, report.queue)
+
+
+def _refuse_called_task(name: str) -> None:
+    """Refuse the pause of a task that a ``CeleryPublisher`` calls, even if no worker is running."""
+    for alias, config in outbox_settings().publishers.items():
+        tasks = config.options.get("TASKS")
+        if not isinstance(tasks, Mapping):
+            continue
+        own = [task for task, consumer in task_consumers().items() if consumer.name == name]
+        for pattern, task in tasks.items():
+            if task in own and any(alias in each.publishers for each in _routes_of(pattern)):
+                raise _read_by_celery(name, config.options.get("QUEUE") or "QUEUE")
+
+
+def _read_by_celery(name: str, queue: str) -> PauseRefused:
+    text = _(
+        "'%(name)s' cannot be paused here, because Celery workers receive its messages. Run 'celery"
+        " control cancel_consumer %(queue)s', and later 'add_consumer', or pause the topic."
+        " A pause by cancel_consumer ends when a worker restarts."
+    )
+    return PauseRefused("celery", text % {"name": name, "queue": queue})
+
+
+def _gets_deliveries(name: str, alias: str) -> bool:
+    """Return whether a consumer of this name is stored, and has or can get open deliveries."""
+    stored = stored_consumers(alias).filter(name=name).first() if has_deliveries(alias) else None
+    if stored is None:
+        return False
+    routes = [route for pattern in stored.patterns for route in _routes_of(pattern)]
+    is_routed = any(each in route.publishers for route in routes for each in database_publishers())
+    return is_routed or Delivery.objects.using(alias).filter(destination=stored).open().exists()
 
 
 def _refuse_for_one_tenant(queue: str) -> None:

@@ -98,7 +98,7 @@ def test_a_replay_says_how_many_messages_an_inbox_may_have_forgotten(browse):
     with isolated_registry():
         consumer(old.topic, name="ledger")(lambda message: None)
         page = confirm(client, "replay", ask(client, "replay", old, recent))
-    assert "1 message replayed. 1 is so old" in page.text
+    assert "1 message replayed. Skipped: 1 message older" in page.text
     assert statuses(old, recent) == [Status.PUBLISHED, Status.PENDING]
 
 

@@ -1,0 +1,187 @@
+"""Ask the inboxes of a dead letter's consumers whether they have handled its message since.
+
+A replay or a duplicate can succeed while the dead letter waits. Consumers do not look for a dead
+letter when they succeed, because that would cost every message a query.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from datetime import datetime
+from functools import cache, cached_property
+
+from django.db import Error as DatabaseError
+from django.utils.translation import ngettext
+
+from django_outbox.brokers.celery.events.format import from_task_message, is_task_message
+from django_outbox.causes import Cause
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.failures import NO_CONSUMER, failures_of
+from django_outbox.consumers.registry import Consumer, consumers_for, is_registered
+from django_outbox.exceptions import MalformedMessage
+from django_outbox.messages import Message
+from django_outbox.models import FailureOutcome, StoredDeadLetter
+from django_outbox.operations.inbox_retention import Memory, follows_dead_letters, recall
+from django_outbox.operations.receivers import (
+    broker_queues,
+    is_consumed_directly,
+    queues_of,
+    task_consumers,
+)
+from django_outbox.tenants import tenant_of
+from django_outbox.transports.dead_letters import DeadLetter
+
+
+def message_in(letter: DeadLetter) -> Message:
+    """Return the message as an inbox identifies it, with the earliest time at which it is known to exist."""
+    __traceback_hide__ = True
+    try:
+        if letter.task:
+            headers = {"ce-id": str(letter.id), **letter.headers}
+            message = from_task_message(headers, letter.body, letter.task)
+        else:
+            message = letter.decode()
+    except (MalformedMessage, ValueError, RecursionError):
+        # Its consumer may have its own decoder or serializer.
+        message = Message(id=letter.id, event_id=str(letter.id), topic=letter.topic, body="")
+    times = filter(None, (message.created_at, letter.given_up_at))
+    return replace(message, created_at=min(times, default=None))
+
+
+def forgotten_text(number: int) -> str:
+    """Return the explanation of why a requeue skips so many dead letters."""
+    text = ngettext(
+        "%d dead letter is older than OUTBOX['RETENTION']['processed'], so a consumer may have handled"
+        " it although its inbox has no record. A requeue would then repeat the effect.",
+        "%d dead letters are older than OUTBOX['RETENTION']['processed'], so a consumer may have"
+        " handled them although its inbox has no record. A requeue would then repeat the effects.",
+        number,
+    )
+    return text % number
+
+
+class Inboxes:
+    """The inboxes of the consumers whose failures go to one dead-letter queue.
+
+    Create an instance for each action, because it remembers which inboxes were down.
+    """
+
+    def __init__(self, queue: str, now: datetime) -> None:
+        self._names, self._now = (queue, queue.partition(":")[2]), now
+        self._down: set[Consumer | None] = set()
+        self._consumers = cache(self._find_consumers)
+        self._follows = cache(follows_dead_letters)
+
+    def recall(
+        self, letters: Sequence[DeadLetter], protected: Collection[int] = ()
+    ) -> list[Memory]:
+        """Return for each dead letter whether all of its consumers have handled it, or any may have forgotten.
+
+        ``protected`` has the ids of the rows whose ``protects_inbox`` is true.
+        """
+        __traceback_hide__ = True
+        messages = [message_in(each) for each in letters]
+        groups = defaultdict[tuple[Consumer | None, str | None, bool], list[int]](list)
+        for position, (letter, message) in enumerate(zip(letters, messages, strict=True)):
+            for consumer in self._receivers(letter):
+                is_kept = letter.row_id in protected and bool(consumer and self._follows(consumer))
+                groups[consumer, tenant_of(message), is_kept].append(position)
+        answers: list[set[Memory]] = [set() for _ in letters]
+        for (consumer, _, is_kept), positions in groups.items():
+            found = self._ask(consumer, [messages[each] for each in positions], is_kept=is_kept)
+            for position, memory in zip(positions, found, strict=True):
+                answers[position].add(memory)
+        return [self._combined(*each) for each in zip(letters, messages, answers, strict=True)]
+
+    def maybe_handled(self, rows: Sequence[StoredDeadLetter]) -> list[StoredDeadLetter]:
+        """Return the rows that ``recall()`` may find handled, without reading their content."""
+        groups = defaultdict[tuple[Consumer, ...], list[StoredDeadLetter]](list)
+        for row in rows:
+            if consumers := self._likely_consumers(row):
+                groups[consumers].append(row)
+        found = []
+        for consumers, group in groups.items():
+            left = group
+            for consumer in consumers:
+                messages = [
+                    Message(id=it.message_id, event_id=str(it.message_id), topic=it.topic, body="")
+                    for it in left
+                ]
+                answers = zip(left, self._ask(consumer, messages), strict=True)
+                left = [row for row, memory in answers if memory is Memory.HANDLED]
+            found += left
+        return found
+
+    def maybe_forgotten(self, rows: Sequence[StoredDeadLetter]) -> list[StoredDeadLetter]:
+        """Return the rows that ``recall()`` may find forgotten, without reading their content."""
+
+        def is_safe(row: StoredDeadLetter) -> bool:
+            consumers = self._likely_consumers(row)
+            return bool(row.protects_inbox and consumers) and all(map(self._follows, consumers))
+
+        return [row for row in rows if not is_safe(row)]
+
+    @cached_property
+    def _tasks(self) -> dict[str, Consumer]:
+        return task_consumers()
+
+    @cached_property
+    def _listed(self) -> set[str]:
+        """The names in the queue's option ``CONSUMERS``."""
+        own = (each for each in broker_queues() if each.dead_letter_queue in self._names)
+        return {name for queue in own for name in queue.consumers}
+
+    def _find_consumers(self, topic: str, task: str) -> tuple[Consumer, ...]:
+        if task:
+            return (self._tasks[task],) if task in self._tasks else ()
+        if self._listed:
+            return tuple(each for each in consumers_for(topic) if each.name in self._listed)
+        return tuple(each for each in consumers_for(topic) if not each.is_celery_task)
+
+    def _likely_consumers(self, row: StoredDeadLetter) -> tuple[Consumer, ...]:
+        # Only the content names the task for certain, but letter_of() repeats it in one of these.
+        names = (row.reason.partition(": ")[0], row.topic)
+        return self._consumers(row.topic, next((it for it in names if it in self._tasks), ""))
+
+    def _receivers(self, letter: DeadLetter) -> Sequence[Consumer | None]:
+        """Return the consumers that a requeue would reach. None stands for one of another service."""
+        if consumers := self._consumers(letter.topic, letter.task):
+            return consumers
+        is_plain_call = letter.task and not is_task_message(letter.headers)
+        return () if is_plain_call or letter.cause == Cause.MALFORMED else (None,)
+
+    def _ask(
+        self, consumer: Consumer | None, messages: Sequence[Message], *, is_kept: bool = False
+    ) -> list[Memory]:
+        if consumer not in self._down:
+            try:
+                return recall(consumer, messages, self._now, is_kept=is_kept)
+            except Exception:  # Each database driver and cache backend raises its own errors.
+                self._down.add(consumer)
+        return recall(None, messages, self._now, is_kept=is_kept)
+
+    def _combined(self, letter: DeadLetter, message: Message, answers: set[Memory]) -> Memory:
+        if answers != {Memory.HANDLED}:
+            return Memory.FORGOTTEN if Memory.FORGOTTEN in answers else Memory.UNHANDLED
+        with suppress(DatabaseError):
+            if letter.task or self._knows_every_reader(message):
+                return Memory.HANDLED
+        return recall(None, [message], self._now)[0]
+
+    def _knows_every_reader(self, message: Message) -> bool:
+        """Return False if the dead letter may be that of a consumer which this process does not declare."""
+        failed = {it.consumer for it in failures_of(message) if it.outcome == FailureOutcome.DEAD}
+        of_tasks = {each.name for each in self._tasks.values()}
+        if not all(map(is_registered, failed - of_tasks - {NO_CONSUMER})):
+            return False  # Another deployment has more consumers.
+        if self._listed:
+            return True
+        # The queue may be another service's, while our consumers have got the message in another way.
+        is_ours = message.source == outbox_settings().source
+        if is_ours and is_consumed_directly(message.topic):
+            return False
+        bound = [each.dead_letter_queue in self._names for each in queues_of(message.topic)]
+        return all(bound) and bool(bound or failed)
