@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from datetime import UTC, datetime, timedelta
 from io import StringIO
 from uuid import uuid4
 
@@ -236,7 +237,11 @@ def test_all_matching_leaves_letters_that_were_moved_after_the_count(
     browse, plant, outbox_settings, monkeypatch
 ):
     def move(*messages):
-        give_up(plant, *messages, **{"x-outbox-dead-at": "2020-01-01T00:00:00+00:00"})
+        give_up(
+            plant,
+            *messages,
+            **{"x-outbox-dead-at": (datetime.now(UTC) - timedelta(hours=1)).isoformat()},
+        )
         call_command("outbox_dead_letters", "--move", stdout=StringIO())
 
     outbox_settings(TOPOLOGY=plant.settings, CONSUMERS={"DEAD_LETTERS_IN": "table"})

@@ -187,7 +187,7 @@ def test_what_is_requeued_is_handled_as_if_for_the_first_time(plant):
 
 def test_only_what_the_filters_choose_is_changed(plant):
     old, new, paid = make_message(), make_message(), make_message(topic="invoice.paid")
-    give_up(plant, old, paid)
+    give_up(plant, old, paid, **{"x-outbox-dead-at": "2026-12-01T08:00:00+00:00"})
     give_up(plant, new, **{"x-outbox-dead-at": "2026-12-05T08:00:00+00:00"})
     assert "--all" in refusal("--requeue")
     assert "--reason" in refusal("--discard", "--all")

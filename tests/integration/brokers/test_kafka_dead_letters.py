@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from io import StringIO
 from typing import Any
 
@@ -19,6 +20,8 @@ from tests.support.kafka import FaultyCluster, Group, KafkaBroker, header, kafka
 from tests.support.messages import received
 
 __all__ = ["kafka"]
+
+DEAD_AT = (datetime.now(UTC) - timedelta(hours=1)).isoformat(timespec="seconds")
 
 
 @pytest.fixture
@@ -37,7 +40,7 @@ def give_up(group: Group, *messages: Message, reason: str = "ValueError") -> Non
     notes = {
         "x-outbox-reason": reason.encode(),
         "x-outbox-queue": group.queue.encode(),
-        "x-outbox-dead-at": b"2026-12-01T08:30:00+00:00",
+        "x-outbox-dead-at": DEAD_AT.encode(),
         "x-outbox-attempts": b"9",
     }
     group.publish(*messages, topic=group.dead_letter_topic, **notes)
