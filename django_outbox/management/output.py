@@ -7,8 +7,8 @@ from typing import Any, TextIO, cast
 
 from django.core.management.base import CommandError, OutputWrapper, SystemCheckError
 
-from django_outbox.encryption.commands import StrictCommand
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.libraries.commands import StrictCommand
 from django_outbox.logs.text import printable
 
 

@@ -17,8 +17,8 @@ from django_outbox.databases import database_for
 from django_outbox.databases.connecting import without_pools
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.runners import Runner
-from django_outbox.encryption.commands import Tuning
 from django_outbox.history.recorder import recording_each
+from django_outbox.libraries.commands import Tuning
 from django_outbox.logs.safety import get_logger
 from django_outbox.management.output import OutboxCommand
 from django_outbox.operations.pruner import Pruner

@@ -15,12 +15,12 @@ from django.db import connections
 
 from django_outbox.encryption import rotation
 from django_outbox.encryption.audit import Report
-from django_outbox.encryption.commands import StrictCommand, Tuning
 from django_outbox.encryption.exceptions import EncryptionError, one_line
 from django_outbox.encryption.fields import EncryptedField
 from django_outbox.encryption.management import add_ignore_argument
 from django_outbox.encryption.scanning.locations import Location
 from django_outbox.encryption.scanning.survey import survey, tables_of
+from django_outbox.libraries.commands import StrictCommand, Tuning
 
 #: The maximum number of failed rows to list. Further rows are only counted.
 _NAMED = 20

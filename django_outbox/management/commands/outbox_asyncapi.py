@@ -10,9 +10,9 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_outbox.conf import outbox_settings
-from django_outbox.encryption.commands import StrictCommand
 from django_outbox.event_types.asyncapi import asyncapi_document
 from django_outbox.event_types.registry import all_event_types
+from django_outbox.libraries.commands import StrictCommand
 
 
 class Command(StrictCommand):

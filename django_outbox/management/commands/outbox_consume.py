@@ -30,8 +30,8 @@ from django_outbox.deliveries.runners import (
     run_together,
 )
 from django_outbox.deliveries.workers import DeliveryWorkers, Workers
-from django_outbox.encryption.commands import Tuning
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.libraries.commands import Tuning
 from django_outbox.logs import message_count_text
 from django_outbox.logs.pika import quiet_pika
 from django_outbox.management.arguments import (

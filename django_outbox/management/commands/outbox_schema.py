@@ -9,7 +9,6 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_outbox.encryption.commands import StrictCommand
 from django_outbox.event_types.asyncapi import (
     Snapshot,
     breaking_changes,
@@ -17,6 +16,7 @@ from django_outbox.event_types.asyncapi import (
     snapshot,
 )
 from django_outbox.event_types.registry import all_event_types
+from django_outbox.libraries.commands import StrictCommand
 
 
 class Command(StrictCommand):

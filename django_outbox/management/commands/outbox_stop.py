@@ -10,7 +10,7 @@ from django.core.management.base import CommandError
 
 from django_outbox.databases import serving
 from django_outbox.databases.outboxes import serving_message
-from django_outbox.encryption.commands import Tuning
+from django_outbox.libraries.commands import Tuning
 from django_outbox.logs.times import duration
 from django_outbox.management.arguments import (
     add_database_argument,

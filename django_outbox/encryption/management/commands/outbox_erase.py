@@ -10,7 +10,6 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_outbox.encryption.audit import Report, audited
-from django_outbox.encryption.commands import StrictCommand
 from django_outbox.encryption.erasure import (
     NOT_FOUND,
     deleted_tenants,
@@ -34,6 +33,7 @@ from django_outbox.encryption.shards import in_shard
 from django_outbox.encryption.subjects import Subject
 from django_outbox.encryption.subjects.keys import databases_with_keys, key_rows
 from django_outbox.encryption.tenancy import detected
+from django_outbox.libraries.commands import StrictCommand
 
 #: The maximum number of persons to list for another database.
 _NAMED = 20

@@ -7,7 +7,6 @@ from argparse import ArgumentParser
 from typing import Any
 
 from django_outbox.encryption.audit import audited
-from django_outbox.encryption.commands import StrictCommand
 from django_outbox.encryption.erasure import export_subject
 from django_outbox.encryption.erasure.left_out import ADVICE, left_out
 from django_outbox.encryption.management import (
@@ -16,6 +15,7 @@ from django_outbox.encryption.management import (
     errors_in_words,
 )
 from django_outbox.encryption.subjects import Subject
+from django_outbox.libraries.commands import StrictCommand
 
 
 class Command(StrictCommand):

@@ -17,7 +17,6 @@ from django.db import close_old_connections
 
 from django_outbox.encryption import conf, jwe, rotation
 from django_outbox.encryption.audit import audited
-from django_outbox.encryption.commands import StrictCommand, SubcommandParser
 from django_outbox.encryption.keys.keyrings import KEY_BYTES, Key, KeyState, entry_of
 from django_outbox.encryption.keys.report import key_report
 from django_outbox.encryption.kms import KeyService, WrappedKeys
@@ -30,6 +29,7 @@ from django_outbox.encryption.management import (
 )
 from django_outbox.encryption.models import ExportedKey
 from django_outbox.encryption.subjects import dumps, topic_subjects
+from django_outbox.libraries.commands import StrictCommand, SubcommandParser
 
 _COST_OF_DESTROYING = (
     "After this key is destroyed, backups that were taken while it was in use cannot be decrypted"

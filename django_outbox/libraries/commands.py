@@ -3,7 +3,7 @@
 By default, argparse silently keeps only the last value. Here, an option collects its values
 (``action="append"`` or ``"extend"``), is a ``Tuning``, or refuses a second value.
 
-This module is in the encryption app because that app must work without the rest of the package.
+It reads private names of argparse, and the encryption app uses it without the rest of the package.
 """
 
 from __future__ import annotations
