@@ -33,7 +33,8 @@ from django_outbox.admin.choosing import (
     Choice,
     Preview,
     ReasonForm,
-    skips_interrupted,
+    answers_in,
+    skipped_by,
     with_skipped,
 )
 from django_outbox.admin.links import Links
@@ -65,7 +66,6 @@ from django_outbox.operations.messages.changes import (
 from django_outbox.operations.messages.deliveries import (
     applies_to,
     change_deliveries,
-    was_interrupted,
 )
 from django_outbox.operations.messages.failed import failures_among
 from django_outbox.operations.messages.forgotten import (
@@ -180,8 +180,8 @@ INCLUDING = gettext_lazy(
 )
 RESTORING = gettext_lazy(
     "These discarded messages will run after all, however long ago they were discarded. A scheduled"
-    " call or retry keeps its time. Messages that have expired, were stopped or were cancelled by the"
-    " application stay discarded."
+    " call or retry keeps its time. Messages that have expired, were stopped, or were cancelled or"
+    " revoked by the application stay discarded."
 )
 ACTIONS = {
     each.slug: each
@@ -318,10 +318,6 @@ def _to_run_again(
     return rows.using(among.db).filter(action.takes_delivery(selection), ~has_none(own))
 
 
-def _without_interrupted(among: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
-    return among.filter(~has_delivery(was_interrupted()))
-
-
 def _among(matches: Sequence[Match], counted: Sequence[int]) -> Sequence[Match]:
     """Leave out the matches that the confirmation page did not count, if their ids are known."""
     known = set(counted)
@@ -390,14 +386,15 @@ class BulkOnMessages(MessagesBulkAction):
             include = Include.ALL if step.plan.get("include_forgotten") else Include.NONE
             action.action.apply(chunk, reason=reason, record=record, include=include)
             return
-        if step.plan.get("skips_interrupted"):
-            chunk = _without_interrupted(chunk)
+        skipped = skipped_by(step.plan, action.action.verb)
+        if action.name == REQUEUE.name:
+            chunk = chunk.filter(~has_delivery(skipped))
         with database_for(chunk.db).reading_many():
             matching = list(chunk.values_list("pk", flat=True))
         # The outbox comes first, so that a message which gets its delivery meanwhile is not missed.
         rows = self.admin.get_queryset(self.request).filter(pk__in=matching)
         done = action.action.apply(rows, reason=reason, record=lambda it: step.record(it.changed))
-        deliveries = action.deliveries(rows, selection)
+        deliveries = action.deliveries(rows, selection).exclude(skipped)
         message_ids = dict(deliveries.values_list("id", "message_id"))
 
         def record_deliveries(number: int) -> None:
@@ -486,8 +483,7 @@ def confirmation_page(
             with database_for(among.db).reading_many():
                 rows = _to_run_again(action, chosen, among)
                 overtaken += count_passed(rows)
-                interrupted = rows.filter(was_interrupted()).values_list("topic", flat=True)
-                seen = seen.with_interrupted(Counter(interrupted))
+                seen = seen.with_questions(action.action.verb, rows)
     forgotten, discarded = Counter[str](), Counter[str]()
     if action.action is REPLAY and not seen.has_rest:
         forgotten, discarded = _not_replayed(action, chosen, among)
@@ -504,7 +500,7 @@ def confirmation_page(
         "key": uuid4(),
         "counts_all": seen.has_rest or "count_all" in request.POST,
         "named": among.filter(pk__in=chosen.ids).order_by("id")[:NAMED]
-        if chosen.ids and not (seen.interrupted and seen.is_mixed)
+        if chosen.ids and not seen.is_mixed
         else [],
         "discards": [] if seen.has_rest else _discards(action, chosen, among),
         "overtaken": overtaken,
@@ -579,12 +575,13 @@ def _apply(
     if action.action is REPLAY:
         plan["include_forgotten"] = bool(request.POST.get("include_forgotten"))
     if action.name == REQUEUE.name and action.changes_deliveries:
-        plan["skips_interrupted"] = skips_interrupted(request.POST)
+        plan |= answers_in(request.POST)
     if selection is None:
         named = among.filter(pk__in=chosen.ids).order_by("id")
         selection = Selection(message_ids=tuple(named.values_list("message_id", flat=True)))
         plan["ids"] = list(chosen.ids)
-        named = _without_interrupted(named) if plan.get("skips_interrupted") else named
+        if action.name == REQUEUE.name and action.changes_deliveries:
+            named = named.filter(~has_delivery(skipped_by(plan, action.action.verb)))
         write = partial(
             audit_rows, request, list(_changeable(action, named.not_leased())), title, reason
         )

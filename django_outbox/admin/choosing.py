@@ -7,18 +7,20 @@ confirmation page. That page therefore posts back what it has counted.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, Self
 
 from django import forms
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest
-from django.db.models import Max, QuerySet
+from django.db.models import Max, Q, QuerySet
 from django.http import QueryDict
 from django.utils.translation import gettext_lazy, ngettext
 
+from django_outbox.models import Delivery
 from django_outbox.operations.messages.task_names import task_of
+from django_outbox.recovery.rules import Rule, Verb, ruled
 
 #: The maximum number of rows that can be selected with checkboxes.
 CHOSEN: Final = 1_000
@@ -98,6 +100,10 @@ class Choice:
         }
 
 
+#: The calls about which a confirmation asks, by their name in forms and plans.
+_QUESTIONS: Final = {"interrupted": Rule.WARNS, "revoked": Rule.IF_NAMED}
+
+
 @dataclass(frozen=True, slots=True)
 class Preview:
     """The number of messages that an action would change, grouped by topic."""
@@ -112,14 +118,31 @@ class Preview:
     """Whether counting stopped early, so that the action cannot be confirmed yet."""
     interrupted: int = 0
     """The number of chosen calls that may already have had their effect."""
+    revoked: int = 0
+    """The number of chosen calls that the application has revoked."""
     is_mixed: bool = False
-    """Whether other messages were chosen too. The interrupted calls are then not in ``by_topic``."""
+    """Whether some of those calls are left out unless the user asks. They are not in ``by_topic``."""
+    included: str = ""
+    """``interrupted`` or ``revoked``, if the action includes these calls because it has no others."""
 
-    def with_interrupted(self, by_topic: Counter[str]) -> Preview:
-        """Return the preview with these interrupted calls counted separately."""
-        rest = self.by_topic - by_topic
+    def with_questions(
+        self, verb: Verb, rows: QuerySet[Delivery], name_of: Callable[[str], str] = str
+    ) -> Preview:
+        """Count the interrupted and the revoked calls separately. ``name_of`` gives a topic's key."""
+        topics = rows.values_list("topic", flat=True)
+        found = {
+            name: Counter(map(name_of, topics.filter(ruled(verb, Delivery, rule))))
+            for name, rule in _QUESTIONS.items()
+        }
+        rest = self.by_topic - found["interrupted"] - found["revoked"]
+        included = "" if rest else next((name for name in found if found[name]), "")
         return replace(
-            self, by_topic=rest or self.by_topic, interrupted=by_topic.total(), is_mixed=bool(rest)
+            self,
+            by_topic=found.get(included, rest),
+            interrupted=found["interrupted"].total(),
+            revoked=found["revoked"].total(),
+            is_mixed=any(found[name] for name in found if name != included),
+            included=included,
         )
 
     @property
@@ -138,9 +161,15 @@ class Preview:
         return max(len(self.by_topic) - TOPICS, 0)
 
 
-def skips_interrupted(form: QueryDict) -> bool:
-    """Return whether a confirmed requeue leaves out the calls that may already have had their effect."""
-    return not form.get("with_interrupted")
+def answers_in(form: QueryDict) -> dict[str, bool]:
+    """Return, for an action's plan, whether it leaves out interrupted and revoked calls."""
+    return {f"skips_{name}": not form.get(f"with_{name}") for name in _QUESTIONS}
+
+
+def skipped_by(plan: Mapping[str, Any], verb: Verb) -> Q:
+    """Return a filter for the deliveries that the answers in the plan leave out."""
+    rules = (rule for name, rule in _QUESTIONS.items() if plan.get(f"skips_{name}"))
+    return ruled(verb, Delivery, *rules)
 
 
 def with_skipped(done: str, others: int) -> str:

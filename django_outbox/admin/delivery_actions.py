@@ -33,8 +33,9 @@ from django_outbox.admin.choosing import (
     Choice,
     Preview,
     ReasonForm,
+    answers_in,
     row_id,
-    skips_interrupted,
+    skipped_by,
     with_skipped,
 )
 from django_outbox.admin.deliveries import OFFERED_ON, STATE_LABELS, events_of, filters_in, visible
@@ -52,7 +53,6 @@ from django_outbox.operations.messages.changes import CHUNK, DISCARD, REQUEUE, R
 from django_outbox.operations.messages.deliveries import (
     applies_to,
     change_deliveries,
-    was_interrupted,
 )
 from django_outbox.operations.messages.delivery_lists import DeliveryList
 from django_outbox.operations.messages.faults import Fault, having_fault, with_fault
@@ -230,9 +230,8 @@ class BulkOnDeliveries(MessagesBulkAction):
         chosen = Chosen(**step.plan["chosen"] | {"filters": filters})
         rows = chosen.narrowed(visible(self.admin, self.request, chosen.source.rows()))
         action = action_for(self.name, chosen.state).action
-        if step.plan.get("skips_interrupted"):
-            rows = rows.exclude(was_interrupted())
-        stored = Delivery.objects.using(rows.db)
+        skipped = skipped_by(step.plan, action.verb)
+        rows, stored = rows.exclude(skipped), Delivery.objects.using(rows.db).exclude(skipped)
         while chunk := list(self._rest(rows, step.plan).values_list("id", flat=True)[:CHUNK]):
             ids = list(chosen.of_fault(stored.filter(id__in=chunk)).values_list("id", flat=True))
             record = partial(self._record, step, len(ids), chunk[-1])
@@ -300,7 +299,7 @@ def action_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpRe
         return admin.respond(request, "confirm_deliveries.html", context)
     reason = form.cleaned_data["reason"]
     plan: dict[str, Any] = chosen.plan(reason) | {"from_table": bool(origin["from_table"])}
-    plan["skips_interrupted"] = not action.is_dangerous and skips_interrupted(given)
+    plan |= {} if action.is_dangerous else answers_in(given)
     # The previous release may continue this action, and fails on keys that it does not know. It must
     # fail if there are filters, which it would ignore.
     plan["chosen"] = {
@@ -341,10 +340,9 @@ def _preview(
     events = events_of(admin, links.request, (each.message_id for each in named))
     seen = Preview(chosen, topics, others=max(len(chosen.ids) - len(ids), 0))
     if not action.is_dangerous:
-        interrupted = rows.filter(was_interrupted()).values_list("topic", flat=True)
-        seen = seen.with_interrupted(Counter(map(task_of, interrupted)))
-    if seen.interrupted and seen.is_mixed:
-        named = []  # The table of topics has the numbers without the interrupted calls.
+        seen = seen.with_questions(action.action.verb, rows, task_of)
+    if seen.is_mixed:
+        named = []  # The table of topics has the numbers without the calls that are left out.
     return {
         "chosen": chosen,
         "preview": seen,

@@ -29,7 +29,6 @@ from django_outbox.admin.lists import aggregate_query, query_string
 from django_outbox.admin.messages import OutboxMessageAdmin
 from django_outbox.admin.payload import has_personal, masked_html, pretty, revealed_html
 from django_outbox.admin.story import name_of, story_context
-from django_outbox.causes import Cause
 from django_outbox.encryption.masking import MASK
 from django_outbox.event_types.sealing import hide_arguments
 from django_outbox.logs.times import in_words
@@ -53,6 +52,7 @@ from django_outbox.operations.messages.states import (
 )
 from django_outbox.operations.messages.story import Progress, Receiver, Story, as_received, story_of
 from django_outbox.operations.messages.task_names import task_of
+from django_outbox.recovery.stages import Stage, Work, stage_of, was_cancelled
 from django_outbox.tenants import bound_to_outbox
 
 if TYPE_CHECKING:
@@ -274,9 +274,12 @@ def _outcome_of_task(message: OutboxMessage, runner: Receiver) -> StrOrPromise:
     """Return the sentence that says how far a task has got."""
     if not runner.is_durable:
         return _OF_A_TASK[runner.progress]
-    if runner.progress == Progress.STOPPED and message.payload.get("revoked"):
+    stage = stage_of(Work(message, runner.delivery))
+    if stage is Stage.WITHDRAWN and not was_cancelled(message):
         return _("The call was revoked, and will not run again.")
-    if (runner.progress, runner.cause) == (Progress.DEAD, Cause.CRASHED):
+    if stage is Stage.REVOKED:
+        return _("The call has failed, and the application has revoked it.")
+    if stage is Stage.INTERRUPTED:
         return _("The call was interrupted, and may have had its effect.")
     return {**_OF_A_TASK, **_OF_A_DURABLE_TASK}[runner.progress]
 

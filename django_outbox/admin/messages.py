@@ -220,8 +220,8 @@ class OutboxMessageAdmin(MessagesAdmin):
         is_call = _task_of(message.topic)
         at_consumers = (it if is_call else f"{name}: {it}" for name, it in errors(message))
         own = message.last_error
-        if message.status != Status.DISCARDED:  # It may have been restored.
-            own = on_use("operations.messages.changes.without_discards")(own)
+        if message.status != Status.DISCARDED:  # An earlier release may have restored it.
+            own = on_use("recovery.marks.without_notes")(own)
         text = "; ".join(at_consumers) or own
         return text if len(text) <= _ERROR_SHOWN else f"{text[:_ERROR_SHOWN]}…"
 

@@ -23,7 +23,7 @@ from django_outbox.consumers.failures import failures_of, traceback_in
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.exceptions import MalformedMessage
-from django_outbox.models import DeadLetterStatus, OutboxMessage, Status, StoredFailure
+from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredFailure
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.dead_letters.actions import read
 from django_outbox.operations.diagnoses import Button
@@ -31,6 +31,8 @@ from django_outbox.operations.messages.story import Progress, Receiver, Story
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.monitoring.tallies import TASK
 from django_outbox.operations.stopping import outcome_of
+from django_outbox.recovery.rules import allows
+from django_outbox.recovery.stages import Work
 from django_outbox.tenants import bound_to_outbox
 from django_outbox.transports.dead_letters import DeadLetter
 
@@ -187,12 +189,8 @@ def _shown(
     repeats = (
         failure is not None and receiver.reason.partition(", attempt ")[0] == failure.row.exception
     )
-    # What was stopped, has expired or was cancelled by the application cannot be restored.
-    is_final = message.status == Status.DISCARDED or receiver.progress in (
-        Progress.STOPPED,
-        Progress.EXPIRED,
-    )
-    actions = [] if is_final and state == "discarded" else actions_on(admin, links.request, state)
+    offered = [action_for(each, state) for each in actions_on(admin, links.request, state)]
+    work = Work(message, delivery, message.clock)  # type: ignore[attr-defined]  # annotated
     return ShownReceiver(
         receiver,
         str(_KINDS.get(kind, kind)),
@@ -203,7 +201,7 @@ def _shown(
         failure,
         blocking.get(delivery.pk) if delivery else None,
         state,
-        [action_for(each, state) for each in actions],
+        [each for each in offered if allows(each.action.verb, work)],
         may_stop(admin, links.request, kind, state),
         outcome_of(delivery).meaning if delivery and delivery.stop_requested_at else "",
     )

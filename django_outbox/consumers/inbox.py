@@ -425,6 +425,15 @@ def forget(consumer: Consumer, messages: Sequence[Message]) -> None:
             inbox_for(alias, consumer.mode).remove(name, ids)
 
 
+def remember(consumer: Consumer, messages: Sequence[Message]) -> None:
+    """Undo ``forget()`` for messages that the consumer has handled."""
+    for group in _by_tenant(messages):
+        with suppress(UnknownTenant), in_tenant_of(group[0]):
+            inbox = inbox_for(inbox_alias(consumer), consumer.mode)
+            for each in group:
+                inbox.add(inbox_name(consumer), inbox_row(unscoped(each.identified())))
+
+
 def remembered(consumer: Consumer, messages: Sequence[Message]) -> set[UUID]:
     """Return the ids of those messages from the outbox that the consumer's inbox records."""
     found: set[UUID] = set()

@@ -12,7 +12,8 @@ All states except published, dead and discarded have the status ``pending``. The
 due time, attempts and lease, and ``OutboxMessageQuerySet`` has a filter for each. These changes are
 not in the diagram:
 
-- An operator can discard a message that is dead, or pending and not in flight.
+- An operator can discard a message that is dead, or pending and not in flight. If it was being
+  replayed, it is published again instead.
 - The application can cancel a message that was never attempted. It is then discarded.
 - A pause also hides a retrying message when it becomes due.
 - The pending messages of a deleted tenant become dead.
@@ -293,15 +294,19 @@ def discard(rows: Any, line: str) -> int:
     with_line = _new_error(Q(last_error=""), line, appended)
     error = with_line if line else F("last_error")
     free: QuerySet[Any] = rows.not_leased().filter(status__in=UNPUBLISHED)
+    # Only the replay is discarded, so the message still counts as published.
+    replays = free.filter(replayed_at__isnull=False).update(
+        **_TAKEN_AWAY, status=Status.PUBLISHED, published_at=F("replayed_at"), last_error=error
+    )
     values = {"status": Status.DISCARDED, "last_error": error}
     # A scheduled call keeps its due time, so that it does not run early if it is restored.
     later = free.filter(_IS_CALL, ~is_parked(), attempts=0, available_at__gt=DatabaseNow())
     kept = later.update(**values, lease_token=None, lease_expires_at=None)
-    return kept + free.update(**_TAKEN_AWAY, **values)
+    return replays + kept + free.update(**_TAKEN_AWAY, **values)
 
 
 def undo_discard(rows: QuerySet[Any]) -> int:
-    """Make discarded calls pending again. The caller must leave out those that were cancelled."""
+    """Make discarded calls pending again. The caller must have asked ``recovery/rules.py``."""
     calls = rows.filter(_IS_CALL, status=Status.DISCARDED)
     is_in_order = Q(~Q(aggregate_id=""), available_at__lte=DatabaseNow())
     due = Case(When(is_in_order, then=F("created_at")), default=F("available_at"))

@@ -12,7 +12,7 @@ changes a delivery. It keeps these rules:
 
 - A loop calls ``start()`` before it hands a message to anybody. Only a delivery that has never
   started can be cancelled, or can make ``Unique`` drop a newer message.
-- A cancelled delivery stays cancelled, because the application was told that it will not be sent.
+- ``recovery/rules.py`` says which deliveries an application or an operator may change.
 - A loop changes a delivery only while it has the lease token. Every change by somebody else
   removes the token, except for a request to stop, which the loop answers with the outcome.
 - After a request to stop, the running attempt may still succeed, but no later claim starts another.
@@ -73,6 +73,9 @@ from django_outbox.messages import Message
 from django_outbox.messages.routing import TopicSelection, pattern_regex
 from django_outbox.models import Delivery, DeliveryStatus, Outage, OutboxMessage, Quota, Status
 from django_outbox.pauses.state import is_movable, lock_matching, locked_ids, locked_pauses
+from django_outbox.recovery.marks import remove_notes
+from django_outbox.recovery.rules import Verb, may
+from django_outbox.recovery.stages import Stage, in_stage
 
 # The states.
 
@@ -88,10 +91,6 @@ _HELD_BACK: Final = Q(_MOVABLE, last_cause=Cause.SERVICE_DOWN.value)
 _BLOCKING: Final = Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
 _KEYS_PER_SCAN: Final = 10_000
 
-# A message that the application has cancelled or replaced, and its deliveries, have one of these at
-# the start of ``last_error``. They are stored and read back, so they must not change.
-CANCELLED: Final = "discarded: cancelled by the application"
-REPLACED: Final = "discarded: replaced by message "
 #: The ``last_error`` of a delivery that an operator has stopped.
 STOPPED: Final = "stopped by an operator"
 
@@ -140,15 +139,9 @@ class State(StrEnum):
         return Case(*cases, default=Value(str(default)), output_field=CharField())
 
 
-def is_cancelled() -> Q:
-    """Return a filter for the deliveries or messages that the application cancelled or replaced."""
-    by_application = Q(last_error=CANCELLED) | Q(last_error__startswith=REPLACED)
-    return Q(by_application, status=DeliveryStatus.DISCARDED)
-
-
 def is_discardable() -> Q:
     """Return a filter for the deliveries that ``Lifecycle.discard()`` changes."""
-    return State.DEAD.condition | _NOT_RUNNING
+    return may(Verb.DISCARD, Delivery) & ~State.DISCARDED.condition
 
 
 def is_waiting_for_retry() -> Q:
@@ -396,9 +389,15 @@ _REQUEUED: Final = {
     **_RESUMED,
     "attempts": 0,
     "requeues": Coalesce("requeues", 0) + 1,
-    # A success keeps the last cause, and this one would make it look like a failure.
-    "last_cause": Case(When(last_cause=Cause.EXPECTED.value, then=Value("")), default="last_cause"),
+    "requeued_at": DatabaseNow(),
+    # A success and a discard keep the last cause, and would be mistaken for one of these endings.
+    "last_cause": Case(
+        When(last_cause__in=(Cause.EXPECTED, Cause.STOPPED, Cause.EXPIRED), then=Value("")),
+        default="last_cause",
+    ),
 }
+#: When a delivery has last succeeded, even if it has been replayed since. It is NULL for never.
+LAST_SUCCESS: Final = Case(When(State.DONE.condition, then="finished_at"), default="succeeded_at")
 
 
 class Lifecycle(DeliveryTable):
@@ -977,28 +976,13 @@ class Lifecycle(DeliveryTable):
 
     # What applications do.
 
-    def is_untouched(self, message_id: UUID, published_at: datetime, *, lock: bool) -> bool:
-        """Return whether a published message has deliveries, all of which can still be cancelled.
-
-        With ``lock``, no loop can start them until the open transaction ends.
-        """
-        rows = self._rows.filter(message_id=message_id)
-        deliveries = list(rows.select_for_update() if lock else rows)
-        return bool(deliveries) and all(
-            each.status in _OPEN_STATUSES
-            and each.started_at is None
-            # A later delivery comes from a replay of a message that was sent in some other way.
-            and each.created_at <= published_at
-            for each in deliveries
-        )
-
     def cancel(self, message_id: UUID, reason: str, *, is_ordered: bool = False) -> int:
         """Discard the message's deliveries that have never started, and return their number.
 
-        This includes deliveries that a loop has claimed. ``reason`` is stored in ``last_error``.
+        This includes claimed and discarded deliveries. ``reason`` is stored in ``last_error``.
         If the message ``is_ordered``, the next ones of its aggregate are unblocked after the commit.
         """
-        rows = self._rows.filter(_NEVER_STARTED, message_id=message_id)
+        rows = self._rows.filter(~State.DEAD.condition, started_at=None, message_id=message_id)
         count = rows.update(**_ENDED, status=DeliveryStatus.DISCARDED, last_error=reason)
 
         def unblock() -> None:
@@ -1009,25 +993,14 @@ class Lifecycle(DeliveryTable):
             on_commit(unblock, self.database.alias)
         return count
 
-    def cancel_discarded(self, deliveries: QuerySet[Delivery]) -> int:
-        """Turn an operator's discard into a cancellation, which nobody can undo."""
-        return deliveries.filter(State.DISCARDED.condition).update(last_error=CANCELLED)
+    def revoke(self, deliveries: QuerySet[Delivery]) -> None:
+        """Make the waiting delivery of a revoked call due now, or give a discarded one its cause.
 
-    def make_discard_final(self, deliveries: QuerySet[Delivery]) -> None:
-        """Mark the deliveries that an operator has discarded as stopped, so that nobody restores them."""
-        rows = deliveries.filter(State.DISCARDED.condition, ~is_cancelled())
-        rows = rows.exclude(last_cause__in=(Cause.STOPPED, Cause.EXPIRED))
-        # On MySQL, an update that matches nothing would still lock the other deliveries.
-        rows.filter(pk__in=list(rows.values_list("pk", flat=True))).update(
-            last_cause=Cause.STOPPED.value
-        )
-
-    def hurry(self, deliveries: QuerySet[Delivery]) -> int:
-        """Make unfinished deliveries that are not running due now, because their message has changed.
-
-        A loop that has claimed one of them loses its lease, and with it the earlier message.
+        A loop that has claimed it loses its lease, and with it the message from before the revoke.
         """
-        return self._update(deliveries, _NOT_RUNNING & ~State.DUE.condition, _DUE_NOW)
+        self._update(deliveries, _NOT_RUNNING & ~State.DUE.condition, _DUE_NOW)
+        discarded = State.DISCARDED.condition & ~Q(last_cause=Cause.EXPIRED)
+        self._update(deliveries, discarded, {"last_cause": Cause.STOPPED.value})
 
     # What operators do.
 
@@ -1037,8 +1010,8 @@ class Lifecycle(DeliveryTable):
         An ordered delivery is handled before the later deliveries of its aggregate. If one of them is
         running, it waits for the end of that attempt.
         """
-        ended = State.DEAD.condition | State.DISCARDED.condition
-        return self._update(deliveries, ended & ~is_cancelled(), _REQUEUED, reopens=True)
+        ended = may(Verb.RESEND, Delivery) & ~State.DONE.condition
+        return self._update(deliveries, ended, _REQUEUED, reopens=True)
 
     def undo_discard(self, deliveries: QuerySet[Delivery]) -> int:
         """Bring discarded deliveries back. A transaction must be open.
@@ -1046,7 +1019,7 @@ class Lifecycle(DeliveryTable):
         One that was waiting continues as it was. It keeps its attempts and a later due time, and does
         not count as requeued, which would end its call's expiry. The others are requeued.
         """
-        discarded = State.DISCARDED.condition & ~is_cancelled()
+        discarded = may(Verb.RESTORE, Delivery)
         has_retry = Q(last_attempted_at__isnull=False, available_at__gt=F("last_attempted_at"))
         was_waiting = Q(started_at=None, attempts=0) | has_retry
         # A pause or an outage may have ended meanwhile.
@@ -1062,7 +1035,27 @@ class Lifecycle(DeliveryTable):
 
         A consumer still skips a message that is in its inbox.
         """
-        return self._update(deliveries, ~_OPEN & ~is_cancelled(), _REQUEUED, reopens=True)
+        # The time comes first, because MySQL lets later assignments see earlier ones.
+        values = {"succeeded_at": LAST_SUCCESS, **_REQUEUED}
+        return self._update(deliveries, may(Verb.RESEND, Delivery), values, reopens=True)
+
+    def note_successes(
+        self, deliveries: QuerySet[Delivery], times: Mapping[UUID, datetime]
+    ) -> None:
+        """Record when the messages had succeeded, by id, that these new deliveries replay."""
+        found = deliveries.values_list("pk", "message_id")
+        changed = [Delivery(pk=pk, succeeded_at=times[key]) for pk, key in found if key in times]
+        self._rows.bulk_update(changed, ["succeeded_at"])
+
+    def note_requeued(self, deliveries: QuerySet[Delivery]) -> None:
+        """Count new deliveries that replay calls as requeued, so that the calls do not expire."""
+        deliveries.update(requeues=1, requeued_at=DatabaseNow(), offered_at=None)
+
+    def discard_replays(self, deliveries: QuerySet[Delivery], note: str) -> int:
+        """Mark the deliveries that ``discard()`` would change as done, if they had succeeded before."""
+        values = {**_ENDED, "status": DeliveryStatus.DONE, "finished_at": F("succeeded_at")}
+        values |= {"last_attempted_at": None, "last_error": note, "last_cause": ""}
+        return self._update(deliveries, is_discardable() & ~Q(succeeded_at=None), values)
 
     def retry_now(self, deliveries: QuerySet[Delivery]) -> int:
         """Make retrying and postponed deliveries due now. They keep their attempts.
@@ -1087,9 +1080,14 @@ class Lifecycle(DeliveryTable):
         ``note`` is added to ``last_error`` on a line of its own, so it must not contain personal
         data.
         """
+        is_revoked = in_stage(Delivery, Stage.REVOKED, Stage.WITHDRAWN)
         # No loop has recorded this crash yet, and whoever restores the delivery must know of it.
         has_crashed = Q(is_running=True) | Q(was_interrupted=True)
-        cause = Case(When(has_crashed, then=Value(Cause.CRASHED.value)), default="last_cause")
+        cause = Case(
+            When(is_revoked, then=Value(Cause.STOPPED.value)),
+            When(has_crashed, then=Value(Cause.CRASHED.value)),
+            default="last_cause",
+        )
         # The cause comes first, because MySQL lets later assignments see earlier ones.
         values = {"last_cause": cause, **_ENDED, "status": DeliveryStatus.DISCARDED}
         if note:
@@ -1102,7 +1100,8 @@ class Lifecycle(DeliveryTable):
 
     def request_stop(self, deliveries: QuerySet[Delivery]) -> int:
         """Ask the workers to stop unfinished deliveries. They keep their leases."""
-        return self._update(deliveries, _OPEN & ~_TO_STOP, {"stop_requested_at": DatabaseNow()})
+        applies = may(Verb.STOP, Delivery) & _OPEN & ~_TO_STOP
+        return self._update(deliveries, applies, {"stop_requested_at": DatabaseNow()})
 
     def end_stopped(self, deliveries: QuerySet[Delivery]) -> int:
         """Discard the deliveries that were asked to stop, and that no worker is running."""
@@ -1179,6 +1178,7 @@ class Lifecycle(DeliveryTable):
                 return chunk.filter(applies).update(**values)
             # In one transaction, so that no later delivery is claimed before the next ``unblock()``.
             with self._transaction() as cursor:
+                remove_notes(chunk.filter(applies))
                 number = chunk.filter(applies).update(**values)
                 rows: Any = chunk.values_list("id", "destination_id", "ordering_key", "status")
                 blocked = {row[0]: row[1:3] for row in rows if row[3] == DeliveryStatus.BLOCKED}

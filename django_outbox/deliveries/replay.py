@@ -9,12 +9,14 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from uuid import UUID
 
-from django_outbox.causes import Cause
+from django.db.models import Q
+
 from django_outbox.databases import database_for
 from django_outbox.deliveries.fan_out import fan_out
-from django_outbox.deliveries.lifecycle import is_cancelled
+from django_outbox.deliveries.lifecycle import LAST_SUCCESS
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
+from django_outbox.messages.routing import DURABLE_TASKS
 from django_outbox.models import (
     Delivery,
     DeliveryQuerySet,
@@ -23,6 +25,10 @@ from django_outbox.models import (
     DestinationKind,
     OutboxMessage,
 )
+from django_outbox.recovery.rules import Verb, may
+from django_outbox.recovery.stages import Stage, in_stage
+
+_IS_DURABLE = Q(topic__startswith=f"{DURABLE_TASKS}.")
 
 
 def clear_for_replay(message_ids: Collection[UUID], using: str) -> None:
@@ -36,17 +42,16 @@ def clear_for_replay(message_ids: Collection[UUID], using: str) -> None:
     ids = list(Destination.objects.using(using).filter(kind__in=kinds).values_list("id", flat=True))
     if ids:
         rows = Delivery.objects.using(using).filter(message_id__in=message_ids, destination__in=ids)
-        rows = rows.exclude(status=DeliveryStatus.DISCARDED, last_cause=Cause.STOPPED)
-        _clear(rows.exclude(status=DeliveryStatus.DISCARDED, started_at=None))
+        _clear(rows.filter(may(Verb.REPLAY, Delivery)))
 
 
 def deliver_again(messages: Sequence[Message], destination_id: int, using: str) -> set[UUID]:
     """Replay the messages to one destination, by giving it a new or reset delivery of each.
 
-    An unfinished delivery is left unchanged. Messages that have been cancelled or are no longer in
+    An unfinished delivery is left unchanged. Messages that have been withdrawn or are no longer in
     the outbox are skipped. Return the ids of the messages that are still in the outbox.
     """
-    database = database_for(using)
+    database, store = database_for(using), store_for(using)
 
     def deliver() -> set[UUID]:
         with database.transaction():
@@ -54,10 +59,20 @@ def deliver_again(messages: Sequence[Message], destination_id: int, using: str) 
             stored = OutboxMessage.objects.using(using).select_for_update()
             wanted = stored.filter(message_id__in=[each.id for each in messages])
             found = set(wanted.values_list("message_id", flat=True))
-            ids = found - set(wanted.filter(is_cancelled()).values_list("message_id", flat=True))
-            deliveries = Delivery.objects.using(using)
-            _clear(deliveries.filter(message_id__in=ids, destination=destination_id))
+            withdrawn = wanted.filter(in_stage(OutboxMessage, Stage.WITHDRAWN))
+            ids = found - set(withdrawn.values_list("message_id", flat=True))
+            own = Delivery.objects.using(using).filter(
+                message_id__in=ids, destination=destination_id
+            )
+            before = dict(own.values_list("message_id", LAST_SUCCESS))
+            _clear(own.filter(may(Verb.RESEND, Delivery)))
+            kept = list(own.values_list("pk", flat=True))
             fan_out(((each, [destination_id]) for each in messages if each.id in ids), using=using)
+            new = Delivery.objects.using(using).filter(
+                pk__in=list(own.exclude(pk__in=kept).values_list("pk", flat=True))
+            )
+            store.note_successes(new, {key: at for key, at in before.items() if at})
+            store.note_requeued(new.filter(_IS_DURABLE))
             return found
 
     return database.retrying(deliver)
@@ -65,6 +80,7 @@ def deliver_again(messages: Sequence[Message], destination_id: int, using: str) 
 
 def _clear(deliveries: DeliveryQuerySet) -> None:
     # Finished deliveries are created anew, so that they are in order with those that were pruned or never
-    # existed. A dead one keeps its place, because later deliveries may be waiting for it.
-    store_for(deliveries.db).delete(deliveries.exclude(status=DeliveryStatus.DEAD))
+    # existed. A dead one keeps its place, because later deliveries may be waiting for it. That of a durable
+    # call is kept too, because its number of requeues decides about the call's expiry and revoke.
+    store_for(deliveries.db).delete(deliveries.exclude(Q(status=DeliveryStatus.DEAD) | _IS_DURABLE))
     store_for(deliveries.db).reset(deliveries)

@@ -106,8 +106,9 @@ class ChangingCommand(ActionCommand):
             which = f"of {options['consumer'].strip().removeprefix('consumer:')} {which}"
         if options["consumer"]:
             logged += f", only for {option_value(destinations[0].kind, destinations[0].name)}"
-        for warning in () if self.action is DISCARD else requeue_warnings(selected.changeable()):
-            self.stdout.write(warning)
+        if self.action is not DISCARD:
+            for warning in requeue_warnings(selected.applicable(), selection, self.action.verb):
+                self.stdout.write(warning)
         if self.action is RESTORE:
             reasons = count_reasons(selected.changeable(), *([calls.wanted] if calls else []))
             for line, number in reasons.most_common(_NAMED):

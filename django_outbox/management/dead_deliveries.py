@@ -13,9 +13,10 @@ from django_outbox.logs.times import shown
 from django_outbox.models import Delivery
 from django_outbox.operations.audit import entries
 from django_outbox.operations.audit_trail import changes_of
-from django_outbox.operations.messages.deliveries import was_interrupted
+from django_outbox.operations.messages.deliveries import left_out
 from django_outbox.operations.messages.faults import FaultGroup, summarised
-from django_outbox.operations.messages.selection import every_message
+from django_outbox.operations.messages.selection import Selection, every_message
+from django_outbox.recovery.rules import Rule, Verb, ruled
 
 
 def table(groups: Sequence[FaultGroup], *, is_complete: bool) -> Iterator[str]:
@@ -42,11 +43,19 @@ def history(message_id: UUID) -> Iterator[str]:
         yield f"  {change.change:<9} {shown(change.changed_at)}, by {entry.actor}{place}{reason}"
 
 
-def requeue_warnings(rows: QuerySet[Delivery]) -> Iterator[str]:
+def requeue_warnings(
+    rows: QuerySet[Delivery], selection: Selection, verb: Verb = Verb.REQUEUE
+) -> Iterator[str]:
     """Yield what an operator should know before these deliveries are requeued."""
-    if overtaken := count_passed(rows):
+    if revoked := rows.filter(ruled(verb, Delivery, Rule.IF_NAMED)).count():
+        yield f"Calls in this selection that the application has revoked: {revoked:,}. " + (
+            "They run all the same, because you have named them."
+            if selection.names_ids
+            else "They are left out. To run one all the same, name it with --id."
+        )
+    if overtaken := count_passed(rows.exclude(left_out(verb, selection))):
         yield order_warning(overtaken)
-    if interrupted := rows.filter(was_interrupted()).count():
+    if interrupted := rows.filter(ruled(verb, Delivery, Rule.WARNS)).count():
         yield (
             f"Interrupted calls in this selection: {interrupted:,}. They may already have had their"
             " effect, which a requeue repeats. To leave them out, select the others with --error."

@@ -22,8 +22,7 @@ import json
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from datetime import timedelta
-from enum import Enum, auto
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from django.conf import settings
@@ -31,16 +30,13 @@ from django.db import NotSupportedError
 from django.db.models import F, Q, QuerySet
 from django.utils.crypto import salted_hmac
 
-from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import Database, lifecycle
+from django_outbox.databases import Database
 from django_outbox.databases.base import NewMessage
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_utc
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.parking import is_parked, is_parked_time
 from django_outbox.deliveries.destinations import misses_a_subscriber
-from django_outbox.deliveries.lifecycle import CANCELLED, REPLACED
-from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import InvalidKey
 from django_outbox.keys import (
     Cancellation,
@@ -54,6 +50,10 @@ from django_outbox.messages.deadlines import expires_before
 from django_outbox.messages.routing import DJANGO_TASKS, Kind, Ordering
 from django_outbox.models import Delivery, MessageKey, OutboxMessage, Status
 from django_outbox.producer.placement import database_to_change, named
+from django_outbox.producer.withdrawing import withdraw
+from django_outbox.recovery.marks import CANCELLED, REPLACED
+from django_outbox.recovery.rules import Verb, allows
+from django_outbox.recovery.stages import HAS_NO_ERROR, IS_CALL, Stage, Work, stage_of
 from django_outbox.tenants import TENANT_HEADER, current_tenant, own_id, scope_of, sharing_tenant
 
 __all__ = ["cancel"]
@@ -66,12 +66,24 @@ _NOT_ON_MONGODB = (
 )
 
 
-class _State(Enum):
-    WAITING = auto()
-    ATTEMPTED = auto()
-    DISCARDED = auto()
-    """The message was discarded before any attempt."""
-    MISSING = auto()
+class _Found(NamedTuple):
+    """A stored message, and the work that decides what may be done with it."""
+
+    message: OutboxMessage
+    parts: list[Work]
+    """Its deliveries if it was only handed over to them, and otherwise the message itself."""
+
+    def allows(self, verb: Verb) -> bool:
+        return all(allows(verb, each) for each in self.parts)
+
+    def has(self, stage: Stage) -> bool:
+        return stage in map(stage_of, self.parts)
+
+    @property
+    def needs_withdrawing(self) -> bool:
+        """Whether it can be cancelled, and could otherwise still run."""
+        is_final = self.message.status == Status.DISCARDED and not IS_CALL.holds(Work(self.message))
+        return self.allows(Verb.CANCEL) and not (is_final or self.has(Stage.WITHDRAWN))
 
 
 def cancel(
@@ -172,22 +184,12 @@ def cancel_message(database: Database, message_id: UUID) -> Cancellation:
 
     A transaction must be open. The message's tenant is not checked.
     """
-    state, message = _lock_if_waiting(database, message_id)
-    if state is _State.DISCARDED:
-        state, message = _lock_if_restorable(database, message_id)
-    elif state is _State.ATTEMPTED and _cancel_discarded_delivery(database, message_id):
-        return Cancellation.CANCELLED
-    if message is not None:
-        _discard(database, message, CANCELLED)
-    if state is _State.MISSING:
+    found = _find(database, message_id)
+    if found is None:
         return Cancellation.NOT_FOUND
-    return Cancellation.TOO_LATE if state is _State.ATTEMPTED else Cancellation.CANCELLED
-
-
-def was_cancelled(message: OutboxMessage) -> bool:
-    """Return whether the application cancelled or replaced this message."""
-    is_discarded = message.status == Status.DISCARDED
-    return is_discarded and message.last_error.startswith((CANCELLED, REPLACED))
+    if found.needs_withdrawing:
+        withdraw(database, found.message, CANCELLED)
+    return Cancellation.CANCELLED if found.allows(Verb.CANCEL) else Cancellation.TOO_LATE
 
 
 # Keys.
@@ -226,13 +228,13 @@ def write_with_key(
             outcome, waiting = KeyOutcome.TOO_LATE, None
     message = waiting
     if message is None or outcome is not KeyOutcome.DROPPED:
-        if waiting is None:
+        if outcome is not KeyOutcome.REPLACED:
             stored.waiting_since = stored.used_at
         message = write(_due_within_max_wait(database, row, stored, key))
         if message is None:
             return None
         if waiting is not None:
-            _discard(database, waiting, f"{REPLACED}{message.message_id}")
+            withdraw(database, waiting, f"{REPLACED}{message.message_id}")
         stored.message_id = message.message_id
         stored.save(using=database.alias, update_fields=["message_id", "waiting_since"])
     message.key_outcome = outcome
@@ -276,8 +278,8 @@ def _decide(
 ) -> tuple[KeyOutcome, OutboxMessage | None]:
     """Decide what a ``Replace`` or ``Unique`` key does to a new message.
 
-    Return the outcome and the waiting message, which is now locked. The second value is None unless
-    the outcome is ``REPLACED`` or ``DROPPED``.
+    Return the outcome, and the locked message that the new one replaces or is dropped for, if any.
+    A discarded message is replaced too, because both would run if an operator restored it.
     """
     if stored.message_id is None:
         return KeyOutcome.NEW, None
@@ -285,10 +287,13 @@ def _decide(
         # The overdue message is not locked, because a series of transactions that lock it could
         # keep relays from ever claiming it.
         return KeyOutcome.TOO_LATE, None
-    state, waiting = _lock_if_waiting(database, stored.message_id)
-    if state is _State.WAITING:
-        return KeyOutcome.REPLACED if isinstance(key, Replace) else KeyOutcome.DROPPED, waiting
-    return KeyOutcome.NEW if state is _State.DISCARDED else KeyOutcome.TOO_LATE, None
+    found = _find(database, stored.message_id)
+    if found is None or not found.allows(Verb.CANCEL):
+        return KeyOutcome.TOO_LATE, None
+    if isinstance(key, Unique) and found.allows(Verb.UNIQUE):
+        return KeyOutcome.DROPPED, found.message
+    outcome = KeyOutcome.REPLACED if found.has(Stage.UNTRIED) else KeyOutcome.NEW
+    return outcome, found.message if found.needs_withdrawing else None
 
 
 def _remaining_wait(database: Database, stored: MessageKey, key: Key) -> timedelta | None:
@@ -377,70 +382,31 @@ def _lock_key(database: Database, name: str) -> MessageKey:
     return stored
 
 
-# The state of a message.
+# Finding and locking a message.
 
 
 class _NoLongerWaiting(Exception):
     """Raised to roll back a savepoint, and so unlock a message that is no longer waiting."""
 
 
-def _lock_if_waiting(database: Database, message_id: UUID) -> tuple[_State, OutboxMessage | None]:
-    """Return the message's state, and the message if it is still waiting for its first attempt.
-
-    A waiting message and its deliveries are locked. In any other state, the second value is None.
-    """
-    rows = _messages(database).filter(message_id=message_id).defer("payload", "headers")
+def _find(database: Database, message_id: UUID) -> _Found | None:
+    """Return the message if it exists. If it needs withdrawing, it and its deliveries are locked."""
+    rows = _messages(database).filter(message_id=message_id).defer("headers")
     # Read without a lock first: a lock on a message in flight would delay its relay or worker.
-    state, seen = _read_state(database, rows, lock=False)
-    if state in (_State.ATTEMPTED, _State.DISCARDED):
-        return state, None
+    found = _read(rows, lock=False)
     # A message that is missing from a snapshot on MySQL may still be found by a locking read.
-    if seen is not None:
-        rows = rows.filter(pk=seen.pk)
+    if found is not None:
+        if not found.needs_withdrawing:
+            return found
+        rows = rows.filter(pk=found.message.pk)
     # If a claim came first after all, the rollback releases our locks on PostgreSQL.
     with suppress(_NoLongerWaiting), database.savepoint():
-        if seen is not None and _is_ordered_by_relays(seen):
+        if found is not None and _is_ordered_by_relays(found.message):
             database.announce_locked_rows()
-        state, message = _read_state(database, rows, lock=True)
-        if state is _State.WAITING:
-            return state, message
-        raise _NoLongerWaiting
-    return state, None
-
-
-def _lock_if_restorable(
-    database: Database, message_id: UUID
-) -> tuple[_State, OutboxMessage | None]:
-    """Return the state of a discarded message, and the locked message if it is a call that could still run."""
-    rows = _messages(database).filter(message_id=message_id).defer("payload", "headers")
-    state, message = _read_state(
-        database, rows, lock=True
-    )  # An operator may just have restored it.
-    if message is None or state is _State.ATTEMPTED or was_cancelled(message):
-        return state, None
-    return state, message if _is_call(message) else None
-
-
-def _cancel_discarded_delivery(database: Database, message_id: UUID) -> bool:
-    """Cancel a call whose delivery an operator has discarded before it started, and return whether it is one."""
-    rows = _messages(database).filter(message_id=message_id, status=Status.PUBLISHED)
-    untried = (
-        Delivery.objects.using(database.alias)
-        .discarded()
-        .filter(message_id=message_id, started_at=None)
-        .exclude(last_cause=Cause.EXPIRED)
-    )
-    is_delivered_once = rows.filter(attempts=1, last_error="")
-    if not (any(map(_is_call, is_delivered_once.only("kind", "topic"))) and untried.exists()):
-        return False
-    list(rows.select_for_update().values_list("pk"))
-    return bool(
-        store_for(database.alias).cancel_discarded(untried) and lifecycle.cancel(rows, CANCELLED)
-    )
-
-
-def _is_call(message: OutboxMessage) -> bool:
-    return message.kind == Kind.DURABLE_TASK or message.topic.startswith(f"{DJANGO_TASKS}.")
+        found = _read(rows, lock=True)
+        if found is None or not found.needs_withdrawing:
+            raise _NoLongerWaiting
+    return found
 
 
 def _is_ordered_by_relays(message: OutboxMessage) -> bool:
@@ -449,49 +415,17 @@ def _is_ordered_by_relays(message: OutboxMessage) -> bool:
     return is_ordered and message.status == Status.PENDING
 
 
-def _read_state(
-    database: Database, rows: QuerySet[OutboxMessage], *, lock: bool
-) -> tuple[_State, OutboxMessage | None]:
+def _read(rows: QuerySet[OutboxMessage], *, lock: bool) -> _Found | None:
     message = next(iter(rows.select_for_update() if lock else rows), None)
     if message is None:
-        return _State.MISSING, None
-    if was_cancelled(message):
-        return _State.DISCARDED, message
-    # ``attempts`` alone proves nothing: a release, an outage and a requeue can all reset it. But
-    # every claim leaves ``leased_by`` behind, and every failure or replay leaves ``last_error``.
-    is_unclaimed = message.attempts == 0 and not message.leased_by
-    if message.status == Status.PENDING:
-        is_waiting = is_unclaimed and not message.last_error
-    elif message.status == Status.PUBLISHED:
-        is_waiting = _has_only_waiting_deliveries(database, message, lock=lock)
-    elif message.status == Status.DISCARDED and is_unclaimed and _is_only_a_reason(message):
-        return _State.DISCARDED, message
-    else:
-        is_waiting = False
-    return _State.WAITING if is_waiting else _State.ATTEMPTED, message
-
-
-def _is_only_a_reason(message: OutboxMessage) -> bool:
-    """Return whether ``last_error`` holds nothing but an operator's reason for discarding."""
-    return not message.last_error or message.last_error.startswith("discarded: ")
-
-
-def _has_only_waiting_deliveries(database: Database, message: OutboxMessage, *, lock: bool) -> bool:
-    """Return whether a published message was only turned into deliveries, none of which has
-    started.
-    """
-    if message.attempts != 1 or message.last_error or message.published_at is None:
-        return False
-    store = store_for(database.alias)
-    return store.is_untouched(message.message_id, message.published_at, lock=lock)
-
-
-def _discard(database: Database, message: OutboxMessage, reason: str) -> None:
-    """Mark a locked, waiting message and its deliveries as discarded. Their retention period starts now."""
-    if message.status == Status.PUBLISHED:
-        is_ordered = bool(message.aggregate_id)
-        store_for(database.alias).cancel(message.message_id, reason, is_ordered=is_ordered)
-    lifecycle.cancel(_messages(database).filter(pk=message.pk), reason)
+        return None
+    if message.published_at and message.attempts == 1 and HAS_NO_ERROR.holds(Work(message)):
+        own = Delivery.objects.using(rows.db).filter(message_id=message.message_id)
+        deliveries = list(own.select_for_update() if lock else own)
+        # A later delivery comes from a replay of a message that was sent in some other way.
+        if deliveries and all(each.created_at <= message.published_at for each in deliveries):
+            return _Found(message, [Work(message, each) for each in deliveries])
+    return _Found(message, [Work(message)])
 
 
 def _messages(database: Database) -> QuerySet[OutboxMessage]:

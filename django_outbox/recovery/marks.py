@@ -5,8 +5,11 @@ Processes of earlier releases write and read these values too, so they must not 
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any, Final
+
+from django.db.models import QuerySet
 
 #: The start of a line in ``last_error`` that is not an error.
 NOTE: Final = "discarded: "
@@ -37,3 +40,12 @@ def note_for(reason: str) -> str:
 def without_notes(error: str) -> str:
     """Return a ``last_error`` without the lines from ``note_for()``."""
     return "\n".join(line for line in error.split("\n") if not line.startswith(NOTE))
+
+
+def remove_notes(rows: QuerySet[Any]) -> None:
+    """Remove the notes from at most one chunk of messages or deliveries, which are about to run again."""
+    ids = defaultdict[str, list[int]](list)
+    for pk, error in rows.filter(last_error__contains=NOTE).values_list("pk", "last_error"):
+        ids[without_notes(error)].append(pk)
+    for error, alike in ids.items():
+        rows.filter(pk__in=alike).update(last_error=error)

@@ -11,7 +11,7 @@ from datetime import datetime
 from enum import StrEnum, auto
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from django.db.models import IntegerField, OuterRef, Q, Subquery
+from django.db.models import Expression, IntegerField, OuterRef, Q, Subquery
 from django.db.models.fields.json import KT
 from django.db.models.functions import Cast, Coalesce
 from django.db.models.lookups import GreaterThan
@@ -89,10 +89,14 @@ def _is_revoked(work: Work) -> bool:
     return work.message.kind == Kind.DURABLE_TASK and is_revoked(work.message.payload, requeues)
 
 
-def _revoke_mark() -> Coalesce:
-    call = OutboxMessage.objects.filter(message_id=OuterRef("message_id"), kind=Kind.DURABLE_TASK)
-    mark = call.values_list(Cast(KT(f"payload__{REVOKED}"), IntegerField()))
-    return Coalesce(Subquery(mark[:1]), 0)
+class _RevokeMark(Expression):
+    """The mark in the payload of a delivery's call. Its subquery cannot be built while models load."""
+
+    def resolve_expression(self, *args: Any, **kwargs: Any) -> Any:
+        calls = OutboxMessage.objects.filter(kind=Kind.DURABLE_TASK)
+        own = calls.filter(message_id=OuterRef("message_id"))
+        mark = own.values_list(Cast(KT(f"payload__{REVOKED}"), IntegerField()))
+        return Coalesce(Subquery(mark[:1]), 0).resolve_expression(*args, **kwargs)
 
 
 def _starts_with(column: str, *starts: str) -> Fact:
@@ -119,17 +123,17 @@ IS_CALL: Final = _starts_with("topic", f"{DJANGO_TASKS}.", f"{DURABLE_TASKS}.")
 HAS_REVOKE: Final = Fact(Q(kind=Kind.DURABLE_TASK, payload__has_key=REVOKED), _is_revoked)
 #: For messages: nothing has failed, and nobody has replayed it. A note would follow any error.
 HAS_NO_ERROR: Final = _any(_has("last_error", ""), _starts_with("last_error", NOTE))
+_CANCELLED: Final = _starts_with("last_error", CANCELLED, REPLACED)
 #: Whether the work has never been attempted, whatever its stage is now.
 NEVER_ATTEMPTED: Final[dict[Table, Fact]] = {
     # A release, an outage and a requeue can all reset ``attempts``, but a claim leaves ``leased_by``.
-    OutboxMessage: _all(_has("attempts", 0), _has("leased_by", ""), HAS_NO_ERROR),
+    OutboxMessage: _any(_all(_has("attempts", 0), _has("leased_by", ""), HAS_NO_ERROR), _CANCELLED),
     Delivery: _all(_has("started_at", None), _has("succeeded_at", None)),
 }
 _LEASED: Final = Fact(Q(lease_expires_at__gt=DatabaseNow()), _is_leased)
-_CANCELLED: Final = _starts_with("last_error", CANCELLED, REPLACED)
 _REVOKED: Final = _all(
     _starts_with("topic", f"{DURABLE_TASKS}."),  # This saves the subquery for all other deliveries.
-    Fact(Q(GreaterThan(_revoke_mark(), Coalesce("requeues", 0))), _is_revoked),
+    Fact(Q(GreaterThan(_RevokeMark(IntegerField()), Coalesce("requeues", 0))), _is_revoked),
 )
 _INTERRUPTED: Final = _all(
     IS_CALL, _any(_has("last_cause", Cause.CRASHED), _has("last_cause", Cause.TIMED_OUT))
@@ -199,7 +203,7 @@ def in_stage(table: Table, *stages: Stage) -> Q:
         if rest is not None:
             # SQLite would not use a partial index for IN.
             found |= Q(*(("status", each) for each in statuses), _connector=Q.OR) & rest
-    return found or Q(pk__in=[])
+    return found or Q(pk=None)  # In a subquery, an empty IN would make Django skip the whole query.
 
 
 def was_cancelled(message: OutboxMessage) -> bool:

@@ -17,6 +17,7 @@ from uuid import UUID
 
 from django.db import Error as DatabaseError
 
+from django_outbox.causes import Cause
 from django_outbox.conf import OutboxSettings
 from django_outbox.databases import Database
 from django_outbox.databases.claims import Lease
@@ -348,7 +349,13 @@ class Forwarder:
                         settlement.last_cause,
                     )
                 case Expired():
-                    store.end(delivery, DeliveryStatus.DISCARDED, delivery.failures, "expired")
+                    store.end(
+                        delivery,
+                        DeliveryStatus.DISCARDED,
+                        delivery.failures,
+                        "expired",
+                        Cause.EXPIRED,
+                    )
                 case _:
                     released.append(delivery)
         if done:

@@ -58,7 +58,6 @@ from django_outbox.models import (
     OutboxMessageQuerySet,
     Quota,
 )
-from django_outbox.producer.cancelling import was_cancelled
 from django_outbox.producer.placement import named
 from django_outbox.producer.validation import topic_of_class
 from django_outbox.publishers import locmem
@@ -70,6 +69,7 @@ from django_outbox.publishers.base import (
 )
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.publishers.local import LocalPublisher
+from django_outbox.recovery.stages import was_cancelled
 from django_outbox.relay.loop import Relay
 from django_outbox.schedules.occurrences import prepare
 from django_outbox.schedules.registry import schedule_named

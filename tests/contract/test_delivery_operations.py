@@ -90,6 +90,24 @@ def test_only_the_selected_dead_deliveries_are_requeued_or_discarded(monkeypatch
 # Replay.
 
 
+@pytest.mark.parametrize("how", ["forced", "to all", "in the outbox"])
+def test_a_discarded_replay_leaves_the_message_handled(how):
+    publish(1)
+    [message], calls = messages_of(OutboxMessage.objects.all()), []
+    process_once("ledger", message, calls.append)
+    end(to("ledger"), "done")
+    run("outbox_replay", "--all", *["--consumer=ledger", "--force"] * (how == "forced"))
+    if how == "in the outbox":
+        assert "Discarded 1 " in run("outbox_discard", "--all", "--status=pending")
+    else:
+        Relay().drain()
+        run("outbox_discard", "--all", "--status=pending", "--consumer=ledger")
+        assert statuses("ledger") == ["done"]
+    assert OutboxMessage.objects.get().status == "published"
+    process_once("ledger", message, calls.append)
+    assert len(calls) == 1
+
+
 def test_a_replay_delivers_again_in_the_original_order():
     first, second, third = publish(1, 2, 3, aggregate=("order", 1))
     end(Delivery.objects.all(), "done")

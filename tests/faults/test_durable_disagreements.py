@@ -107,11 +107,6 @@ def finish(call, status, **options):
     call.file("broken").unlink(missing_ok=True)
 
 
-def wait_for_keeper(site):
-    """Wait for the keeper's earlier jobs, by giving it an undecodable call to mark as dead."""
-    site.call(uuid4().hex).send(serializer="pickle").wait_for_status("dead")
-
-
 def runs_after_a_requeue(call):
     call.requeue()
     call.wait_for_status("done")
@@ -152,7 +147,6 @@ def is_revoked_after_its_end(status, messages, call):
     call.revoke()
     messages.duplicate_changes_nothing(call)
     if status == "dead":
-        wait_for_keeper(call.site)  # The worker replies before it has stored the revoke.
         runs_after_a_requeue(call)
     assert call.result == SUCCESS
 

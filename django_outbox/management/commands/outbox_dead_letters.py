@@ -198,7 +198,7 @@ class Command(OutboxCommand):
         visit = partial(self._visit, stores, selection, options)
         if decision is Decision.REQUEUE and of_deliveries:
             rows = stores.deliveries.everywhere(selection, of_deliveries)
-            for warning in dead_deliveries.requeue_warnings(rows):
+            for warning in dead_deliveries.requeue_warnings(rows, selection):
                 self._write(warning)
         is_listing = decision is None and not selection.message_ids
         summed_up = self._table(stores, of_deliveries, selection, options) if is_listing else ()
@@ -289,6 +289,8 @@ class Command(OutboxCommand):
             options["decision"],
             options["verbosity"],
         )
+        if store is stores.deliveries and decision is Decision.REQUEUE:
+            store = replace(stores.deliveries, is_for_requeue=True)
         # A message that is requeued from the table can fail again before the broker's queue is read.
         requeued = self._requeued[queue.removesuffix(ON_BROKER).removesuffix(IN_TABLE)]
         selection = replace(selection, except_ids=frozenset(requeued))

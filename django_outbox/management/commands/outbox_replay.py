@@ -11,7 +11,12 @@ from django.db.models import Q
 
 from django_outbox.conf import has_durable_setting
 from django_outbox.databases.base import chunks
-from django_outbox.management.arguments import ActionCommand, MessageGroup, outbox_errors_in_words
+from django_outbox.management.arguments import (
+    ActionCommand,
+    MessageGroup,
+    ProgressLine,
+    outbox_errors_in_words,
+)
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import Status
 from django_outbox.operations.messages.changes import REPLAY, Changed, Progress
@@ -21,10 +26,12 @@ from django_outbox.operations.messages.replay_to_consumer import (
     forced_consumer,
     kinds_for,
     replay_to_consumer,
+    replayable_to,
     skipped_for,
 )
 from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import Selection, every_message
+from django_outbox.operations.messages.task_names import is_call
 
 _DURABLE = (
     f"The calls of durable tasks are replayed only with --consumer {DURABLE_CONSUMER} --force, which"
@@ -95,6 +102,15 @@ class Command(ActionCommand):
             forced_consumer(options["new_consumer"], options["queue"])
         super().handle(*args, **options)
 
+    def run(self, selection: Selection, progress: ProgressLine, options: dict[str, Any]) -> None:
+        if replayable := replayable_to(options["new_consumer"], is_named=selection.names_ids):
+            calls = selection.search(is_call(options["new_consumer"]), ~replayable)
+            if number := sum(len(batch.matches) for batch in calls.batches()):
+                self.stdout.write(
+                    f"Calls that are left out, because they were revoked or have expired: {number:,}."
+                )
+        super().run(selection, progress, options | {"is_named": selection.names_ids})
+
     def describe(self, selection: Selection, options: dict[str, Any]) -> str:
         which = super().describe(selection, options)
         if name := options["new_consumer"]:
@@ -109,6 +125,7 @@ class Command(ActionCommand):
         name = options["new_consumer"]
         if not name:
             return takes
+        takes &= replayable_to(name, is_named=selection.names_ids)
         return takes & Q(kind__in=kinds_for(name, options["queue"], force=options["force"]))
 
     def apply(self, search: Search, progress: Progress, options: dict[str, Any]) -> Changed:
@@ -121,6 +138,7 @@ class Command(ActionCommand):
             queue=queue,
             force=options["force"],
             include=options["include"],
+            is_named=options["is_named"],
             progress=progress,
         )
         self._say_not_taken(sent.not_taken, name)

@@ -26,10 +26,15 @@ from django_outbox.operations.dead_letters.actions import (
     page_of,
 )
 from django_outbox.operations.messages.changes import CHUNK, DISCARD, REQUEUE
-from django_outbox.operations.messages.deliveries import change_deliveries, operable_destinations
+from django_outbox.operations.messages.deliveries import (
+    change_deliveries,
+    left_out,
+    operable_destinations,
+)
 from django_outbox.operations.messages.delivery_lists import filtered
 from django_outbox.operations.messages.loading import messages_of
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.recovery.rules import Verb
 from django_outbox.transports.dead_letters import DeadLetter, Decision, Visit
 
 
@@ -44,6 +49,8 @@ class DeadDeliveries:
     alias: str
     destinations: dict[str, int]
     """The id of each ``Destination``, keyed by a queue name such as ``consumer:ledger``."""
+    is_for_requeue: bool = False
+    """Whether ``find()`` leaves out what a requeue would leave out, for a dry run."""
 
     @classmethod
     def stored_in(cls, alias: str) -> DeadDeliveries:
@@ -82,6 +89,8 @@ class DeadDeliveries:
     ) -> FoundLetters:
         """Return one page of the matching dead deliveries, and count all of them by topic and reason."""
         matching = self.matching(queue, selection)
+        if self.is_for_requeue:
+            matching = matching.exclude(left_out(Verb.REQUEUE, selection))
         rows, next_after = page_of(matching, selection)
         messages: dict[UUID, Message] = {}
         if with_bodies:
@@ -122,7 +131,8 @@ class DeadDeliveries:
         )
         for ids in chunks_of(self.matching(queue, selection), CHUNK, visit, seconds):
             if decision is Decision.REQUEUE:
-                visit.requeued += change_deliveries(REQUEUE, dead, ids, reason)
+                wanted = dead.exclude(left_out(Verb.REQUEUE, selection))
+                visit.requeued += change_deliveries(REQUEUE, wanted, ids, reason)
             elif decision is Decision.DISCARD:
                 visit.discarded += change_deliveries(DISCARD, dead, ids, reason)
             progress(visit.seen)

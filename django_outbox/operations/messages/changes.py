@@ -15,20 +15,21 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, lifecycle
 from django_outbox.databases.lifecycle import UNPUBLISHED
 from django_outbox.deliveries.destinations import has_deliveries
-from django_outbox.deliveries.lifecycle import CANCELLED, REPLACED, is_cancelled
 from django_outbox.deliveries.replay import clear_for_replay
 from django_outbox.messages.routing import CELERY_TASKS, EVENT_KINDS, INCOMING_WEBHOOKS, MAIL, Kind
-from django_outbox.models import OutboxMessageQuerySet, Status
+from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.audit_trail import note_changes
 from django_outbox.operations.messages.forgotten import Include, Skipped, skipped_among
 from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.task_names import is_call
+from django_outbox.recovery.marks import note_for, remove_notes, without_notes
+from django_outbox.recovery.rules import Verb, may
+from django_outbox.recovery.stages import Stage, in_stage
+from django_outbox.startup.lazy import on_use
 
 #: The number of rows changed per transaction. It is small because relays wait for each transaction.
 CHUNK = 1_000
-#: The maximum number of characters of a discard reason that are stored in ``last_error``.
-REASON_LENGTH = 500
 
 #: The messages that an operation is applied to.
 Messages: TypeAlias = OutboxMessageQuerySet | Search
@@ -66,7 +67,7 @@ def _requeue(rows: OutboxMessageQuerySet, reason: str) -> int:
     it still shows why the message failed. Messages that a pause holds back are skipped.
     """
     note_changes(REQUEUE.name, _about_to_change(REQUEUE, rows))
-    return lifecycle.requeue(rows)
+    return lifecycle.requeue(rows.filter(REQUEUE.takes))
 
 
 def _discard(rows: OutboxMessageQuerySet, reason: str) -> int:
@@ -77,12 +78,13 @@ def _discard(rows: OutboxMessageQuerySet, reason: str) -> int:
     starts now.
     """
     note_changes(DISCARD.name, _about_to_change(DISCARD, rows))
-    return lifecycle.discard(rows, discard_line(reason))
+    return lifecycle.discard(rows.filter(DISCARD.takes), note_for(reason))
 
 
 def _restore(rows: OutboxMessageQuerySet, reason: str) -> int:
     """Make the calls among ``rows`` that an operator has discarded pending again."""
     note_changes(RESTORE.name, _about_to_change(RESTORE, rows))
+    remove_notes(rows.filter(RESTORE.takes))
     return lifecycle.undo_discard(rows.filter(RESTORE.takes))
 
 
@@ -92,26 +94,13 @@ def _about_to_change(action: Action, rows: OutboxMessageQuerySet) -> Iterator[tu
     yield from ((each, "") for each in taken if each not in in_flight)
 
 
-def discard_line(reason: str) -> str:
-    """Return the line ``discarded: <reason>`` for ``last_error``, or an empty string if the reason is blank."""
-    text = " ".join(reason.split())[:REASON_LENGTH]
-    if f"discarded: {text}".lower().startswith((CANCELLED, REPLACED)):
-        text = f'"{text}"'  # Otherwise, it would be taken for a cancellation, which is final.
-    return text and f"discarded: {text}"
-
-
-def without_discards(error: str) -> str:
-    """Return a ``last_error`` without the lines from ``discard_line()``."""
-    return "\n".join(it for it in error.split("\n") if not it.startswith("discarded: "))
-
-
 def count_reasons(*discarded: QuerySet[Any]) -> Counter[str]:
-    """Count discarded messages and deliveries by their latest ``discard_line()``, which may be empty."""
+    """Count discarded messages and deliveries by their latest note, which may be empty."""
     found = Counter[str]()
     for rows in discarded:
         for error, number in rows.order_by().values_list("last_error").annotate(Count("id")):
             line = error.rpartition("\n")[2]
-            found["" if without_discards(line) else line] += number
+            found["" if without_notes(line) else line] += number
     return found
 
 
@@ -127,6 +116,8 @@ def _replay(rows: OutboxMessageQuerySet, reason: str) -> int:
     rows = rows.filter(REPLAY.takes)
     if has_deliveries(rows.db):
         clear_for_replay(list(rows.published().values_list("message_id", flat=True)), rows.db)
+    if calls := list(rows.filter(kind=Kind.CELERY_TASK).values_list("id", flat=True)):
+        on_use("brokers.celery.calls.storing.remove_expiry")(every_message().filter(id__in=calls))
     # Use each topic's current route, regardless of whether a relay or Debezium published it before.
     routes = outbox_settings().routes
     captured: list[int] = []
@@ -162,6 +153,8 @@ class Action:
 
     name: str
     """The name that is used in the command and the permission, as in ``requeue_outboxmessage``."""
+    verb: Verb
+    """The action's column in the table of ``recovery/rules.py``."""
     change: Callable[[OutboxMessageQuerySet, str], int]
     """A function that takes one chunk and the reason, and returns the number of changed rows."""
     takes: Q
@@ -251,22 +244,37 @@ class Action:
         return Changed(changed, in_flight, others, forgotten, discarded)
 
 
+#: These are selected too, so that an action can report that it has skipped them.
+_IN_FLIGHT = in_stage(OutboxMessage, Stage.RUNNING)
 REQUEUE = Action(
-    "requeue", _requeue, lifecycle.CAN_REQUEUE, (*UNPUBLISHED, Status.DISCARDED), is_for_tried=True
+    "requeue",
+    Verb.REQUEUE,
+    _requeue,
+    (may(Verb.REQUEUE, OutboxMessage) | _IN_FLIGHT) & lifecycle.CAN_REQUEUE,
+    (*UNPUBLISHED, Status.DISCARDED),
+    is_for_tried=True,
 )
 #: The requeue of discarded work. It is a separate action, so that no other requeue undoes a discard.
 RESTORE = Action(
     REQUEUE.name,
+    Verb.RESTORE,
     _restore,
-    Q(is_call(), ~is_cancelled(), ~Q(last_error=lifecycle.EXPIRED_REASON), status=Status.DISCARDED),
+    may(Verb.RESTORE, OutboxMessage) & is_call(),
     (Status.DISCARDED,),
 )
-DISCARD = Action("discard", _discard, Q(status__in=UNPUBLISHED), UNPUBLISHED)
+DISCARD = Action(
+    "discard",
+    Verb.DISCARD,
+    _discard,
+    (may(Verb.DISCARD, OutboxMessage) | _IN_FLIGHT) & Q(status__in=UNPUBLISHED),
+    UNPUBLISHED,
+)
 REPLAY = Action(
     "replay",
+    Verb.REPLAY,
     _replay,
     # A durable task has not agreed to run again, so only a forced replay to its consumer takes it.
-    Q(status=Status.PUBLISHED) & ~Q(kind=Kind.DURABLE_TASK),
+    may(Verb.REPLAY, OutboxMessage) & ~Q(kind=Kind.DURABLE_TASK),
     (Status.PUBLISHED,),
     reruns_tasks=True,
     relies_on_inbox=True,

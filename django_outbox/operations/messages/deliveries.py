@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 from uuid import UUID
 
 from django.db.models import Exists, OuterRef, Q, QuerySet
 
-from django_outbox.causes import Cause
+from django_outbox.consumers.inbox import remember, remembered
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.lifecycle import (
     State,
-    is_cancelled,
+    has_none,
     is_discardable,
     is_waiting_for_retry,
 )
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutboxError
-from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import (
     Delivery,
     DeliveryStatus,
@@ -34,11 +34,13 @@ from django_outbox.operations.messages.changes import (
     RESTORE,
     Action,
     Changed,
-    discard_line,
     id_chunks,
 )
+from django_outbox.operations.messages.forgotten import consumer_or_default
+from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.selection import Selection
-from django_outbox.operations.messages.task_names import is_call
+from django_outbox.recovery.marks import note_for
+from django_outbox.recovery.rules import Rule, Verb, may, ruled
 
 
 def operable_destinations(using: str | None = None) -> QuerySet[Destination]:
@@ -73,33 +75,39 @@ def consumer_named(name: str) -> Destination:
 
 def applies_to(action: Action) -> Q:
     """Return a filter for the deliveries that ``REQUEUE``, ``DISCARD`` or ``RESTORE`` changes."""
-    if action is RESTORE:
-        is_final = is_cancelled() | Q(last_cause__in=(Cause.STOPPED, Cause.EXPIRED))
-        return State.DISCARDED.condition & ~is_final
-    return is_discardable() if action is DISCARD else State.DEAD.condition | is_waiting_for_retry()
-
-
-def was_interrupted() -> Q:
-    """Return a filter for the dead and discarded calls that may already have had their effect."""
-    return Q(
-        is_call(),
-        status__in=(DeliveryStatus.DEAD, DeliveryStatus.DISCARDED),
-        last_cause__in=(Cause.CRASHED, Cause.TIMED_OUT),
+    if action is DISCARD:
+        return is_discardable()
+    allowed = may(action.verb, Delivery)
+    # A requeue would not change a delivery that is already due, or is blocked or paused.
+    return (
+        allowed if action is RESTORE else allowed & (State.DEAD.condition | is_waiting_for_retry())
     )
 
 
-def _revoked_retries(alias: str, ids: Sequence[int]) -> QuerySet[Delivery]:
-    """Return the revoked calls among these that were tried before. A restore can cancel their revoke."""
-    rows = Delivery.objects.using(alias)
-    tried = rows.filter(is_call(DURABLE_CONSUMER), id__in=ids).exclude(
-        started_at=None, last_cause=""
-    )
-    requeues = dict(tried.values_list("message_id", "requeues"))
-    calls = OutboxMessage.objects.using(alias).filter(message_id__in=list(requeues))
-    marks = calls.values_list("message_id", "payload__revoked")
-    return rows.filter(
-        message_id__in=[key for key, mark in marks if (mark or 0) > (requeues[key] or 0)]
-    )
+def left_out(verb: Verb, selection: Selection) -> Q:
+    """Return a filter for the deliveries that a command skips, because the operator has not named them."""
+    return Q(pk__in=[]) if selection.names_ids else ruled(verb, Delivery, Rule.IF_NAMED)
+
+
+def _recall_successes(rows: QuerySet[Delivery]) -> None:
+    """Make the inboxes and these deliveries agree on what had succeeded before a replay.
+
+    A forced replay has removed the inbox row. A replay to all consumers has deleted the delivery.
+    """
+    messages = OutboxMessage.objects.using(rows.db)
+    replayed = messages.filter(message_id=OuterRef("message_id"), replayed_at__isnull=False)
+    replays = rows.filter(~Q(succeeded_at=None) | ~has_none(replayed))
+    replays = replays.filter(destination__kind=DestinationKind.CONSUMER)
+    for name in set(replays.values_list("destination__name", flat=True)):
+        consumer, own = consumer_or_default(name), replays.filter(destination__name=name)
+        successes = dict(own.values_list("message_id", "succeeded_at"))
+        # The time of the replay is the latest at which the message can have been handled.
+        stored = messages.filter(message_id__in=list(successes))
+        times: dict[UUID, Any] = dict(stored.values_list("message_id", "replayed_at"))
+        for part in in_parts(stored):
+            remember(consumer, [each for each in part if successes[each.id]])
+            handled = remembered(consumer, [each for each in part if not successes[each.id]])
+            store_for(rows.db).note_successes(own, {each: times[each] for each in handled})
 
 
 def change_deliveries(
@@ -121,10 +129,14 @@ def change_deliveries(
 
     def change() -> int:
         with store.database.transaction():
+            if action is not DISCARD:  # Wait for a transaction that is revoking one of them.
+                locked = Delivery.objects.using(rows.db).filter(id__in=ids).select_for_update()
+                list(locked.order_by("id").values_list("id"))
             note_changes(action.name, named())
             if action is DISCARD:
-                changed = store.discard(rows, discard_line(reason))
-                store.make_discard_final(_revoked_retries(selected.db, ids))
+                _recall_successes(rows)
+                note = note_for(reason)
+                changed = store.discard_replays(rows, note) + store.discard(rows, note)
             elif action is RESTORE:
                 changed = store.undo_discard(rows)
             else:
@@ -150,7 +162,11 @@ class SelectedDeliveries:
     consumers: QuerySet[Destination] | list[Destination]
 
     def changeable(self) -> QuerySet[Delivery]:
-        """Return the selected deliveries that the action applies to."""
+        """Return the selected deliveries that the action changes."""
+        return self.applicable().exclude(left_out(self.action.verb, self.selection))
+
+    def applicable(self) -> QuerySet[Delivery]:
+        """Return ``changeable()``, and the deliveries that would have to be named."""
         return self._matching().filter(applies_to(self.action))
 
     def running(self) -> int:

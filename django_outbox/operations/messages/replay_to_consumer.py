@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
 
+from django.db.models import Q
+
 from django_outbox.brokers.celery.events.format import task_for
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import forget
@@ -35,8 +37,14 @@ from django_outbox.deliveries.destinations import (
 from django_outbox.deliveries.replay import deliver_again
 from django_outbox.exceptions import NoQueueOfConsumer, ReplayStopped, UnknownConsumer
 from django_outbox.messages import Message
-from django_outbox.messages.routing import EVENT_KINDS, Kind, subscribes
-from django_outbox.models import OutboxMessageQuerySet
+from django_outbox.messages.routing import (
+    EVENT_KINDS,
+    TASK_CONSUMER,
+    TASK_CONSUMERS,
+    Kind,
+    subscribes,
+)
+from django_outbox.models import Delivery, OutboxMessageQuerySet
 from django_outbox.operations.messages.changes import CHUNK, Messages, Progress, id_chunks
 from django_outbox.operations.messages.forgotten import (
     Include,
@@ -46,11 +54,14 @@ from django_outbox.operations.messages.forgotten import (
     forgotten_among,
 )
 from django_outbox.operations.messages.loading import in_parts
+from django_outbox.operations.messages.outcomes import has_delivery
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.operations.receivers import sharing_a_queue
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.publishers.broker import Destination
 from django_outbox.publishers.registry import configured_brokers, publisher_for
+from django_outbox.recovery.rules import Rule, Verb, ruled
+from django_outbox.recovery.stages import HAS_REVOKE, Stage, in_stage
 
 
 def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destination]:
@@ -142,6 +153,23 @@ def kinds_for(name: str, queue: str = "", *, force: bool = False) -> tuple[Kind,
     return (*EVENT_KINDS, Kind.INCOMING_WEBHOOK, *[Kind.DURABLE_TASK] * force)
 
 
+def replayable_to(name: str, *, is_named: bool) -> Q:
+    """Return a filter that leaves out the calls which a replay to their consumer would not run.
+
+    ``is_named`` says whether the operator has selected them by id.
+    """
+    if name not in TASK_CONSUMERS or not has_deliveries(outbox_alias()):
+        return Q()
+    waits = in_stage(Delivery, Stage.UNTRIED, Stage.TRIED, Stage.RUNNING)
+    refused = ruled(Verb.RESEND, Delivery, Rule.NO) & ~waits
+    if not is_named:
+        refused |= ruled(Verb.RESEND, Delivery, Rule.IF_NAMED)
+    if name == TASK_CONSUMER:  # The stored result of a Django task keeps it expired.
+        refused |= in_stage(Delivery, Stage.EXPIRED)
+    # Once its delivery is pruned, nothing shows that a call was requeued after its revoke.
+    return ~has_delivery(refused) & (~HAS_REVOKE.where | has_delivery(Q()))
+
+
 def _patterns_in_database(name: str) -> Sequence[str]:
     """Return the consumer's topic patterns if it uses the database transport, or else an empty
     tuple.
@@ -196,6 +224,7 @@ def replay_to_consumer(
     queue: str = "",
     force: bool = False,
     include: Include = Include.NONE,
+    is_named: bool = False,
     chunk: int = CHUNK,
     progress: Progress | None = None,
 ) -> Sent:
@@ -210,6 +239,7 @@ def replay_to_consumer(
 
     With ``force``, the messages are first removed from the consumer's inbox, so that its handler runs again.
     Without it, old messages are skipped if the inbox may have forgotten them, unless ``include`` covers them.
+    Revoked calls are skipped, except for dead ones if the operator has named them (``is_named``).
 
     :raises NoQueueOfConsumer: If the consumer's queue cannot be determined.
     :raises UnknownConsumer: If ``force`` is set and this project does not declare the consumer.
@@ -221,6 +251,7 @@ def replay_to_consumer(
     with destination_of(name, queue) as destination:
         for ids in id_chunks(messages, chunk):
             rows = every_message().published().filter(kind__in=kinds, id__in=ids)
+            rows = rows.filter(replayable_to(name, is_named=is_named))
             unsent = skipped_for(name, queue, rows, Include.ALL if force else include)
             skipped = unsent.ids
             for found in in_parts(rows):

@@ -192,6 +192,7 @@ class Selection:
             self.before or None,
             on_progress,
             reads_headers,
+            reads_calls=bool(conditions),
             reads_deliveries=bool(self.outcome) or self.with_delivery_errors,
             candidates=() if sources else self._candidates(among),
         )
@@ -366,6 +367,11 @@ class Selection:
         return cls(
             **{name: readers[name](v) if name in readers else v for name, v in values.items()}
         )
+
+    @property
+    def names_ids(self) -> bool:
+        """Whether the operator has named messages by their id, or a call by its task's id."""
+        return bool(self.message_ids or self.correlation_id)
 
     def has_error(self, column: str = "last_error") -> Q:
         """Return the filter for ``error``."""

@@ -24,7 +24,6 @@ from django.utils.translation import gettext
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_parameter
 from django_outbox.databases.lifecycle import create_published
-from django_outbox.deliveries.lifecycle import is_cancelled
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.masking import opened_values
@@ -39,6 +38,7 @@ from django_outbox.models import (
     OutboxMessage,
 )
 from django_outbox.producer import uuid7
+from django_outbox.recovery.stages import Stage, in_stage
 from django_outbox.tenants import TENANT_HEADER, current_tenant
 from django_outbox.webhooks.outgoing.declarations import Owner, activated
 from django_outbox.webhooks.outgoing.models import KIND, Endpoint, EndpointState
@@ -273,7 +273,9 @@ def resend_event(endpoint: Endpoint, message_id: UUID | str) -> bool:
         application, or is no longer stored.
     :raises ValidationError: If the endpoint is disabled, or ``message_id`` is not a UUID.
     """
-    delivery = _deliveries(endpoint).filter(~is_cancelled(), message_id=message_id)
+    delivery = _deliveries(endpoint).filter(
+        ~in_stage(Delivery, Stage.WITHDRAWN), message_id=message_id
+    )
     with _sending_to(endpoint, EndpointState.ACTIVE, EndpointState.PAUSED):
         if store_for().reset(delivery):
             return True

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import lru_cache, partial
@@ -18,6 +18,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware
+from django.db.models import QuerySet
 from kombu import Exchange, Producer, Queue
 from kombu.common import Broadcast
 from kombu.compression import decompress
@@ -300,6 +301,25 @@ def encrypted_call(text: str, topic: str, message_id: UUID) -> Any:
     __traceback_hide__ = True
     place = _place_of_call(topic, message_id)
     return wrap(seal_member(json.dumps(text), keyring=keyring(), **place))
+
+
+def remove_expiry(rows: QuerySet[OutboxMessage]) -> None:
+    """Remove ``expires`` from calls that are being replayed, or they might be dropped instead of sent."""
+    __traceback_hide__ = True
+    for pk in rows.values_list("pk", flat=True):
+        own = rows.model.objects.using(rows.db).filter(pk=pk)
+        for row in own.select_for_update():
+            # The relay reports a call that cannot be read.
+            with suppress(EncryptionError, KeyError):
+                stored = row.payload["call"]
+                call = json.loads(call_text(stored, row.topic, row.message_id))
+                if call["expires"] is not None:
+                    call["expires"] = call["headers"]["expires"] = None
+                    call["properties"].pop("expiration", None)
+                    changed = json.dumps(call)
+                    if is_wrapper(stored):
+                        changed = encrypted_call(changed, row.topic, row.message_id)
+                    own.update(payload={**row.payload, "call": changed})
 
 
 def _expires_before(limit: datetime | None, waiting: OutboxMessage) -> bool:

@@ -64,6 +64,7 @@ from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.messages.policies import retry_delay
 from django_outbox.observers import Consuming, consuming
+from django_outbox.recovery import marks
 from django_outbox.signals import consumer_failed, notify
 from django_outbox.tenants import in_tenant_of, keeping_tenant, unscoped
 
@@ -140,7 +141,7 @@ class DurableAttempt(Attempt):
         if delivery.was_attempted and self._is_finished():
             return Ended(Outcome.SUCCEEDED, Processed.DUPLICATE, is_recorded=True)
         is_revoked = (
-            rows.is_revoked(payload, delivery.requeues) and not self._transaction.is_committed
+            marks.is_revoked(payload, delivery.requeues) and not self._transaction.is_committed
         )
         if is_revoked or delivery.is_stopped:
             return Ended(Outcome.FAILED, failures.REVOKED)

@@ -24,7 +24,7 @@ from django_outbox.brokers.celery.durable.executing import Report, log_error, ru
 from django_outbox.brokers.celery.durable.outcomes import Outcome
 from django_outbox.brokers.celery.durable.recovery import Recovery
 from django_outbox.brokers.celery.durable.request import announce, error_in, reporting
-from django_outbox.brokers.celery.durable.revoking import is_without_signal
+from django_outbox.brokers.celery.durable.revoking import is_without_signal, revoke_call
 from django_outbox.brokers.celery.durable.settling import DISCARDING, Ended, may_pass
 from django_outbox.brokers.celery.keeper import Keeper
 from django_outbox.causes import Cause
@@ -152,8 +152,10 @@ class HeldCall:
             self._report(report)
 
     def _discard_revoked(self) -> None:
-        self._store.discard(self.offer.deliveries, failures.REVOKED.reason)
-        self._store.make_discard_final(self.offer.deliveries)
+        with self._store.database.atomic():
+            revoke_call(self._store.database, self.offer.message_id)
+            self._store.discard(self.offer.deliveries, failures.REVOKED.reason)
+        self._store.unblock_after(self.offer.deliveries)
 
     def _on_error(self, einfo: Any) -> None:
         self._einfo = einfo

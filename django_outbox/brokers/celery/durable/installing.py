@@ -68,7 +68,9 @@ class _RevokesStoredCalls:
         """Revoke the calls in the database, and tell the workers as Celery does."""
         stops = terminate and not signal
         if not self.app.conf.task_always_eager:  # Such tests may have no database.
-            on_use("brokers.celery.durable.revoking.revoke_stored")(task_id, terminate=stops)
+            kwargs |= on_use("brokers.celery.durable.revoking.revoke_stored")(
+                task_id, terminate=stops
+            )
         parent: Any = super()
         return parent.revoke(task_id, destination, terminate, signal, **kwargs)
 

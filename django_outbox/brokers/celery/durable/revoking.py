@@ -2,6 +2,9 @@
 
 A revoked call is marked and becomes due at once. The worker that gets it stores the result ``REVOKED``,
 sends Celery's signal and tells its chord, as it would for a message.
+
+The caller stores a revoke, and so does each worker that hears of it, because the caller may be Flower or
+may roll back. A busy worker does that late, so it skips a call that has been requeued since the revoke.
 """
 
 from __future__ import annotations
@@ -9,8 +12,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
+from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any
+from time import monotonic
+from typing import Any, Final
+from uuid import UUID
 
 from celery.worker import control
 from django.db import Error as DatabaseError
@@ -25,9 +31,8 @@ from django_outbox.brokers.celery.calls.writing import (
     can_write_beside,
     has_transaction,
 )
-from django_outbox.brokers.celery.durable.rows import CallRow
-from django_outbox.databases import Database, database_for, lifecycle, outbox_alias, set_to
-from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases import Database, database_for, outbox_alias, set_to
+from django_outbox.databases.clock import as_utc, read_clock
 from django_outbox.databases.outboxes import Outbox
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption.tenancy import UnknownTenant
@@ -35,22 +40,34 @@ from django_outbox.exceptions import MessageInProgress
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import Kind
-from django_outbox.models import Delivery, OutboxMessage, Status
-from django_outbox.producer.cancelling import cancel_message
+from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
+from django_outbox.producer.withdrawing import withdraw
+from django_outbox.recovery.marks import REVOKED
+from django_outbox.recovery.rules import Verb, may
 
 logger = get_logger("django_outbox.contrib.celery")
 
+#: The argument of Celery's command ``revoke`` that has the database's time, as a Unix time.
+_REVOKED_AT: Final = "outbox_revoked_at"
 #: Whether the worker is handling a revoke that names no signal. A stored call then gets an exception.
 is_without_signal: ContextVar[bool] = ContextVar("django_outbox_without_signal", default=False)
 
 
-def revoke_stored(task_ids: Any, *, terminate: bool) -> None:
-    """Revoke the unfinished calls with this id or these ids. With ``terminate``, stop running ones."""
+def revoke_stored(task_ids: Any, *, terminate: bool) -> dict[str, float]:
+    """Revoke the calls with this id or these ids. With ``terminate``, stop running ones.
+
+    Return the arguments to add to Celery's command for the workers.
+    """
     database = database_for(outbox_alias())
-    revoke = partial(_revoke, _as_list(task_ids), terminate=terminate)
+    arguments: dict[str, float] = {}
+
+    def revoke(**options: Any) -> None:
+        arguments[_REVOKED_AT] = read_clock(database.alias).timestamp()
+        _revoke(_as_list(task_ids), terminate=terminate, **options)
+
     is_beside = has_transaction(database)
     if is_beside and not database.must_roll_back and database.try_writing(revoke):
-        return
+        return arguments
     try:
         if is_beside and not can_write_beside(database):
             _report(TransactionManagementError())
@@ -60,6 +77,7 @@ def revoke_stored(task_ids: Any, *, terminate: bool) -> None:
             revoke()
     except (DatabaseError, UnknownTenant) as error:
         _report(error)
+    return arguments
 
 
 def _report(error: Exception) -> None:
@@ -93,33 +111,58 @@ def _revoke(
     task_ids: list[str],
     *,
     terminate: bool,
+    revoked_at: datetime | None = None,
     block: Callable[[Database], AbstractContextManager[object]] = _in_transaction,
 ) -> None:
     database = database_for(outbox_alias())
     messages = OutboxMessage.objects.using(database.alias)
     calls = messages.filter(kind=Kind.DURABLE_TASK, correlation_id__in=task_ids)
     # Pending and settled rows are in different indexes.
-    pending = set(calls.filter(status=Status.PENDING).values_list("message_id", flat=True))
-    settled = dict(calls.exclude(status=Status.PENDING).values_list("message_id", "status"))
-    deliveries, store = Delivery.objects.using(database.alias), store_for(database.alias)
-    published = deliveries.filter(message_id__in=list(settled))
-    # An operator could otherwise restore these calls.
-    store.make_discard_final(published)
-    for message_id, status in settled.items():
-        if status == Status.DISCARDED:
-            with block(database):
-                cancel_message(database, message_id)
-    unfinished = published.open()
-    for message_id in sorted({*pending, *unfinished.values_list("message_id", flat=True)}):
-        own = deliveries.filter(message_id=message_id)
+    parts = (calls.filter(status=Status.PENDING), calls.exclude(status=Status.PENDING))
+    ids = {each for part in parts for each in part.values_list("message_id", flat=True)}
+    deliveries = Delivery.objects.using(database.alias)
+    # The outbox comes first, so that a call which gets its delivery meanwhile is not missed.
+    found = {
+        *messages.filter(may(Verb.REVOKE, OutboxMessage), message_id__in=ids).values_list(
+            "message_id"
+        ),
+        *deliveries.filter(may(Verb.REVOKE, Delivery), message_id__in=ids).values_list(
+            "message_id"
+        ),
+    }
+    for (message_id,) in sorted(found):
         with block(database):
-            row, requeues = CallRow(database, message_id), own.values_list("requeues", flat=True)
-            later = messages.filter(message_id=message_id, available_at__gt=DatabaseNow())
-            was_later = lifecycle.make_due(later.filter(status=Status.PENDING)) > 0
-            row.revoke(next(iter(requeues), None) or 0, needs_envelope=was_later)
-            store.hurry(own)
-            if terminate:
-                store.request_stop(own.running())
+            if revoke_call(database, message_id, revoked_at) and terminate:
+                running = deliveries.filter(message_id=message_id).running()
+                store_for(database.alias).request_stop(running)
+
+
+def revoke_call(database: Database, message_id: UUID, revoked_at: datetime | None = None) -> bool:
+    """Withdraw one call in the open transaction, and return whether the revoke applies to it."""
+    __traceback_hide__ = True
+    messages = OutboxMessage.objects.using(database.alias).filter(message_id=message_id)
+    message = next(iter(messages.select_for_update()), None)
+    own = Delivery.objects.using(database.alias).filter(message_id=message_id)
+    delivery = next(iter(own), None)
+    # A requeue must not miss this revoke. But a lock on a running call would hold up its worker.
+    if delivery and delivery.status in (DeliveryStatus.DEAD, DeliveryStatus.DISCARDED):
+        delivery = next(iter(own.select_for_update()), None)
+    requeued_at = delivery.requeued_at if delivery else None
+    if message is None or (revoked_at and requeued_at and as_utc(requeued_at) >= revoked_at):
+        return False
+    withdraw(database, message, REVOKED)
+    return True
+
+
+def _revoke_heard(
+    task_ids: list[str], sent_at: object, heard_at: float, *, terminate: bool
+) -> None:
+    """Store a revoke in a worker. If its sender has given no time, use that of its arrival."""
+    if isinstance(sent_at, float):
+        revoked_at = datetime.fromtimestamp(sent_at, UTC)
+    else:
+        revoked_at = read_clock(outbox_alias()) - timedelta(seconds=monotonic() - heard_at)
+    _revoke(task_ids, terminate=terminate, revoked_at=revoked_at)
 
 
 def hear_revokes(**kwargs: Any) -> None:
@@ -130,8 +173,15 @@ def hear_revokes(**kwargs: Any) -> None:
     def revoke(
         state: Any, task_id: Any, terminate: bool = False, signal: Any = None, **kwargs: Any
     ) -> Any:
+        sent_at = kwargs.pop(_REVOKED_AT, None)
         if main := getattr(state.consumer.controller, "outbox_main", None):
-            job = partial(_revoke, _as_list(task_id), terminate=terminate and not signal)
+            job = partial(
+                _revoke_heard,
+                _as_list(task_id),
+                sent_at,
+                monotonic(),
+                terminate=terminate and not signal,
+            )
             main.keeper.do(Outbox(outbox_alias()), job)
         with set_to(is_without_signal, not signal):
             return untyped.revoke(state, task_id, terminate=terminate, signal=signal, **kwargs)

@@ -17,14 +17,10 @@ from kombu.utils import json
 from django_outbox.brokers.celery.calls.storing import call_text, encrypted_call
 from django_outbox.brokers.celery.durable.run import NextCall
 from django_outbox.databases import Database
-from django_outbox.deliveries.fan_out import OFFERED
 from django_outbox.encryption.jwe import is_wrapper
 from django_outbox.models import OutboxMessage
 from django_outbox.producer.packed import refuse_unstorable
 
-#: The field of the payload which says that the call is revoked. It is one more than
-#: ``Delivery.requeues`` was at that time, so that a requeue cancels it.
-REVOKED: Final = "revoked"
 #: The field of the payload with the delivery's number of attempts at the last ``self.retry()``.
 RETRIED_AT: Final = "retried_at"
 #: The field of the payload which says that ``StoredCall.returned`` is set.
@@ -41,10 +37,6 @@ class CallRow:
         self._database, self._id = database, message_id
         locked = self._rows.select_for_update().values_list("topic", "payload")
         self._topic, self.payload = locked[0]
-
-    def revoke(self, requeues: int, *, needs_envelope: bool) -> None:
-        """Make the next worker that gets the call announce that it is revoked, and discard it."""
-        self._save({REVOKED: requeues + 1} | ({OFFERED: False} if needs_envelope else {}))
 
     def replace(self, retry: NextCall, attempts: int) -> None:
         """Store the message of a retry, which the attempt with this number has asked for."""
@@ -89,11 +81,6 @@ class CallRow:
         if fields.get(HAS_RETURNED):  # A dropped connection would look like an outage.
             refuse_unstorable(self._database, self._topic, text)
         self._rows.update(payload=self.payload, size=len(text))
-
-
-def is_revoked(payload: Mapping[str, Any], requeues: int) -> bool:
-    """Return whether the call has been revoked since it was last requeued."""
-    return int(payload.get(REVOKED, 0)) > requeues
 
 
 def has_old_retries(payload: Mapping[str, Any], attempts: int) -> bool:

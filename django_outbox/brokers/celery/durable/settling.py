@@ -11,7 +11,6 @@ from typing import Final
 from django.db import Error as DatabaseError
 from django.db import IntegrityError
 
-from django_outbox.brokers.celery.durable import rows
 from django_outbox.brokers.celery.durable.consumer import CONSUMER
 from django_outbox.brokers.celery.durable.outcomes import Outcome
 from django_outbox.brokers.celery.durable.rows import CallRow
@@ -42,6 +41,7 @@ from django_outbox.exceptions import MessageInProgress
 from django_outbox.messages import Message
 from django_outbox.messages.routing import niceness_of
 from django_outbox.models import Delivery, DeliveryStatus
+from django_outbox.recovery.marks import is_revoked
 
 #: A call that has failed for one of these causes is discarded, and is no dead letter.
 DISCARDING: Final = (Cause.STOPPED, Cause.EXPIRED)
@@ -165,7 +165,7 @@ def _store_failure(lease: LeasedDelivery, message: Message, ended: Ended, failed
         status = DeliveryStatus.DISCARDED if cause in DISCARDING else DeliveryStatus.DEAD
         return store.end(delivery, status, attempts, reason, cause)
     is_unknown = cause in UNKNOWN_CAUSES
-    delay = timedelta(0) if row and rows.is_revoked(row.payload, delivery.requeues) else ended.delay
+    delay = timedelta(0) if row and is_revoked(row.payload, delivery.requeues) else ended.delay
     return store.retry(delivery, delay, attempts, reason, cause, is_unroutable=is_unknown)
 
 
@@ -176,6 +176,6 @@ def _replace_message(lease: LeasedDelivery, row: CallRow, retry: NextCall, attem
         store.change_lane(delivery, lane["queue_name"], niceness_of(lane))
     row.replace(retry, attempts)
     alias = store.database.alias
-    if lane.get(OFFERED) and not rows.is_revoked(row.payload, delivery.requeues):
+    if lane.get(OFFERED) and not is_revoked(row.payload, delivery.requeues):
         Delivery.objects.using(alias).filter(pk=delivery.id).update(offered_at=DatabaseNow())
         on_commit(partial(offer_retry, alias, delivery, row.payload, retry.call.due_at), alias)
