@@ -320,6 +320,17 @@ def test_a_call_whose_time_is_over_is_not_sent(
     assert 50_000 < int(properties.expiration) < 60_000
 
 
+def test_a_replayed_call_does_not_expire(rabbitmq: Broker, app_on: Callable[..., Any]) -> None:
+    queue = rabbitmq.queue(rabbitmq.exchange(), "calls")
+    with transaction.atomic():
+        app_on(rabbitmq.url, queue).tasks["calls.add"].apply_async((1, 2), expires=-1)
+    OutboxMessage.objects.update(status=Status.PUBLISHED, published_at=datetime.now(UTC))
+    call_command("outbox_replay", "--topic=celery-task.#")
+    relay()
+    [(properties, _)] = rabbitmq.take(queue)
+    assert (properties.expiration, properties.headers["expires"]) == (None, None)
+
+
 def test_a_queue_that_no_worker_has_made_yet_is_made(
     rabbitmq: Broker, app_on: Callable[..., Any]
 ) -> None:

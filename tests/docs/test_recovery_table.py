@@ -1,0 +1,23 @@
+"""The manual's table of actions is the one that the code uses."""
+
+from pathlib import Path
+
+from django_outbox.recovery.rules import RULES, Rule, Verb
+from django_outbox.recovery.stages import Stage
+
+PAGE = Path(__file__).parents[2] / "docs" / "recovery.md"
+HEADINGS = {"Cancel, Replace": Verb.CANCEL, "Replay to one": Verb.RESEND}
+
+
+def test_the_manual_has_the_rule_of_every_action_in_every_stage():
+    table = PAGE.read_text().partition("\n| Stage ")[2].partition("\n\n")[0].replace("`", "")
+    lines = ([cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines())
+    headings, _, *rows = lines
+    verbs = [HEADINGS.get(each) or Verb(each.lower()) for each in headings]
+    documented = {
+        (Stage(stage.replace(", ", "_")), verb): Rule(cell.removeprefix("if ") or "-")
+        for stage, *cells in rows
+        for verb, cell in zip(verbs, cells, strict=True)
+    }
+    assert documented == RULES
+    assert len(documented) == len(Stage) * len(Verb)
