@@ -34,6 +34,7 @@ def plaintext_arguments(whose: str, hint: str) -> checks.Warning:
     return checks.Warning(
         f"The arguments of {whose} are kept in the database in plaintext, including any passwords,"
         " tokens and personal data.",
-        hint=f"{hint} If no argument is sensitive, silence this check.",
+        hint=f"{hint} Then run outbox_reencrypt to encrypt the stored arguments. If no argument is"
+        " sensitive, silence this check.",
         id="django_outbox.W310",
     )

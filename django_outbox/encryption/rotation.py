@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
@@ -53,40 +53,19 @@ from django_outbox.encryption.masking import StoredValue
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.encryption.other_packages.event_tables import is_filled_by_trigger
 from django_outbox.encryption.parts import PartFailed
+from django_outbox.encryption.scanning.inventory import Census as Census
+from django_outbox.encryption.scanning.inventory import (
+    Inventory,
+    how_to_release,
+    not_counted,
+    unseen_places,
+)
 from django_outbox.encryption.scanning.locations import all_rows, database_identity, databases_with
 from django_outbox.encryption.scanning.row_writer import RowWriter
-from django_outbox.encryption.scanning.survey import Survey, locations_of, survey
+from django_outbox.encryption.scanning.survey import locations_of, survey
 from django_outbox.encryption.scanning.views import shows_another_field
 
 # The interface of a source, and the data that it returns.
-
-
-@dataclass(frozen=True, slots=True)
-class Census:
-    """The number of stored values that use each key id. NULL values are not counted."""
-
-    kids: Mapping[str, int] = field(default_factory=dict)
-    index_kids: Mapping[str, int] = field(default_factory=dict)
-    #: The number of values that are plaintext, or are too damaged to contain a key id.
-    keyless: int = 0
-    #: The number of encrypted values that should have a blind index tag but have none.
-    untagged: int = 0
-    #: The number of per-person keys, by the id of the key in the keyring ``subjects`` that encrypts
-    #: them.
-    wrapping_kids: Mapping[str, int] = field(default_factory=dict)
-    #: The number of values that are encrypted with a person's own key.
-    per_subject: int = 0
-
-    def of_ring(self, name: str) -> Mapping[str, int]:
-        """Return the number of stored values for each key id of the named keyring."""
-        by_ring = {conf.INDEX: self.index_kids, conf.SUBJECTS: self.wrapping_kids}
-        return by_ring.get(name, self.kids)
-
-    @property
-    def total(self) -> int:
-        """The total number of values, with or without a key."""
-        with_key = sum(self.kids.values()) + sum(self.wrapping_kids.values()) + self.per_subject
-        return with_key + self.keyless
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,23 +262,6 @@ def _steps(together: Sequence[Any], task: Task) -> Iterator[tuple[Source, Step]]
             time.sleep(task.pause.total_seconds())
 
 
-def census(surveyed: Survey | None = None) -> dict[str, dict[str, Census]]:
-    """Count the stored values by key id, separately for each field or other ``Source``.
-
-    The result maps the source's name to its counts for each database and tenant. ``surveyed`` lists
-    the databases and tenants that hold each source. If it is None, ``survey()`` is called to find
-    them.
-    """
-    found = (surveyed or survey(sources())).found
-    counts: dict[str, dict[str, Census]] = {}
-    for source in sources():
-        counts[source.name] = {}
-        for location in found[source.name]:
-            with location.entered():
-                counts[source.name][str(location)] = source.census(location.alias)
-    return counts
-
-
 # Destroy a key.
 
 #: Seconds until every process has noticed that a key is destroyed, and has committed the values
@@ -335,7 +297,13 @@ def destroy(
     ring = conf.keyring(ring_name)
     key = ring.keys.get(kid)
     if key is None:
-        raise UnknownKey("is not in the keyring.", kid=kid, place=ring_name)
+        problem = "is not in the keyring."
+        if conf.encryption_settings().topic_providers:
+            problem += (
+                " If it is a key of another service, remove it from TOPIC_KEYS when outbox_keys"
+                " status counts no value for it."
+            )
+        raise UnknownKey(problem, kid=kid, place=ring_name)
     if key.state is KeyState.PRIMARY:
         raise KeyringError(
             "is the primary key. Make another key primary first.", kid=kid, place=ring_name
@@ -359,28 +327,15 @@ def destroy(
 
 
 def _refuse_used(ring_name: str, kid: str, ignore: Collection[str]) -> None:
-    surveyed = survey(sources(), everywhere=True, ignore=ignore)
-    in_use: Counter[str] = Counter()
-    for name, by_database in census(surveyed).items():
-        for counted in by_database.values():
-            in_use[name] += counted.of_ring(ring_name).get(kid, 0)
-    if in_use.total():
-        where = ", ".join(f"{name} {count:,}" for name, count in in_use.items() if count)
-        option = " --index" if ring_name == conf.INDEX else ""
-        raise StillInUse(
-            f"is in use: {where}. Run outbox_reencrypt{option} first, and prune the rows that"
-            " it skips, such as published messages. Requeue or discard dead letters that remain,"
-            " and wait until the requeued ones have been handled.",
-            kid=kid,
-            place=ring_name,
-        )
-    if surveyed.gaps:
-        gaps = "\n".join(map(str, surveyed.gaps))
-        raise StillInUse(
-            f"may still be in use, because not all values could be counted.\n{gaps}",
-            kid=kid,
-            place=ring_name,
-        )
+    inventory = Inventory.take(sources(), survey(sources(), everywhere=True, ignore=ignore))
+    if where := inventory.uses(ring_name).get(kid):
+        problem = f"is in use: {where}. {how_to_release(ring_name)}"
+    elif inventory.gaps:
+        problem = "may still be in use, because not all values could be counted."
+    else:
+        return
+    unseen = not_counted([*inventory.gaps, *unseen_places(ring_name, kid)])
+    raise StillInUse("\n".join([problem, *unseen]), kid=kid, place=ring_name)
 
 
 # The source for a model's encrypted column.

@@ -25,14 +25,9 @@ RECIPE, PROCESSES = section("relay.md", "Send events through RabbitMQ to a Celer
     "Then start the relay"
 )
 RELAY, WORKER, REMOVE = re.findall(r"^\$ (.+)", PROCESSES, re.MULTILINE)
-DESTROYING, PRUNING = section("encryption.md", "Disable or destroy a key").split("\n### ")
+DESTROYING, _ = section("encryption.md", "Disable or destroy a key").split("\n### ")
 [DESTROY] = re.findall(r"^\$ (.+)", DESTROYING, re.MULTILINE)
 NO_WAIT = "from django_outbox.encryption import rotation\nrotation.NOTICED_AFTER = 0\n"
-A_MINUTE_PASSES = """
-UPDATE django_outbox_outboxmessage
-SET created_at = created_at - INTERVAL 1 MINUTE, available_at = available_at - INTERVAL 1 MINUTE,
-    published_at = published_at - INTERVAL 1 MINUTE
-"""
 CHECK = "python manage.py check --deploy --tag django_outbox"
 
 
@@ -60,10 +55,8 @@ def test_an_invoice_goes_through_rabbitmq_and_outlives_its_first_key(project, ra
     project.stop("worker")
 
     project.reader.do(section("encryption.md", "Rotate keys"))
-    assert "django_outbox.outboxmessage.payload" in project.run(DESTROY, fails=True)
-    project.query(A_MINUTE_PASSES)
     project.append("billing/events.py", NO_WAIT)
-    project.reader.do(PRUNING.replace(DESTROY, f"{DESTROY} > destroyed"))
+    project.run(f"{DESTROY} > destroyed")
     entry = (project.directory / "destroyed").read_text().split()[-1]
     assert entry.startswith("2026a:destroyed:")
     _, new = project.reader.env["OUTBOX_KEYRING"].split()

@@ -53,6 +53,7 @@ class KeyFingerprintAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # generi
                 Counter(kid for each in report.pending_erasures for kid in each.waits_for).items()
             ),
             "problems": report.problems,
+            "not_counted": report.not_counted,
             "is_counted": is_counted,
             **(extra_context or {}),
         }

@@ -5,14 +5,21 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 from django_outbox.encryption import conf, rotation
-from django_outbox.encryption.exceptions import EncryptionError, KeyDestroyed
+from django_outbox.encryption.exceptions import EncryptionError, KeyDestroyed, one_line
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.keyrings import Keyring, KeyState
-from django_outbox.encryption.models import ExportedKey, KeyFingerprint
+from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.encryption.rotation import OF_A_PERSON, Census, Source, Task
+from django_outbox.encryption.scanning.inventory import (
+    Inventory,
+    exported_kids,
+    how_to_release,
+    not_counted,
+    unseen_places,
+)
 from django_outbox.encryption.scanning.locations import Location
 from django_outbox.encryption.scanning.survey import Inspectable, locations_of, survey
 from django_outbox.encryption.subjects.keys import LOAD_NEWEST_DUMP
@@ -122,15 +129,24 @@ def unreadable(
                 yield Unreadable(source, using, name, kid, count, reason)
 
 
+@runtime_checkable
+class KeepsHistory(Protocol):
+    """A source that also holds finished work, which is read again only if an operator asks for it."""
+
+    def census_of_unfinished(self, using: str) -> Census:
+        """Count only the values of work that waits or is dead."""
+        ...
+
+
 def find_unreadable(source: Source, using: str, rings: Iterable[Keyring]) -> list[Unreadable]:
     """Count, by key, the values of a column or table that need a key which is unavailable.
 
     Counting reads every value, so it is skipped, and the result is empty, unless a key whose
     fingerprint is recorded in the database ``using`` is unavailable.
 
-    If ``outbox_reencrypt`` has nothing left to do in ``source``, only the keyrings' primary keys
-    are reported. The values that still have an older key, such as published messages, no longer
-    need to be decrypted.
+    An old key is not reported if only finished work uses it, or if ``outbox_reencrypt`` has nothing
+    left to do in ``source``. The application runs without such a key, so it must not stop
+    ``migrate``. The inventory still counts its values.
     """
     by_name = {ring.name: ring for ring in rings}
     if not fingerprints.keys_are_missing(by_name.values(), using):
@@ -139,6 +155,11 @@ def find_unreadable(source: Source, using: str, rings: Iterable[Keyring]) -> lis
     current = [each for each in found if by_name[each.keyring].primary.kid == each.kid]
     if len(current) == len(found):
         return found
+    if isinstance(source, KeepsHistory):
+        needed = source.census_of_unfinished(using)
+        return [
+            each for each in found if each in current or each.kid in needed.of_ring(each.keyring)
+        ]
     try:
         is_done = not source.remaining(Task(using=using, index=conf.INDEX in by_name))
     except EncryptionError:
@@ -164,14 +185,8 @@ class Export:
 
 
 def _exports(ring: Keyring) -> Iterator[Export]:
-    exported: dict[tuple[str, str], set[str]] = {}
-    for location in locations_of(ExportedKey):
-        with location.entered():
-            rows = list(ExportedKey.objects.using(location.alias).order_by("topic", "recipient"))
-        for row in rows:
-            exported.setdefault((row.topic, row.recipient), set()).add(row.kid)
     active = [key.kid for key in ring.active]
-    for (topic, recipient), kids in exported.items():
+    for (topic, recipient), kids in exported_kids().items():
         given = [kid for kid in active if kid in kids]
         if given:
             yield Export(topic, recipient, given, [kid for kid in active if kid not in kids])
@@ -197,6 +212,8 @@ class KeyReport:
     #: The erased persons whose data can still be decrypted from backups, until an old key of the
     #: keyring ``subjects`` is destroyed.
     pending_erasures: list[PendingErasure] = field(default_factory=list)
+    #: The places that may hold further values, such as brokers' queues.
+    not_counted: list[str] = field(default_factory=list)
 
     def lines(self) -> Iterator[str]:
         """Yield the report as lines of text."""
@@ -214,6 +231,11 @@ class KeyReport:
                 parts = [f"{kid} {count:,}" for kid, count in sorted(counted.kids.items())]
                 parts += [f"index {k} {count:,}" for k, count in sorted(counted.index_kids.items())]
                 parts += [f"{k} {count:,}" for k, count in sorted(counted.wrapping_kids.items())]
+                parts += [
+                    f"{kid} {count:,} ({one_line(topic)} of another service)"
+                    for topic, by_kid in sorted(counted.topic_kids.items())
+                    for kid, count in sorted(by_kid.items())
+                ]
                 if counted.per_subject:
                     parts.append(f"with persons' keys {counted.per_subject:,}")
                 if counted.keyless:
@@ -223,6 +245,7 @@ class KeyReport:
                 counts = f": {', '.join(parts)}" if parts else ""
                 yield f"{source} ({using}): {counted.total:,} values{counts}"
         yield from map(str, self.pending_erasures)
+        yield from not_counted(self.not_counted)
         for problem in self.problems:
             yield f"PROBLEM {problem}"
 
@@ -240,6 +263,37 @@ def _verified(
     kids = set(counted.kids) - {each.kid for each in lost if each.keyring == conf.DEFAULT}
     failed = undecryptable(source, location, kids) if kids else []
     return lost, [each for each in failed if each.kid in kids]
+
+
+def _missing_topic_keys(
+    place: str, counted: Census, topics: Mapping[str, list[str]]
+) -> Iterator[str]:
+    """Yield a problem for each key that values need, and that their topic lacks in ``TOPIC_KEYS``."""
+    for topic, kids in topics.items():
+        for kid, count in sorted(counted.topic_kids.get(topic, {}).items()):
+            if kid not in kids:
+                yield (
+                    f"{place}: {count:,} values need the key {kid!r} of the service that sends"
+                    f' {topic!r}. Add it to OUTBOX_ENCRYPTION["TOPIC_KEYS"], or discard their messages.'
+                )
+
+
+def leftovers(inventory: Inventory, rings: Iterable[Keyring]) -> Iterator[str]:
+    """Yield a line for each group of counted values that does not use a primary key."""
+    for ring in rings:
+        for kid, where in inventory.uses(ring.name).items():
+            if kid != ring.primary.kid:
+                yield (
+                    f"The key {kid!r} of the keyring {ring.name!r} is still in use: {where}."
+                    f" {how_to_release(ring.name)}"
+                )
+    for (topic, kid), count in sorted(inventory.imported().items()):
+        yield (
+            f"{count:,} values keep the key {kid!r} of the service that sends {topic!r}. If it is in"
+            " TOPIC_KEYS, leave it there until their messages are handled or discarded."
+        )
+    for name, count in inventory.keyless().items():
+        yield f"{name}: {count:,} values are still in plaintext, or are damaged."
 
 
 def key_report(*, count: bool = True, ignore: Collection[str] = ()) -> KeyReport:
@@ -284,17 +338,27 @@ def key_report(*, count: bool = True, ignore: Collection[str] = ()) -> KeyReport
                     problems.append(f"{wrong} (database {location})")
     values: dict[str, dict[str, Census]] = {}
     lost: list[Unreadable] = []
+    unseen: list[str] = []
     if count:
-        surveyed = survey(rotation.sources(), ignore=ignore)
-        values = rotation.census(surveyed)
-        problems += map(str, surveyed.gaps)
-        for source in rotation.sources():
-            for location in surveyed.found[source.name]:
-                counted = values[source.name][str(location)]
+        sources = rotation.sources()
+        surveyed = survey(sources, everywhere=True, ignore=ignore)
+        inventory = Inventory.take(sources, surveyed)
+        values = inventory.by_name()
+        # A database that this project does not write to may be another project's, with other keys.
+        # So it is counted, but nothing in it is a problem.
+        own_gaps = survey(sources, ignore=ignore).gaps if inventory.gaps else []
+        problems += map(str, own_gaps)
+        unseen = [*(str(gap) for gap in inventory.gaps if gap not in own_gaps), *unseen_places()]
+        for source in sources:
+            for location, counted in inventory.counts[source.name].items():
+                if (source.name, location) in surveyed.unwritable:
+                    continue
+                problems += _missing_topic_keys(f"{source.name} ({location})", counted, topics)
                 with location.entered():
                     without_key, failed = _verified(source, location, counted, rings)
                 lost += without_key
                 problems += (f"{each} {each.hint}" for each in failed)
     exports = list(_exports(rings[conf.DEFAULT])) if conf.DEFAULT in rings else []
     pending = list(pending_erasures(rings[conf.SUBJECTS])) if conf.SUBJECTS in rings else []
-    return KeyReport(keys, topics, exports, values, [*problems, *map(str, lost)], lost, pending)
+    problems += map(str, lost)
+    return KeyReport(keys, topics, exports, values, problems, lost, pending, unseen)

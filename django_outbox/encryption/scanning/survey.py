@@ -74,9 +74,11 @@ class Survey:
 
     found: dict[str, list[Location]] = field(default_factory=lambda: defaultdict(list))
     gaps: list[Gap] = field(default_factory=list)
+    #: The sources and locations that only ``everywhere`` finds, and that cannot be re-encrypted.
+    unwritable: set[tuple[str, Location]] = field(default_factory=set)
     _seen: dict[str, set[tuple[str, ...]]] = field(default_factory=lambda: defaultdict(set))
 
-    def add(self, source: Locatable, location: Location) -> None:
+    def add(self, source: Locatable, location: Location, *, is_writable: bool = True) -> None:
         """Record that a database and tenant hold the source's tables, skipping duplicates.
 
         The caller must activate the location's tenant.
@@ -86,6 +88,8 @@ class Survey:
             return
         self._seen[source.name] |= tables
         self.found[source.name].append(location)
+        if not is_writable:
+            self.unwritable.add((source.name, location))
         for model, _ in _columns(source):
             if locations.has_hidden_rows(model, location.alias):
                 problem = (
@@ -223,7 +227,7 @@ def _add_database(result: Survey, sources: Iterable[Locatable], alias: str) -> N
         for source in sources:
             for model, _ in _columns(source):
                 if locations.has_table(model, alias):
-                    result.add(source, Location(alias))
+                    result.add(source, Location(alias), is_writable=False)
                 elif model._meta.app_label in migrated and _is_expected(model, alias):
                     result.gaps.append(_missing_table(source, model, Location(alias)))
     except Error as error:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import bz2
 import json
+import lzma
 import re
+import zlib
 from base64 import b64decode, b64encode
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from django_outbox.brokers.celery.events.format import decompressed
@@ -49,6 +52,33 @@ def tokens_in(raw: RawLetter) -> Iterator[str]:
     __traceback_hide__ = True
     for _, value in raw:
         yield from (token.decode() for token in _TOKEN.findall(decompressed(value or b"")))
+
+
+def replace_tokens(raw: RawLetter, replace: Callable[[str], str]) -> RawLetter:
+    """Return the dead letter with each encrypted payload field replaced, and all other bytes kept.
+
+    Only JSON is changed, also if it is compressed. A binary format stores the length of each text.
+    """
+    __traceback_hide__ = True
+    return [(name, value and _with_tokens(value, replace)) for name, value in raw]
+
+
+def _with_tokens(part: bytes, replace: Callable[[str], str]) -> bytes:
+    __traceback_hide__ = True
+    old = decompressed(part)
+    new = _TOKEN.sub(lambda found: replace(found[0].decode()).encode(), old)
+    if new == old:
+        return part
+    try:
+        json.loads(old, parse_int=str)
+    except (ValueError, RecursionError):
+        return part
+    if old == part:
+        return new
+    # A header names the method, so it must stay the same.
+    if part.startswith(b"BZh"):
+        return bz2.compress(new)
+    return lzma.compress(new) if part.startswith(b"\xfd7zXZ") else zlib.compress(new)
 
 
 def _binding(fingerprint: str) -> Binding:

@@ -21,10 +21,10 @@ from django.db.models.lookups import Contains
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import encrypted_traceback, has_keyring, traceback_in
 from django_outbox.databases import database_for
-from django_outbox.encryption.conf import DEFAULT, keyring, topic_keys
-from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.jwe import member_binding, member_kid, open_member
-from django_outbox.encryption.keys.fingerprints import known_fingerprints
+from django_outbox.encryption.conf import DEFAULT, encryption_settings, keyring
+from django_outbox.encryption.exceptions import EncryptionError, KeyDisabled
+from django_outbox.encryption.jwe import member_subject_key
+from django_outbox.encryption.keys.fingerprints import key_problem, known_fingerprints
 from django_outbox.encryption.rotation import Census, Step, Task, UnchangedRow
 from django_outbox.encryption.scanning.locations import all_rows, databases_with
 from django_outbox.idempotency.calls import outcome_in
@@ -44,7 +44,21 @@ from django_outbox.models import (
     StoredFailure,
     StoredResponse,
 )
-from django_outbox.operations.dead_letters.content import content_of, raw_in, tokens_in
+from django_outbox.operations.dead_letters.content import (
+    content_of,
+    raw_in,
+    replace_tokens,
+    tokens_in,
+)
+from django_outbox.operations.personal_data.tokens import (
+    NeededKey,
+    binding_of,
+    can_decrypt,
+    can_renew,
+    census_of,
+    kid_of,
+    renewed,
+)
 
 #: The number of rows that one query reads, and the most values that are decrypted to test one key.
 #: It is small because responses can be large.
@@ -106,7 +120,16 @@ class _AnswerSource(ABC):
 
     def remaining(self, task: Task) -> int:
         """Count the values that still have to be encrypted with the keyring's primary key."""
-        return sum(kid != keyring().primary.kid for _, kid in self._all_kids(task.using))
+        left, after = 0, None
+        while True:
+            after, batch = self._kids(task.using, after, _CHUNK)
+            left += len(self.outdated(batch, task.using))
+            if after is None:
+                return left
+
+    def outdated(self, batch: list[tuple[Any, str]], using: str) -> list[Any]:
+        """Return the ids of the rows that must be rewritten, given each row's id and key id."""
+        return [pk for pk, kid in batch if kid != keyring().primary.kid]
 
     def step(self, task: Task, after: Any) -> Step:
         """Re-encrypt the next batch of rows, starting after the row id ``after``.
@@ -116,7 +139,7 @@ class _AnswerSource(ABC):
         """
         limit = min(task.limit, _CHUNK)
         end, batch = self._kids(task.using, after, limit)
-        outdated = [pk for pk, kid in batch if kid != keyring().primary.kid]
+        outdated = self.outdated(batch, task.using)
         if not outdated:
             return Step(end)
         database = database_for(task.using)
@@ -167,13 +190,7 @@ class _AnswerSource(ABC):
         batch = list(rows.values_list("pk", self.column)[:limit])
         tokens = [(pk, token_in(value)) for pk, value in batch]
         end = batch[-1][0] if len(batch) == limit else None
-        return end, [(pk, _kid_of(token)) for pk, token in tokens if token or is_on]
-
-
-def _kid_of(token: str | None) -> str:
-    with suppress(EncryptionError):
-        return member_kid(token) if token else ""
-    return ""
+        return end, [(pk, kid_of(token or "")) for pk, token in tokens if token or is_on]
 
 
 class ResponseSource(_AnswerSource):
@@ -228,40 +245,67 @@ class DeadLetterSource(_AnswerSource):
         return has_keyring()
 
     def encrypted(self, row: Any) -> dict[str, Any]:
-        """Encrypt the dead letter with the current key, and return the new value of ``content``."""
-        return {"content": content_of(self.read(row), row.fingerprint)}
+        """Encrypt the dead letter and the fields in it with the current key, and return ``content``."""
+        __traceback_hide__ = True
+        return {"content": content_of(replace_tokens(raw_in(row), _current), row.fingerprint)}
+
+    def outdated(self, batch: list[tuple[Any, str]], using: str) -> list[Any]:
+        """Return the ids of the dead letters that have an old key, or contain a field that has one."""
+        __traceback_hide__ = True
+        pks = super().outdated(batch, using)
+        others = [pk for pk, _ in batch if pk not in pks]
+        for row in all_rows(self.model, using).filter(self.finished, pk__in=others):
+            with suppress(EncryptionError):  # The row itself is reported as unreadable.
+                raw = raw_in(row)
+                if replace_tokens(raw, _current) != raw:
+                    pks.append(row.pk)
+        return pks
 
     def census(self, using: str) -> Census:
-        """Count the dead letters by key id, and the encrypted payload fields inside them too.
+        """Count the dead letters by key id, and the encrypted payload fields inside them too."""
+        needed = Counter(NeededKey(kid) for _, kid in self._all_kids(using))
+        unusable = None
+        for token in self._inner_tokens(using):
+            if (place := binding_of(token)) and member_subject_key(token) is None:
+                if unusable is None:
+                    unusable = _unusable_keys(using)
+                is_own = _needs_own_key(token, place["topic"], unusable)
+                needed[NeededKey(kid_of(token), "" if is_own else place["topic"])] += 1
+        return census_of(needed, {})
 
-        Those fields keep their key, because a dead letter is requeued byte for byte.
-        """
-        outer = super().census(using)
-        kids = Counter(outer.kids)
-        if outer.total:
-            own = {kid for ring, kid in known_fingerprints(using) if ring == DEFAULT}
-            with suppress(EncryptionError):
-                own.update(keyring().keys)
-            kids.update(kid for kid in self._inner_kids(using) if kid in own)
-        return Census(dict(kids), keyless=outer.keyless)
-
-    def _inner_kids(self, using: str) -> Iterator[str]:
+    def _inner_tokens(self, using: str) -> Iterator[str]:
         __traceback_hide__ = True
         rows, after = all_rows(self.model, using).filter(self.finished).order_by("pk"), 0
         while chunk := list[Any](rows.filter(pk__gt=after)[:_CHUNK]):
             for row in chunk:
                 with suppress(EncryptionError):  # The row itself is reported as unreadable.
-                    yield from map(_needed_kid, tokens_in(raw_in(row)))
+                    yield from tokens_in(raw_in(row))
             after = chunk[-1].pk
 
 
-def _needed_kid(token: str) -> str:
-    """Return a payload field's key id, or "" if a key exported by another service decrypts it."""
-    with suppress(EncryptionError):
-        if place := member_binding(token):
-            open_member(token, keyring=None, topic_keys=topic_keys(place["topic"]), **place)
-            return ""
-    return _kid_of(token)
+def _current(token: str) -> str:
+    return renewed(token) if can_renew(token) else token
+
+
+def _unusable_keys(using: str) -> dict[str, EncryptionError]:
+    """Return the ids of this project's keys that cannot decrypt now, each with the reason."""
+    known = known_fingerprints(using)
+    kids = {kid for name, kid in known if name == DEFAULT}
+    try:
+        ring = keyring()
+    except EncryptionError as error:
+        return dict.fromkeys(kids, error)
+    return {kid: why for kid in {*kids, *ring.keys} if (why := key_problem(ring, kid, known))}
+
+
+def _needs_own_key(token: str, topic: str, unusable: dict[str, EncryptionError]) -> bool:
+    """Return whether a field in a dead letter needs this project's key, and not another service's."""
+    if can_decrypt(token, imported=True):
+        return False
+    if (why := unusable.get(kid_of(token))) is None:
+        return can_decrypt(token)
+    # Only the id is known. A disabled key may be the right one, so it must not be destroyed.
+    return isinstance(why, KeyDisabled) or topic not in encryption_settings().topic_providers
 
 
 class TracebackSource(_AnswerSource):

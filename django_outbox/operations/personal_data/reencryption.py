@@ -1,8 +1,10 @@
 """Let ``outbox_keys`` and ``outbox_reencrypt`` count and re-encrypt the fields in payloads.
 
-All stored messages and task results are counted, but only unfinished messages are re-encrypted:
-those that are pending or dead, or have a delivery that is. Any other message keeps its old key until
-it is pruned. A message that a relay has leased is skipped until the next pass.
+Every stored message is counted and re-encrypted, whatever its state, because a finished one can be
+replayed or restored. A message that a relay has leased is skipped until the next pass.
+
+The state only decides how serious a value is that cannot be decrypted. In a message that waits or is
+dead, it fails the run. In a finished message it is skipped, and the inventory reports it.
 
 Encrypted fields are found by scanning the payload, not by reading its schema. Re-encryption
 therefore works even if the message's event type has been removed.
@@ -13,28 +15,24 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any
 from uuid import UUID
 
-from django.db.models import Case, Exists, F, Model, OuterRef, Q, TextField, When
-from django.db.models.functions import Cast
-from django.db.models.lookups import Contains
+from django.db.models import Case, Exists, F, Model, OuterRef, Q, When
 
+from django_outbox.consumers.failures import has_keyring
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.features import uses_sql
 from django_outbox.encryption.conf import INDEX, keyring
 from django_outbox.encryption.exceptions import EncryptionError, PlaintextFound, SubjectErased
 from django_outbox.encryption.jwe import (
     WRAPPER,
-    erased_member,
-    is_erased_member,
     is_wrapper,
     member_binding,
-    member_kid,
     member_subject_key,
     open_member,
-    seal_member,
     wrap,
 )
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
@@ -45,10 +43,29 @@ from django_outbox.encryption.subjects.keys import secret_reader
 from django_outbox.event_types.registry import UNSEALED_SECRETS, all_event_types, find_event_type
 from django_outbox.event_types.sealing import CONTENT, find_encrypted_fields, is_foreign, tag_of
 from django_outbox.event_types.sensitive_fields import Mark, Member
+from django_outbox.exceptions import MessageTooLarge
 from django_outbox.messages.batches import first_within
 from django_outbox.messages.routing import MAIL
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status, TaskRun
 from django_outbox.operations.personal_data.index_tags import has_stale_tag
+from django_outbox.operations.personal_data.task_reencryption import (
+    AfterResult,
+    Contents,
+    encrypted_content,
+    may_be_encrypted,
+    reencrypt_results,
+    remaining_results,
+    result_kids,
+)
+from django_outbox.operations.personal_data.tokens import (
+    NeededKey,
+    binding_of,
+    can_decrypt,
+    can_renew,
+    census_of,
+    kid_of,
+    renewed,
+)
 from django_outbox.producer.validation import byte_length, json_text
 
 _PENDING_OR_DEAD = Q(status__in=(Status.PENDING, Status.DEAD))
@@ -68,12 +85,14 @@ class _Row:
     payload: Any = field(repr=False)
     index_tag: str
     is_unfinished: bool
+    #: Whether it is a call, a task or a mail from before its encryption was turned on.
+    has_plaintext: bool
 
 
 class PayloadSource:
     """Lets the key management commands count, test and re-encrypt the encrypted fields of messages.
 
-    It also covers the messages' blind index tags.
+    It also covers the messages' blind index tags, and the results of Django's tasks.
     """
 
     name = "django_outbox.outboxmessage.payload"
@@ -98,70 +117,58 @@ class PayloadSource:
         ``kids`` has been tried, or no unfinished message is left.
         """
         __traceback_hide__ = True
-        ring, tried = keyring(), Counter[str]()
+        keyring()  # A keyring that cannot be loaded is an error, and not a failed value.
+        tried = Counter[str]()
         for position, row in enumerate(_rows(using, _unfinished(using))):
             if position >= _CHUNK and all(tried[kid] for kid in kids):
                 return
             for member in _own_members(row):
                 token = member.value[WRAPPER]
-                kid = _kid_of(member.value)  # Without one, the census counts the field as damaged.
+                kid = kid_of(token)  # Without one, the census counts the field as damaged.
                 if kid and tried[kid] < _CHUNK:
                     tried[kid] += 1
-                    try:
-                        place = member_binding(token) or member.binding(row.topic, row.message_id)
-                        open_member(token, keyring=ring, **place)
-                    except SubjectErased:
-                        yield kid, True
-                    except EncryptionError:
-                        yield kid, False
-                    else:
-                        yield kid, True
+                    yield kid, can_decrypt(token)
 
     def census(self, using: str) -> Census:
-        """Count the encrypted fields and index tags that use each key, without decrypting them."""
-        kids: Counter[str] = Counter()
-        index_kids: Counter[str] = Counter()
-        for row in _rows(using, Q()):
-            kids.update(_member_kids(row))
-            if row.index_tag:
-                index_kids[_tag_kid(row)] += 1
-        kids.update(_result_kids(using))
-        keyless = kids.pop("", 0)
-        return Census(dict(kids), dict(index_kids), keyless)
+        """Count the encrypted fields, task results and index tags that use each key."""
+        return _census(_rows(using, Q()), result_kids(using))
+
+    def census_of_unfinished(self, using: str) -> Census:
+        """Count only the fields and index tags of the messages that wait or are dead."""
+        return _census(_rows(using, _unfinished(using)), ())
 
     def remaining(self, task: Task) -> int:
-        """Count the messages that the re-encryption run still has to update.
+        """Count the messages and task results that are in plaintext or under an old key.
 
-        These are the messages that a relay or a consumer still has to read, and that have a
-        personal field in plaintext or under an old key. If ``task.index`` is set, messages with an
-        outdated blind index tag are counted too.
+        If ``task.index`` is set, messages with an outdated blind index tag are counted too.
         """
-        unfinished = _unfinished(task.using)
-        rows = _rows(task.using, _candidates(task, unfinished), unfinished)
-        return sum(not _is_current(row, task) for row in rows)
+        rows = _rows(task.using, Q(), _unfinished(task.using))
+        return sum(_is_outdated(row, task) for row in rows) + remaining_results(task.using)
 
     def step(self, task: Task, after: Any) -> Step:
-        """Re-encrypt the next batch of messages, starting after the row id ``after``.
+        """Re-encrypt the next batch of messages after the row id ``after``, and then of task results.
 
         Return a ``Step`` with the counts and the ``after`` for the next call, which is None after
         the last batch. With ``task.dry_run``, the messages are only counted.
         """
-        unfinished = _unfinished(task.using)
-        batch, has_more = _batch(
-            task.using, _candidates(task, unfinished), after or 0, task.limit, unfinished
-        )
-        outdated = [row.pk for row in batch if not _is_current(row, task)]
-        end = batch[-1].pk if batch and has_more else None
+        if isinstance(after, AfterResult):
+            return reencrypt_results(task, after)
+        batch, has_more = _batch(task.using, Q(), after or 0, task.limit, _unfinished(task.using))
+        outdated = {row.pk: row for row in batch if _is_outdated(row, task)}
+        end = batch[-1].pk if batch and has_more else AfterResult()
         if task.dry_run or not outdated:
             return Step(end, len(outdated))
         changed, failures = self._reencrypt(outdated, task)
         return Step(end, changed, len(outdated) - changed - len(failures), tuple(failures))
 
-    def _reencrypt(self, pks: list[int], task: Task) -> tuple[int, list[UnchangedRow]]:
+    def _reencrypt(self, rows: dict[int, _Row], task: Task) -> tuple[int, list[UnchangedRow]]:
         verify_for_writing(keyring(), task.using)
         database = database_for(task.using)
+        contents = Contents()
         # Skip rows that a relay has leased, and rows that another transaction has locked.
-        locking = OutboxMessage.objects.using(task.using).filter(pk__in=pks, lease_token=None)
+        locking = OutboxMessage.objects.using(task.using).filter(
+            pk__in=list(rows), lease_token=None
+        )
         if database.connection.features.has_select_for_update_skip_locked:
             locking = locking.select_for_update(skip_locked=True)
         columns = ("message_id", "topic", "schema_version", "payload", "index_tag", "size")
@@ -172,8 +179,9 @@ class PayloadSource:
             with database.transaction_between_claims():
                 for message in locking.only(*columns).all():
                     try:
-                        _reencrypt_message(message, task)
-                    except EncryptionError as error:
+                        is_unfinished = rows[message.pk].is_unfinished
+                        _reencrypt_message(message, task, contents, is_unfinished=is_unfinished)
+                    except (EncryptionError, MessageTooLarge) as error:
                         failures.append(UnchangedRow(message.pk, str(error)))
                     else:
                         sealed.append(message)
@@ -185,57 +193,76 @@ class PayloadSource:
         return database.retrying(seal)
 
 
-def _reencrypt_message(message: OutboxMessage, task: Task) -> None:
+def _reencrypt_message(
+    message: OutboxMessage, task: Task, contents: Contents, *, is_unfinished: bool
+) -> None:
     __traceback_hide__ = True
-    payload = message.payload
-    before = byte_length(json_text(message.topic, payload))
-    if any(_unsealed(message)):
+    payload, topic = message.payload, message.topic
+    before = byte_length(json_text(topic, payload))
+    if is_unfinished and any(_unsealed(message)):
         raise PlaintextFound(
             "a field that must be encrypted is stored in plaintext. Discard the message."
         )
-    ring, secrets = keyring(), secret_reader(task.using)
-    tokens, is_erased = [], False
-    for member in list(find_encrypted_fields(payload)):
-        if is_foreign(member, message.topic, message.message_id):
-            continue
-        token = member.value[WRAPPER]
-        # A field that was copied from another event stays bound to that event's context.
-        place = member_binding(token) or member.binding(message.topic, message.message_id)
+    for member in list(_own_members(message)):
         try:
-            clear = open_member(token, keyring=ring, subject_secrets=secrets, **place)
-        except SubjectErased:
-            is_erased = True
-            if is_erased_member(token):
-                token = erased_member(keyring=ring, **place)
-        else:
-            if task.index:
-                member.replace(json.loads(clear))
-            if member_subject_key(token) is None:
-                token = seal_member(clear, keyring=ring, **place)
-        tokens.append((member, token))
-    if task.index:
-        message.index_tag = "" if is_erased else _new_tag(message, task)
-    for member, token in tokens:
-        member.replace(wrap(token))
-    message.size += byte_length(json_text(message.topic, payload)) - before
+            member.replace(wrap(renewed(member.value[WRAPPER])))
+        except EncryptionError:
+            if is_unfinished:
+                raise
+    if name := contents.plaintext_in(topic, payload):
+        payload[name] = encrypted_content(
+            payload[name], name, topic, message.message_id, task.using
+        )
+    if task.index and (is_unfinished or _can_retag(message, task.using)):
+        message.index_tag = _new_tag(message, task)
+    message.size = max(0, message.size + byte_length(json_text(topic, payload)) - before)
+
+
+def _decrypted(row: _Row | OutboxMessage, using: str) -> Any:
+    """Return a copy of the payload in which all fields but those of other services are decrypted."""
+    __traceback_hide__ = True
+    payload, secrets = deepcopy(row.payload), secret_reader(using)
+    for member in list(find_encrypted_fields(payload)):
+        if not _foreign_topic(member, row):
+            token = member.value[WRAPPER]
+            # A field that was copied from another event stays bound to that event's context.
+            place = member_binding(token) or member.binding(row.topic, row.message_id)
+            clear = open_member(token, keyring=keyring(), subject_secrets=secrets, **place)
+            member.replace(json.loads(clear))
+    return payload
+
+
+def _can_retag(row: _Row | OutboxMessage, using: str) -> bool:
+    """Return whether the message has a blind index tag, and the value behind it can still be read."""
+    event_type = find_event_type(row.topic, row.schema_version)
+    is_indexed = row.topic.startswith(f"{MAIL}.") or (event_type and event_type.index_by)
+    if not (row.index_tag and is_indexed):
+        return False
+    try:
+        _decrypted(row, using)
+    except EncryptionError as error:
+        return isinstance(error, SubjectErased)
+    return True
 
 
 def _new_tag(message: OutboxMessage, task: Task) -> str:
     """Return the message's blind index tag, computed with the index keyring's primary key.
 
-    ``message.payload`` must already be decrypted. If the event type is missing or has no
-    ``index_by``, return "" for a message without a tag, and raise ``EncryptionError`` for one with
-    a tag.
+    If the event type is missing or has no ``index_by``, return "" for a message without a tag, and
+    raise ``EncryptionError`` for one with a tag.
     """
+    __traceback_hide__ = True
+    try:
+        payload = _decrypted(message, task.using)
+    except SubjectErased:
+        return ""
     if message.index_tag and message.topic.startswith(f"{MAIL}."):
         from django_outbox.mail.recipients import retag
 
-        content = message.payload[CONTENT]  # It is JSON text if it was stored without a keyring.
-        content = json.loads(content) if isinstance(content, str) else content
-        return retag(message, content["recipients"], task.using)
+        return retag(message, payload[CONTENT]["recipients"], task.using)
     event_type = find_event_type(message.topic, message.schema_version)
     if event_type is not None and event_type.index_by:
-        return tag_of(event_type, message.payload, task.using)
+        return tag_of(event_type, payload, task.using)
     if message.index_tag:
         raise EncryptionError(
             "the index tag cannot be recomputed without the message's event type. Register"
@@ -270,10 +297,12 @@ def _batch(
     """
     if not after and not has_table(OutboxMessage, using):
         return [], False  # This database has only the task results.
+    contents = Contents()
     marked = {each.topic for each in all_event_types() if each.has_personal or each.index_by}
     # The condition is in the SELECT list instead of the WHERE clause, so that each batch is a
     # contiguous range of the primary key index.
-    payload = Case(When(_may_be_sealed("payload") | Q(topic__in=marked), then=F("payload")))
+    is_wanted = may_be_encrypted("payload") | Q(topic__in=marked) | contents.messages
+    payload = Case(When(is_wanted, then=F("payload")))
     rows = OutboxMessage.objects.using(using).filter(which, pk__gt=after).order_by("pk")
     sizes = list(rows.values_list("pk", "size")[:limit])
     fitting = len(first_within(sizes, _BATCH_BYTES))
@@ -281,7 +310,20 @@ def _batch(
     found = rows.values_list(
         "pk", "message_id", "topic", "schema_version", payload, "index_tag", is_unfinished
     )
-    return [_Row(*values) for values in found[:fitting]], fitting < len(sizes) or fitting == limit
+    batch = [
+        _Row(
+            pk,
+            message_id,
+            topic,
+            version,
+            stored,
+            tag,
+            waits,
+            bool(contents.plaintext_in(topic, stored)),
+        )
+        for pk, message_id, topic, version, stored, tag, waits in found[:fitting]
+    ]
+    return batch, fitting < len(sizes) or fitting == limit
 
 
 def _unfinished(using: str) -> Q:
@@ -293,67 +335,56 @@ def _unfinished(using: str) -> Q:
     return _PENDING_OR_DEAD | Q(Exists(deliveries))
 
 
-def _may_be_sealed(column: str) -> Q:
-    """Return the condition that a JSON column's text contains the marker of an encrypted field."""
-    # Omit the leading "$", because MongoDB would interpret the word as a field name.
-    return Q(Contains(Cast(column, TextField()), WRAPPER[1:]))
-
-
-def _candidates(task: Task, unfinished: Q) -> Q:
-    """Return the condition for the messages that a re-encryption run inspects.
-
-    These are the unfinished messages. If ``task.index`` is set, every message with a blind
-    index tag is included too, because searches also find published messages.
-    """
-    return unfinished | ~Q(index_tag="") if task.index else unfinished
-
-
-def _is_current(row: _Row, task: Task) -> bool:
-    if task.index and has_stale_tag(row.topic, row.schema_version, row.payload, row.index_tag):
-        return False
-    if not row.is_unfinished:
+def _is_outdated(row: _Row, task: Task) -> bool:
+    if row.has_plaintext or (task.index and _has_outdated_tag(row, task.using)):
         return True
-    primary = keyring().primary.kid
-    if any(kid != primary for kid in _member_kids(row)):
+    tokens = (member.value[WRAPPER] for member in _own_members(row))
+    if row.is_unfinished:
+        return any(_unsealed(row)) or any(kid_of(each) != keyring().primary.kid for each in tokens)
+    return has_keyring() and any(map(can_renew, tokens))
+
+
+def _has_outdated_tag(row: _Row, using: str) -> bool:
+    if not row.index_tag:
         return False
-    return not task.index or not row.index_tag or _tag_kid(row) == keyring(INDEX).primary.kid
+    is_old = _tag_kid(row) != keyring(INDEX).primary.kid or has_stale_tag(
+        row.topic, row.schema_version, row.payload, row.index_tag
+    )
+    return is_old and (row.is_unfinished or _can_retag(row, using))
 
 
-def _member_kids(row: _Row) -> Iterator[str]:
-    """Yield the key id of each encrypted field, or "" if it is corrupt or in plaintext."""
-    yield from (_kid_of(member.value) for member in _own_members(row))
-    yield from ("" for _ in _unsealed(row))
+def _census(rows: Iterable[_Row], other_kids: Iterable[str]) -> Census:
+    needed = Counter(map(NeededKey, other_kids))
+    index_kids = Counter[str]()
+    for row in rows:
+        for member in _keyring_members(row):
+            needed[NeededKey(kid_of(member.value[WRAPPER]), _foreign_topic(member, row))] += 1
+        needed[NeededKey("")] += row.has_plaintext + sum(1 for _ in _unsealed(row))
+        if row.index_tag:
+            index_kids[_tag_kid(row)] += 1
+    return census_of(needed, index_kids)
 
 
-def _kid_of(wrapper: Any) -> str:
-    """Return the key id of an encrypted JSON value, or "" if the value is corrupt."""
-    try:
-        return member_kid(wrapper[WRAPPER])
-    except EncryptionError:
-        return ""
+def _keyring_members(row: _Row | OutboxMessage) -> Iterator[Member]:
+    """Yield the encrypted fields, except those that need a person's key."""
+    for member in find_encrypted_fields(row.payload):
+        if member_subject_key(member.value[WRAPPER]) is None:
+            yield member
 
 
 def _own_members(row: _Row | OutboxMessage) -> Iterator[Member]:
     """Yield the encrypted fields, except those that need a person's key or another service's key."""
-    for member in find_encrypted_fields(row.payload):
-        is_of_subject = member_subject_key(member.value[WRAPPER]) is not None
-        if not is_of_subject and not is_foreign(member, row.topic, row.message_id):
-            yield member
+    return (member for member in _keyring_members(row) if not _foreign_topic(member, row))
 
 
-def _result_kids(using: str) -> Iterator[str]:
-    """Yield the key id of each encrypted task result.
-
-    Results are not re-encrypted. They are pruned on the same schedule as published messages.
-    """
-    if not has_table(TaskRun, using):
-        return
-    after = 0
-    runs = TaskRun.objects.using(using).filter(_may_be_sealed("return_value")).order_by("pk")
-    values = runs.values_list("pk", "return_value")
-    while chunk := list[tuple[int, Any]](values.filter(pk__gt=after)[:_CHUNK]):
-        yield from (_kid_of(value) for _, value in chunk if is_wrapper(value))
-        after = chunk[-1][0]
+def _foreign_topic(member: Member, row: _Row | OutboxMessage) -> str:
+    """Return the topic of another service's event from which the field was copied, or ""."""
+    token = member.value[WRAPPER]
+    place = binding_of(token)
+    if place is None or place == member.binding(row.topic, row.message_id) or can_decrypt(token):
+        return ""
+    is_theirs = can_decrypt(token, imported=True) or is_foreign(member, row.topic, row.message_id)
+    return str(place["topic"]) if is_theirs else ""
 
 
 def _tag_kid(row: _Row) -> str:

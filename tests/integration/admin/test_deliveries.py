@@ -43,8 +43,8 @@ def test_personal_data_of_a_dead_delivery_is_masked_on_the_page_to_which_its_id_
     assert (page.context["message"], NAME in page.text) == (person, False)
 
 
-@pytest.mark.parametrize(("status", "remaining"), [("pending", 1), ("dead", 1), ("done", 0)])
-def test_a_message_that_a_delivery_needs_is_reencrypted(person, settings, status, remaining):
+@pytest.mark.parametrize("status", ["pending", "dead", "done"])
+def test_a_message_is_reencrypted_whatever_its_delivery_says(person, settings, status):
     Relay().drain()
     end(to("ledger"), status)
     rings = settings.OUTBOX_ENCRYPTION["KEYRINGS"]
@@ -52,7 +52,7 @@ def test_a_message_that_a_delivery_needs_is_reencrypted(person, settings, status
     ring = f"{new},{rings['default'].replace(':primary:', ':retired:')}"
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {**rings, "default": ring}}
     source, task = PayloadSource(), rotation.Task(using="default", limit=10)
-    assert source.remaining(task) == source.step(task, None).changed == remaining
+    assert source.remaining(task) == source.step(task, None).changed == 1
     assert source.remaining(task) == 0
 
 

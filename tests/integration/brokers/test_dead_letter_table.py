@@ -1,8 +1,6 @@
 """Dead letters are moved from a real RabbitMQ to the table, and managed there."""
 
-import bz2
 import json
-import zlib
 from datetime import timedelta
 from io import StringIO
 from uuid import uuid4
@@ -18,7 +16,13 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption import rotation
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import StillInUse
-from django_outbox.encryption.jwe import exported_jwk, seal_member, wrap
+from django_outbox.encryption.jwe import (
+    exported_jwk,
+    member_binding,
+    open_member,
+    seal_member,
+    wrap,
+)
 from django_outbox.models import StoredDeadLetter
 from django_outbox.operations.dead_letters import mover as dead_letter_mover
 from django_outbox.operations.dead_letters import table as dead_letter_table
@@ -201,18 +205,19 @@ def store(plant, body):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("encode", [bytes, zlib.compress, bz2.compress])
-def test_the_key_of_a_field_inside_a_letter_cannot_be_destroyed(plant, rings, encode):
-    store(plant, encode(encrypted_body()))
-    rings(default=[entry("b"), entry("a", "retired")])
-    call_command("outbox_reencrypt", "django_outbox.storeddeadletter", stdout=StringIO())
+def test_a_field_inside_a_letter_holds_its_key_until_it_is_reencrypted(plant, rings):
+    body = encrypted_body()
+    rings(default=[entry("longer"), entry("a", "retired")])
+    store(plant, body)
     with pytest.raises(StillInUse, match="storeddeadletter"):
         rotation.destroy("default", "a", lambda seconds: None)
-    rings(default=[entry("b")])
-    assert DeadLetterSource().census("default").kids == {"a": 1, "b": 1}
-    rings(default=[entry("b"), entry("a", "retired")])
-    run("--discard", "--all", "--reason", "obsolete")
-    assert rotation.destroy("default", "a", lambda seconds: None).kid == "a"
+    call_command("outbox_reencrypt", "django_outbox.storeddeadletter", stdout=StringIO())
+    rings(default=[entry("longer")])
+    run("--requeue", "--id", str(rows.get().message_id))
+    wait_for(plant, plant.queue, 1)
+    *_, body = plant.broker.channel.basic_get(plant.queue, auto_ack=True)
+    token = json.loads(body)["name"]["$jwe"]
+    assert open_member(token, keyring=keyring(), **member_binding(token)) == '"Ada"'
 
 
 def test_a_field_with_a_key_of_another_service_is_not_counted(plant, rings):

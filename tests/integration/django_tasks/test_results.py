@@ -10,6 +10,7 @@ from asgiref.sync import async_to_sync
 from django.db import connection
 
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.encryption.rotation import Census, Task, reencrypt
 from django_outbox.models import OutboxMessage, TaskRun
 from django_outbox.operations.messages.changes import DISCARD, REQUEUE
 from django_outbox.operations.personal_data.reencryption import PayloadSource
@@ -190,3 +191,18 @@ def test_with_seal_arguments_and_results_are_encrypted_in_tables_and_decrypted_f
             assert len(rows) == 1
             assert SECRET not in repr(rows)
     assert PayloadSource().census("default").kids == {"2026a": 2}, "none of them is forgotten"
+
+
+def test_reencryption_covers_the_arguments_and_results_from_before_seal(project):
+    finished = tasks.describe.enqueue(SECRET)
+    relay_all()
+    waiting = tasks.describe.enqueue(SECRET)
+    assert reencrypt(PayloadSource(), Task()).changed == 0
+    project(SEAL=True)
+    assert PayloadSource().census("default") == Census(keyless=3)
+    assert reencrypt(PayloadSource(), Task()).changed == 3
+    assert SECRET not in repr([*OutboxMessage.objects.values(), *TaskRun.objects.values()])
+    relay_all()
+    for each in (finished, waiting):
+        result = default_task_backend.get_result(each.id)
+        assert (result.args, result.return_value["key"]) == ([SECRET], SECRET)

@@ -35,6 +35,7 @@ from django_outbox.operations.stored_consumers import rename_warnings
 from tests.integration.admin.conftest import LIST, browse, hidden
 from tests.support.databases import on_every_database, on_postgresql
 from tests.support.durable_shop import Crash, book, booked, outcomes
+from tests.support.key_service import NEW_KEY
 from tests.support.rows import rewind
 from tests.support.stored_calls import delivered
 from tests.support.tenants import HOOK, active, tenant
@@ -452,6 +453,30 @@ def test_key_rotation_covers_waiting_and_dead_calls(durable, settings):
     run("outbox_dead_letters", "--requeue", "--all")
     durable.later()
     durable.work("other")
+    assert sorted(booked()) == [1, 2, 3]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("had_keyring", [True, False])
+def test_reencryption_covers_finished_discarded_and_offered_calls(durable, settings, had_keyring):
+    if not had_keyring:
+        settings.OUTBOX_ENCRYPTION = {}
+    old = settings.OUTBOX_ENCRYPTION.get("KEYRINGS", {}).get("default", "")
+    mail = durable.task("shop.mail")(lambda amount: book(amount))
+    mail.delay(1)
+    durable.work()
+    reminder = ["--correlation-id", mail.apply_async([2], countdown=90 * 86400).id]
+    run("outbox_discard", *reminder, "--status", "pending", "--reason", "a mistake")
+    mail.delay(3)
+    settings.OUTBOX_ENCRYPTION = {
+        "KEYRINGS": {"default": f"{NEW_KEY} {old.replace('primary', 'retired')}"}
+    }
+    assert PayloadSource().census("default").keyless == (0 if had_keyring else 3)
+    run("outbox_reencrypt", "django_outbox.outboxmessage")
+    assert PayloadSource().census("default").kids == {"2027a": 3}
+    settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": NEW_KEY}}
+    run("outbox_requeue", *reminder, "--status", "discarded")
+    durable.later()
     assert sorted(booked()) == [1, 2, 3]
 
 

@@ -194,7 +194,7 @@ def test_a_replica_is_neither_written_to_nor_counted(
     }
     try:
         call("migrate", "encryptionapp", database="replica", verbosity=0, skip_checks=True)
-        assert "replica" not in rotation.census()["encryptionapp.customer.notes"]
+        assert "replica" not in call("outbox_keys", "status")
         with pytest.raises(CommandError, match="'replica' holds no values"):
             call("outbox_reencrypt", database="replica")
     finally:

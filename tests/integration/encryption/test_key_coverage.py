@@ -194,6 +194,9 @@ def test_a_database_that_the_routers_exclude_is_counted_before_a_key_is_destroye
         settings.DATABASE_ROUTERS = [OnlyDefault()]
         with pytest.raises(StillInUse, match="tax_id 1"):
             destroy()
+        for words in COMMANDS:
+            call_command(*words, stdout=(output := io.StringIO()))
+            assert "(sqlite)" in output.getvalue()
         assert destroy(ignore=["sqlite"]).kid == "a"
     finally:
         settings.DATABASE_ROUTERS = []

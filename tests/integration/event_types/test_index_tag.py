@@ -116,7 +116,7 @@ def test_a_persons_messages_are_found_without_reading_any(database):
 
 @pytest.mark.slow
 def test_a_key_that_messages_still_need_is_missed(database, settings):
-    """Published ones are kept without it, as outbox_reencrypt leaves them alone."""
+    """Published ones are kept without it, because nothing waits for them."""
     row = enqueued()
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": NEW_KEY, "index": NEW_INDEX_KEY}}
     missed = [message.msg for message in check_fingerprints(databases=["default"])]

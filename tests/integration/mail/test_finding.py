@@ -137,7 +137,7 @@ def test_a_rotation_keeps_the_tags_and_does_not_restore_forgotten_ones(smtp, set
     outcome = reencrypt(PayloadSource(), Task(index=True))
     assert (outcome.left, outcome.failures) == (0, {})
     assert (found(ADA), found(BOB), found(EVE)) == ([0, 1, 2], [0, 1], [])
-    assert PayloadSource().census("default").index_kids == {"2026i": 1, "i2": 2}
+    assert PayloadSource().census("default").index_kids == {"i2": 3}
     assert forget_recipient(BOB) == 2
     assert (found(ADA), found(BOB)) == ([0, 1, 2], [])
 

@@ -478,6 +478,17 @@ def test_the_backend_refuses_mail_that_no_relay_would_send(database, outbox_sett
     assert EmailBackend().send_messages([EmailMessage(to=[ADA]), EmailMessage()]) == 1
 
 
+def test_reencryption_covers_mail_from_before_the_keyring(smtp, settings):
+    keys = settings.OUTBOX_ENCRYPTION
+    settings.OUTBOX_ENCRYPTION = {}
+    send()
+    assert ADA in str(rows.get().payload)
+    settings.OUTBOX_ENCRYPTION = keys
+    call_command("outbox_reencrypt", "django_outbox.outboxmessage", "--index", stdout=io.StringIO())
+    assert ADA not in str(rows.get().payload)
+    assert relay().published == 1
+
+
 @pytest.mark.slow
 def test_key_rotation_covers_waiting_mail(smtp):
     old = django_settings.OUTBOX_ENCRYPTION["KEYRINGS"]["default"]

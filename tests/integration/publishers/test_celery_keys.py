@@ -11,8 +11,10 @@ from django.db import transaction
 
 from django_outbox import Cancellation, KeyOutcome, Replace, Unique
 from django_outbox.contrib.celery import cancel_task, send_with_key
+from django_outbox.encryption.rotation import Task, reencrypt
 from django_outbox.exceptions import InvalidKey
 from django_outbox.models import OutboxMessage
+from django_outbox.operations.personal_data.reencryption import PayloadSource
 from django_outbox.relay.loop import Relay
 from tests.support.celery_apps import no_app_stays
 from tests.transports.callsapp import make_app
@@ -102,3 +104,12 @@ def test_a_call_that_replaces_an_expiring_one_is_not_due_later(add):
     due = OutboxMessage.objects.get().available_at
     send_with_key(add.s(2, 2).set(countdown=300, expires=900), Unique("k"))
     assert OutboxMessage.objects.pending().get().available_at == due
+
+
+def test_reencryption_covers_a_call_from_before_seal(add, outbox_settings):
+    call = send_with_key(add.s(1, 1), Unique("k"))
+    assert reencrypt(PayloadSource(), Task()).changed == 0
+    outbox_settings(CELERY={"SEAL": True})
+    assert reencrypt(PayloadSource(), Task()).changed == 1
+    assert PayloadSource().census("default").kids == {"2026a": 1}
+    assert [each["id"] for each in sent(add)] == [call.result.id]

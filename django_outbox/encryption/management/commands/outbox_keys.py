@@ -28,6 +28,7 @@ from django_outbox.encryption.management import (
     errors_in_words,
 )
 from django_outbox.encryption.models import ExportedKey
+from django_outbox.encryption.scanning.inventory import not_counted, unseen_places
 from django_outbox.encryption.subjects import dumps, topic_subjects
 from django_outbox.libraries.commands import StrictCommand, SubcommandParser
 
@@ -281,11 +282,12 @@ class Command(StrictCommand):
         with audited("keys.destroy", f"key {kid} of the keyring {ring}") as action:
             tombstone = rotation.destroy(ring, kid, wait, ignore=ignore)
             action.count = 1
+        self.stdout.write("\n".join(not_counted(unseen_places(ring, kid))))
         self.stdout.write(
-            f"No value uses {kid!r}. Replace its entry in the keyring {ring!r} with the line"
-            " below, everywhere. But messages in a broker were not counted, so first let the workers"
-            " finish those from before the rotation, including requeued ones. If outbox_keys status then"
-            f" finds no value that uses the key, destroy every copy of the key:\n{entry_of(tombstone)}"
+            f"No value uses {kid!r} in the databases. When the places above no longer need the key,"
+            f" replace its entry in the keyring {ring!r} with the line below, everywhere. If"
+            " outbox_keys status then finds no value that uses the key, destroy every copy of the"
+            f" key:\n{entry_of(tombstone)}"
         )
 
 

@@ -15,11 +15,17 @@ from django_outbox.encryption.conversion.contexts import FormerContextSource
 from django_outbox.encryption.conversion.lineage import Lineage
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.keys.keyrings import Keyring
-from django_outbox.encryption.keys.report import Undecryptable, find_unreadable, undecryptable
+from django_outbox.encryption.keys.report import (
+    Undecryptable,
+    find_unreadable,
+    leftovers,
+    undecryptable,
+)
 from django_outbox.encryption.management import database_errors_in_words
 from django_outbox.encryption.management.rewriting import RewritingCommand, Work, selected_sources
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.scanning.survey import locations_of
+from django_outbox.encryption.scanning.inventory import Inventory, not_counted, unseen_places
+from django_outbox.encryption.scanning.survey import Survey, locations_of, survey
 from django_outbox.encryption.subjects.rotation import NewKeys
 
 _OTHER_CONTEXT = "If they were encrypted for another context, name it with --from-context."
@@ -102,8 +108,32 @@ class Command(RewritingCommand):
                     problems.append(note)
                 else:  # A key rotation must be able to succeed during a conversion.
                     self.stderr.write(note)
+            try:
+                self.print_inventory(selected, tasks, rings, options)
+            except EncryptionError as error:
+                problems.append(f"The remaining values could not be counted: {error}")
             if problems:
                 raise CommandError("\n".join(problems))
+
+    def print_inventory(
+        self,
+        selected: list[rotation.Source],
+        tasks: Work,
+        rings: list[Keyring],
+        options: dict[str, Any],
+    ) -> None:
+        """Print what ``outbox_keys destroy`` would still find in these sources, and what it cannot see."""
+        among = None if options["database"] is None else [options["database"]]
+        if among is None:
+            surveyed = survey(selected, everywhere=True, ignore=options["ignore"])
+        else:
+            surveyed = Survey()
+            for source, location in tasks:
+                surveyed.found[source.name].append(location)
+        inventory = Inventory.take(selected, surveyed)
+        for line in leftovers(inventory, rings):
+            self.stdout.write(line, self.style.WARNING)
+        self.stdout.write("\n".join(not_counted([*inventory.gaps, *unseen_places(among=among)])))
 
 
 def _converters(

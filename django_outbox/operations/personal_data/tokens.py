@@ -1,0 +1,90 @@
+"""Find out whose key an encrypted payload field needs, and give the field the primary key.
+
+Two services may give their keys the same id, so only decryption tells whose key it is.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from django_outbox.encryption.conf import keyring, topic_keys
+from django_outbox.encryption.exceptions import DecryptionFailed, EncryptionError, SubjectErased
+from django_outbox.encryption.jwe import (
+    erased_member,
+    member_binding,
+    member_kid,
+    open_member,
+    seal_member,
+)
+from django_outbox.encryption.rotation import Census
+
+
+class NeededKey(NamedTuple):
+    """The key that decrypts a value."""
+
+    kid: str
+    """It is empty if the value is damaged or in plaintext."""
+    topic: str = ""
+    """The topic if the key is another service's, and empty if it is in this project's keyring."""
+
+
+def census_of(needed: Counter[NeededKey], index_kids: Mapping[str, int]) -> Census:
+    """Return these counts as a ``Census``."""
+    by_topic: dict[str, dict[str, int]] = defaultdict(dict)
+    for (kid, topic), count in needed.items():
+        by_topic[topic][kid] = count
+    own = by_topic.pop("", {})
+    keyless = own.pop("", 0)
+    return Census(own, dict(index_kids), keyless, topic_kids=dict(by_topic))
+
+
+def kid_of(token: str) -> str:
+    """Return the token's key id, or "" if the token is damaged."""
+    with suppress(EncryptionError):
+        return member_kid(token)
+    return ""
+
+
+def binding_of(token: str) -> dict[str, Any] | None:
+    """Return the topic, message and path that the token names, or None if it is damaged."""
+    with suppress(EncryptionError):
+        return member_binding(token)
+    return None
+
+
+def can_decrypt(token: str, *, imported: bool = False) -> bool:
+    """Return whether the keyring decrypts the token or, with ``imported``, one of ``TOPIC_KEYS``."""
+    __traceback_hide__ = True
+    if (place := binding_of(token)) is None:
+        return False
+    try:
+        if imported:
+            open_member(token, keyring=None, topic_keys=topic_keys(place["topic"]), **place)
+        else:
+            open_member(token, keyring=keyring(), **place)
+    except EncryptionError as error:
+        return isinstance(error, SubjectErased)
+    return True
+
+
+def can_renew(token: str) -> bool:
+    """Return whether the token has an old key of the keyring, and that key decrypts it."""
+    return kid_of(token) != keyring().primary.kid and can_decrypt(token)
+
+
+def renewed(token: str) -> str:
+    """Return the value encrypted with the primary key, for the same topic, message and path.
+
+    :raises EncryptionError: If the keyring cannot decrypt the token.
+    """
+    __traceback_hide__ = True
+    ring = keyring()
+    if (place := member_binding(token)) is None:
+        raise DecryptionFailed("the encrypted field is damaged: its header is incomplete.")
+    try:
+        return seal_member(open_member(token, keyring=ring, **place), keyring=ring, **place)
+    except SubjectErased:
+        return erased_member(keyring=ring, **place)
