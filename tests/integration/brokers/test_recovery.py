@@ -279,13 +279,15 @@ def replayed(plant, *arguments):
 
 
 @pytest.fixture
-def old_event(plant, settings):
+def old_event(database, plant, settings):
     """An old event for another service, beside a recent one."""
     settings.OUTBOX = plant.outbox
-    [event] = send(1)
+    with database.atomic():
+        [event] = send(1)
     run("relay", "--once")
     age()
-    send(2)
+    with database.atomic():
+        send(2)
     run("relay", "--once")
     return event
 
