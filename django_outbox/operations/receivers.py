@@ -6,7 +6,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from importlib.util import find_spec
 
-from django_outbox.brokers.celery.events.format import task_for
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, consumers_for
 from django_outbox.deliveries.destinations import database_publishers
@@ -51,7 +50,11 @@ def called_tasks(topic: str) -> Iterator[Consumer]:
 
 def _called_task(alias: str, topic: str) -> Consumer | None:
     tasks = outbox_settings().publishers[alias].options.get("TASKS")
-    name = task_for(tasks, topic) if isinstance(tasks, Mapping) else None
+    if not isinstance(tasks, Mapping):
+        return None
+    from django_outbox.brokers.celery.events.format import task_for
+
+    name = task_for(tasks, topic)
     return task_consumers().get(name) if name else None
 
 
