@@ -201,8 +201,10 @@ def in_stage(table: Table, *stages: Stage) -> Q:
             elif rest:
                 rest = fact.where | rest
         if rest is not None:
-            # SQLite would not use a partial index for IN.
-            found |= Q(*(("status", each) for each in statuses), _connector=Q.OR) & rest
+            # SQLite uses a partial index only for "=". But with OR and outdated statistics,
+            # PostgreSQL would read the index of the whole backlog once for each id of a chunk.
+            has_status = Q(status__in=statuses) if statuses[1:] else Q(status=statuses[0])
+            found |= has_status & rest
     return found or Q(pk=None)  # In a subquery, an empty IN would make Django skip the whole query.
 
 
