@@ -80,10 +80,12 @@ from django_outbox.operations.messages.outcomes import (
     deciding_deliveries,
     has_delivery,
     has_outcomes,
+    is_message_of_letter,
 )
 from django_outbox.operations.messages.search import Match
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState, count_overtaken
+from django_outbox.operations.messages.unrunnable import warnings_about
 from django_outbox.operations.monitoring.tallies import TASK
 
 #: The most messages that a confirmation page counts without being asked to count all of them.
@@ -180,7 +182,7 @@ INCLUDING = gettext_lazy(
 )
 RESTORING = gettext_lazy(
     "These discarded messages will run after all, however long ago they were discarded. A scheduled"
-    " call or retry keeps its time. Messages that have expired, were stopped, or were cancelled or"
+    " call or retry keeps its time, and a call does not run after its expiry. Messages that have expired, were stopped, or were cancelled or"
     " revoked by the application stay discarded."
 )
 ACTIONS = {
@@ -476,14 +478,17 @@ def confirmation_page(
     chosen = _chosen(admin, request, action)
     among = admin.get_queryset(request)
     seen = preview(action, chosen, among, counts_all="count_all" in request.POST)
-    selection, overtaken = chosen.selection, 0
+    selection, overtaken, warnings = chosen.selection, 0, list[str]()
     if action.name == REQUEUE.name and not seen.has_rest:
-        overtaken = _overtaken(among, chosen)
+        messages, rows = _messages(among, chosen), None
+        overtaken = count_overtaken(messages)
         if action.changes_deliveries:
             with database_for(among.db).reading_many():
                 rows = _to_run_again(action, chosen, among)
                 overtaken += count_passed(rows)
                 seen = seen.with_questions(action.action.verb, rows)
+        with database_for(among.db).reading_many():
+            warnings += warnings_about(action.action, messages, rows, max_chunks=2)
     forgotten, discarded = Counter[str](), Counter[str]()
     if action.action is REPLAY and not seen.has_rest:
         forgotten, discarded = _not_replayed(action, chosen, among)
@@ -504,6 +509,7 @@ def confirmation_page(
         else [],
         "discards": [] if seen.has_rest else _discards(action, chosen, among),
         "overtaken": overtaken,
+        "warnings": warnings,
         "failed_elsewhere": action.action in (REQUEUE, DISCARD)
         and _has_failed_elsewhere(chosen, among),
         "from_task": _task_of_origin(request),
@@ -520,7 +526,7 @@ def _has_failed_elsewhere(chosen: Chosen, among: OutboxMessageQuerySet) -> bool:
         return bool(failures_among(among.filter(pk__in=chosen.ids)))
     if chosen.selection.outcome is not Outcome.DEAD:
         return False
-    own = chosen.selection.messages(among).filter(message_id=OuterRef("message_id"))
+    own = chosen.selection.messages(among).filter(is_message_of_letter())
     with database_for(among.db).reading_many():
         return dead_letters().using(among.db).filter(~has_none(own)).exists()
 
@@ -557,11 +563,11 @@ def _discards(
     ]
 
 
-def _overtaken(among: OutboxMessageQuerySet, chosen: Chosen) -> int:
+def _messages(among: OutboxMessageQuerySet, chosen: Chosen) -> OutboxMessageQuerySet:
     if chosen.selection is None:
-        return count_overtaken(among.filter(pk__in=chosen.ids))
+        return among.filter(pk__in=chosen.ids)
     ids = (chosen.selection.after + 1, chosen.last_id(among))
-    return count_overtaken(chosen.selection.messages(among).filter(id__range=ids))
+    return chosen.selection.messages(among).filter(id__range=ids)
 
 
 def _apply(

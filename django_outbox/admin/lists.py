@@ -26,7 +26,7 @@ from django_outbox.messages.routing import form_problem, pattern_regex
 from django_outbox.models import OutboxMessageQuerySet
 from django_outbox.operations.dead_letters.queues import uses_table
 from django_outbox.operations.dead_letters.table import end_handled
-from django_outbox.operations.messages.outcomes import Outcome, has_outcomes
+from django_outbox.operations.messages.outcomes import Outcome, dead_letters, has_outcomes
 from django_outbox.operations.messages.selection import YEARS, FoundMessages, Selection
 from django_outbox.operations.messages.states import MessageState, with_state
 from django_outbox.operations.monitoring.figures import COUNTED
@@ -365,6 +365,12 @@ class MessageList(ChangeList):
             }
             for state in states
         ]
+
+    @property
+    def misses_dead_letters(self) -> bool:
+        """Return whether this is the tab Dead on MongoDB, where it cannot include the stored dead letters."""
+        is_partial = self.selection.state is MessageState.DEAD and not has_outcomes()
+        return is_partial and uses_table() and dead_letters().using(self.root_queryset.db).exists()
 
     @property
     def parts(self) -> list[dict[str, str]]:

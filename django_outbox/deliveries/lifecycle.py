@@ -139,6 +139,11 @@ class State(StrEnum):
         return Case(*cases, default=Value(str(default)), output_field=CharField())
 
 
+_HAS_RETRY = Q(last_attempted_at__isnull=False, available_at__gt=F("last_attempted_at"))
+#: A filter for the discarded deliveries that were waiting, and not dead.
+WAS_WAITING = Q(started_at=None, attempts=0) | _HAS_RETRY
+
+
 def is_discardable() -> Q:
     """Return a filter for the deliveries that ``Lifecycle.discard()`` changes."""
     return may(Verb.DISCARD, Delivery) & ~State.DISCARDED.condition
@@ -1020,14 +1025,12 @@ class Lifecycle(DeliveryTable):
         not count as requeued, which would end its call's expiry. The others are requeued.
         """
         discarded = may(Verb.RESTORE, Delivery)
-        has_retry = Q(last_attempted_at__isnull=False, available_at__gt=F("last_attempted_at"))
-        was_waiting = Q(started_at=None, attempts=0) | has_retry
         # A pause or an outage may have ended meanwhile.
         is_held = is_parked() | Q(last_cause=Cause.SERVICE_DOWN.value)
         is_later = Q(~is_held, available_at__gt=DatabaseNow())
         due = Case(When(is_later, then="available_at"), default=DatabaseNow())
         values = {**_RESUMED, "available_at": due}
-        number = self._update(deliveries, discarded & ~was_waiting, _REQUEUED, reopens=True)
+        number = self._update(deliveries, discarded & ~WAS_WAITING, _REQUEUED, reopens=True)
         return number + self._update(deliveries, discarded, values, reopens=True)
 
     def reset(self, deliveries: QuerySet[Delivery]) -> int:

@@ -44,7 +44,7 @@ from django_outbox.exceptions import (
 from django_outbox.idempotency.sealing import ENCRYPTED, Binding, token_in, verify_key
 from django_outbox.logs.error_details import error_summary
 from django_outbox.logs.text import shortened
-from django_outbox.messages import Message
+from django_outbox.messages import Message, original_id
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet, ProcessedMessage
 from django_outbox.producer.validation import MAX_DEPTH
 from django_outbox.tenants import current_tenant, keeping_tenant, scope_of, scoped_id
@@ -222,7 +222,8 @@ def once_outside(
         _stored_id(alias, message.identified(), current_context().consumer, name),
         scope_of(current_tenant()),
     )
-    return _CallReservation(alias, message_id, name, lease).make(call, look_up)
+    original = original_id(message.identified(), outbox_settings().source)
+    return _CallReservation(alias, message_id, original, name, lease).make(call, look_up)
 
 
 def find_call(
@@ -342,8 +343,11 @@ class _CallReservation:
     The reservation is an ``ExternalCall`` row with a lease and this worker's random token.
     """
 
-    def __init__(self, alias: str, message_id: UUID, name: str, lease: timedelta) -> None:
+    def __init__(
+        self, alias: str, message_id: UUID, original: UUID, name: str, lease: timedelta
+    ) -> None:
         self.alias = alias
+        self.original_id = None if original == message_id else original
         self.identity: dict[str, Any] = {
             "consumer": current_context().consumer,
             "message_id": message_id,
@@ -403,7 +407,7 @@ class _CallReservation:
         A request that has succeeded is not reserved, nor is one with an unknown outcome unless
         ``can_look_up`` is true. Raise ``CallInProgress`` if another worker holds the reservation.
         """
-        new = {**self.identity, **self._lease(attempts=1)}
+        new = {**self.identity, **self._lease(attempts=1), "original_id": self.original_id}
         try:
             if insert_if_missing(self._rows(), new, _REMEDY):
                 return None

@@ -32,6 +32,7 @@ from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
 from django_outbox.operations.messages.changes import (
     DISCARD,
     REQUEUE,
+    REQUEUE_NAMED,
     RESTORE,
     Action,
     Changed,
@@ -52,6 +53,7 @@ from django_outbox.operations.messages.task_names import (
     destinations_of_tasks,
     is_call,
 )
+from django_outbox.operations.messages.unrunnable import warnings_about
 
 #: The most consumers or reasons that a hint names.
 _NAMED = 10
@@ -81,8 +83,13 @@ class ChangingCommand(ActionCommand):
         destinations = self._destinations(selection, options)
         if not destinations:
             self._mention_deliveries(selection)
-            if self.action is REQUEUE and (overtaken := count_overtaken(selection.messages())):
+            if self.action.verb is REQUEUE.verb and (
+                overtaken := count_overtaken(selection.messages())
+            ):
                 self.stdout.write(order_warning(overtaken))
+            if self.action is not DISCARD:
+                for warning in warnings_about(self.action, selection.messages()):
+                    self.stdout.write(warning)
             super().run(selection, progress, options)
             if self.action is RESTORE:
                 self.stdout.write(
@@ -107,7 +114,13 @@ class ChangingCommand(ActionCommand):
         if options["consumer"]:
             logged += f", only for {option_value(destinations[0].kind, destinations[0].name)}"
         if self.action is not DISCARD:
-            for warning in requeue_warnings(selected.applicable(), selection, self.action.verb):
+            in_outbox = selection.messages() if calls else every_message().none()
+            if options["consumer"] and calls:
+                in_outbox = calls.wanted
+            for warning in (
+                *requeue_warnings(selected.applicable(), selection, self.action.verb),
+                *warnings_about(self.action, in_outbox, selected.changeable()),
+            ):
                 self.stdout.write(warning)
         if self.action is RESTORE:
             reasons = count_reasons(selected.changeable(), *([calls.wanted] if calls else []))
@@ -149,7 +162,8 @@ class ChangingCommand(ActionCommand):
 
     def _action_for(self, selection: Selection) -> Action:
         if Status.DISCARDED not in selection.statuses:
-            return type(self).action
+            action = type(self).action
+            return REQUEUE_NAMED if action is REQUEUE and selection.names_ids else action
         if len(selection.statuses) > 1:
             raise CommandError("--status discarded cannot be combined with another status.")
         return RESTORE

@@ -203,6 +203,11 @@ def event_identity(source: str, event_id: str) -> UUID:
     return uuid5(_NAMESPACE, json.dumps([source or "/", named]))
 
 
+def original_id(message: Message, source: str) -> UUID:
+    """Return the id that a received message has in the outbox of ``source``, or else its own id."""
+    return (_uuid_of(message.event_id) if message.source == source else None) or message.id
+
+
 def _uuid_of(text: str) -> UUID | None:
     """Parse a UUID, or return None. Hyphens, braces, a URN prefix and upper case are accepted."""
     spelled = _UUID.fullmatch(text)

@@ -22,6 +22,16 @@ class Migration(migrations.Migration):
             name="protects_inbox",
             field=models.BooleanField(editable=False, null=True),
         ),
+        migrations.AddField(
+            model_name="externalcall",
+            name="original_id",
+            field=models.UUIDField(editable=False, null=True),
+        ),
+        migrations.AddField(
+            model_name="storeddeadletter",
+            name="original_id",
+            field=models.UUIDField(editable=False, null=True),
+        ),
         migrations.AlterField(
             model_name="storeddeadletter",
             name="status",

@@ -119,6 +119,8 @@ class ExternalCall(models.Model):
     last_error = models.CharField(_("last error"), max_length=255, blank=True, db_default="")
     created_at = models.DateTimeField(_("created at"), db_default=DatabaseNow())
     updated_at = models.DateTimeField(_("updated at"), db_default=DatabaseNow())
+    # The id by which pruning finds the message, if ``message_id`` is a hash, as it is in a tenant.
+    original_id = models.UUIDField(null=True, editable=False)
 
     objects = ExternalCallQuerySet.as_manager()
 

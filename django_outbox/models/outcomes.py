@@ -132,6 +132,8 @@ class StoredDeadLetter(models.Model):
     changed_at = models.DateTimeField(_("changed at"))
     # True if it arrived before pruning could delete an inbox row of its message. NULL from older releases.
     protects_inbox = models.BooleanField(null=True, editable=False)
+    # The message's id in our outbox, if consumers know it by another one. See ``event_identity()``.
+    original_id = models.UUIDField(null=True, editable=False)
 
     class Meta:
         required_db_features = DATABASE_FEATURES

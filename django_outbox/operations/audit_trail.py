@@ -69,4 +69,6 @@ def expired(alias: str) -> QuerySet[AuditedMessage] | None:
     if age is None or not has_table(AuditedMessage, alias):
         return None
     old = AuditedMessage.objects.using(alias).filter(changed_at__lt=DatabaseNow() - age)
+    if processed := outbox_settings().retention.processed:  # A requeue protects inbox rows.
+        old = old.exclude(change="requeue", changed_at__gte=DatabaseNow() - processed)
     return old.order_by("changed_at")

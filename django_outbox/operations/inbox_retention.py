@@ -8,7 +8,7 @@ older than the inbox's retention period, a missing row does not prove that the c
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from enum import Enum, auto
 from typing import Any
 from uuid import UUID
@@ -22,10 +22,11 @@ from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.encryption.tenancy import configured
-from django_outbox.messages import Message
+from django_outbox.messages import Message, event_identity
 from django_outbox.models import (
     AuditedMessage,
     DeadLetterStatus,
+    ExternalCall,
     OutboxMessage,
     ProcessedMessage,
     StoredDeadLetter,
@@ -43,9 +44,19 @@ class Memory(Enum):
     """The consumer may have handled the message, and its inbox row may have been pruned."""
 
 
-def is_old(message: Message, now: datetime) -> bool:
-    """Return whether an inbox row of this message can have outlived ``RETENTION["processed"]``."""
+def unseen_retention() -> timedelta | None:
+    """Return the age up to which a message may be sent to an inbox that we cannot read.
+
+    Nothing keeps that inbox from being pruned while the message is on its way, so a twentieth of the
+    retention period is left for that.
+    """
     age = outbox_settings().retention.processed
+    return None if age is None else age - age / 20
+
+
+def is_old(message: Message, now: datetime, *, is_unseen: bool = False) -> bool:
+    """Return whether an inbox row of this message can have outlived ``RETENTION["processed"]``."""
+    age = unseen_retention() if is_unseen else outbox_settings().retention.processed
     return age is not None and message.created_at is not None and now - message.created_at > age
 
 
@@ -62,7 +73,8 @@ def recall(
     def memory_of(message: Message) -> Memory:
         if message.id in handled:
             return Memory.HANDLED
-        return Memory.FORGOTTEN if is_old(message, now) and not is_kept else Memory.UNHANDLED
+        may_be_gone = not is_kept and is_old(message, now, is_unseen=consumer is None)
+        return Memory.FORGOTTEN if may_be_gone else Memory.UNHANDLED
 
     return [memory_of(each) for each in messages]
 
@@ -122,6 +134,20 @@ def still_stored(
                     own -= _among(gone, message_ids)
             found.update(message_id for _, message_id in own)
     return found
+
+
+def unneeded_among(
+    rows: QuerySet[Any], outboxes: Iterable[str], doomed: Sequence[QuerySet[Any]] = ()
+) -> list[Any]:
+    """Return the primary keys of the inbox rows or external requests whose message is not ``still_stored()``."""
+    ids = {pk: {message_id} for pk, message_id in rows.values_list("pk", "message_id")}
+    if rows.model is ExternalCall:
+        source = outbox_settings().source
+        for pk, original in rows.values_list("pk", "original_id"):
+            if original and pk in ids:  # A dead letter has the id that consumers see.
+                ids[pk] = {original, event_identity(source, str(original))}
+    stored = still_stored({each for own in ids.values() for each in own}, outboxes, doomed)
+    return [pk for pk, own in ids.items() if stored.isdisjoint(own)]
 
 
 def _among(rows: QuerySet[Any], message_ids: Collection[UUID]) -> set[tuple[int, UUID]]:

@@ -59,7 +59,7 @@ from django_outbox.models import (
 )
 from django_outbox.operations import prunable
 from django_outbox.operations.archive import ArchiveInUse, configured_archive
-from django_outbox.operations.inbox_retention import outboxes_of_inbox, still_stored
+from django_outbox.operations.inbox_retention import outboxes_of_inbox, unneeded_among
 from django_outbox.operations.messages.task_names import patterns_of_task
 from django_outbox.operations.walking import Walk, read_in_order
 from django_outbox.signals import send_messages_pruned
@@ -145,9 +145,7 @@ class _DueRows:
     def among(self, ids: list[Any]) -> QuerySet[Any]:
         """Return those of the rows with these ids that may be deleted."""
         if self.outboxes:
-            messages = dict(self.still_due(ids).values_list("pk", "message_id"))
-            stored = still_stored(set(messages.values()), self.outboxes)
-            ids = [pk for pk, message_id in messages.items() if message_id not in stored]
+            ids = unneeded_among(self.still_due(ids), self.outboxes)
         return self.still_due(ids)
 
     def still_due(self, ids: list[Any]) -> QuerySet[Any]:
@@ -477,9 +475,7 @@ def _count(rows: _DueRows, chunk: int, doomed: list[QuerySet[Any]]) -> int:
     walk, number = Walk(rows.column), 0
     while not walk.is_finished:
         found = rows.due.filter(pk__in=walk.read(rows.due, chunk))
-        ids = list(found.values_list("message_id", flat=True))
-        stored = still_stored(ids, rows.outboxes, doomed)
-        number += sum(each not in stored for each in ids)
+        number += len(unneeded_among(found, rows.outboxes, doomed))
         walk.advance(chunk, 0)
     return number
 

@@ -30,7 +30,7 @@ def withdraw(database: Database, message: OutboxMessage, mark: str) -> None:
     deliveries = Delivery.objects.using(database.alias).filter(message_id=message.message_id)
     requeues = next(iter(deliveries.values_list("requeues", flat=True)), None) or 0
     payload: dict[str, Any] = {**message.payload, REVOKED: requeues + 1}
-    if message.status in (Status.DEAD, Status.DISCARDED):  # No worker will get it.
+    if message.status == Status.DISCARDED:  # No worker will get it.
         lifecycle.cancel(row, CANCELLED)
     elif lifecycle.make_due(row.pending().filter(available_at__gt=DatabaseNow())):
         payload[OFFERED] = False

@@ -20,6 +20,8 @@ REPLACED: Final = f"{NOTE}replaced by message "
 #: The field of a durable call's payload which says that it is revoked. It is one more than
 #: ``Delivery.requeues`` was at that time, so that a requeue ends the revoke.
 REVOKED: Final = "revoked"
+#: The field that replaces ``REVOKED`` if an operator requeues a call that is dead in the outbox.
+REVOKE_LIFTED: Final = "revoke_lifted"
 #: The maximum number of characters of an operator's reason that are stored in ``last_error``.
 REASON_LENGTH: Final = 500
 

@@ -150,7 +150,7 @@ _STAGES: Final[dict[Table, dict[tuple[str, ...], dict[Stage, Fact]]]] = {
             Stage.TRIED: _OTHERWISE,
         },
         (Status.PUBLISHED,): {Stage.DONE: _OTHERWISE},
-        (Status.DEAD,): {Stage.WITHDRAWN: HAS_REVOKE, Stage.DEAD: _OTHERWISE},
+        (Status.DEAD,): {Stage.REVOKED: HAS_REVOKE, Stage.DEAD: _OTHERWISE},
         (Status.DISCARDED,): {
             Stage.WITHDRAWN: _any(_CANCELLED, HAS_REVOKE),
             Stage.EXPIRED: _has("last_error", EXPIRED_REASON),

@@ -179,7 +179,7 @@ class Command(OutboxCommand):
         if not is_main and not (names := stores.in_tables(names)):
             self.stdout.write("No such dead letters are stored here.")
             return
-        if stores.table:
+        if stores.table and options["decision"] is None and not options["dry_run"]:
             end_handled(stores.table.alias, inf)
         queues = stores.queues(names)
         of_deliveries = [each for each in queues if each in stores.deliveries.destinations]
@@ -342,6 +342,11 @@ class Command(OutboxCommand):
                 self._write(
                     f"Handled since by all consumers: {found.visit.handled:,}. A requeue only removes those."
                 )
+        if found.is_cut and (decision is not None or not found.letters):
+            self._write(
+                f"Only the first {found.visit.seen:,} of {found.visit.total:,} dead letters in {queue}"
+                " were inspected. A requeue or a discard reads all of them, and may find more."
+            )
         return shortfall(queue, found.visit)
 
     def _explain_unsent(self, queue: str, visit: Visit, removed: str, skipped: str) -> None:

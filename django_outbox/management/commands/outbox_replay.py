@@ -115,7 +115,7 @@ class Command(ActionCommand):
         which = super().describe(selection, options)
         if name := options["new_consumer"]:
             which += f", only to {name}" + ", forced" * options["force"]
-        return which + ", including forgotten ones" * options["include_forgotten"]
+        return f"{which}, including forgotten ones" if options["include_forgotten"] else which
 
     def takes(self, selection: Selection, options: dict[str, Any]) -> Q:
         takes = super().takes(selection, options)

@@ -21,6 +21,7 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import NO_CONSUMER, failures_of
 from django_outbox.consumers.registry import Consumer, consumers_for, is_registered
+from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import Message
 from django_outbox.models import FailureOutcome, StoredDeadLetter
@@ -54,9 +55,9 @@ def message_in(letter: DeadLetter) -> Message:
 def forgotten_text(number: int) -> str:
     """Return the explanation of why a requeue skips so many dead letters."""
     text = ngettext(
-        "%d dead letter is older than OUTBOX['RETENTION']['processed'], so a consumer may have handled"
+        "%d dead letter is older than OUTBOX['RETENTION']['processed'], or nearly so. A consumer may have handled"
         " it although its inbox has no record. A requeue would then repeat the effect.",
-        "%d dead letters are older than OUTBOX['RETENTION']['processed'], so a consumer may have"
+        "%d dead letters are older than OUTBOX['RETENTION']['processed'], or nearly so. A consumer may have"
         " handled them although its inbox has no record. A requeue would then repeat the effects.",
         number,
     )
@@ -98,6 +99,8 @@ class Inboxes:
 
     def maybe_handled(self, rows: Sequence[StoredDeadLetter]) -> list[StoredDeadLetter]:
         """Return the rows that ``recall()`` may find handled, without reading their content."""
+        if (hook := configured()) and hook.is_shared(StoredDeadLetter):
+            return list(rows)  # Only the content says in which tenant's inbox to look.
         groups = defaultdict[tuple[Consumer, ...], list[StoredDeadLetter]](list)
         for row in rows:
             if consumers := self._likely_consumers(row):

@@ -22,6 +22,7 @@ from django.db import connections
 from django.db.models import F
 
 from django_outbox.causes import CAUSE_LENGTH
+from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import has_keyring
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import as_parameter, read_clock
@@ -34,6 +35,7 @@ from django_outbox.idempotency.sealing import verify_key
 from django_outbox.logs import class_name, message_count_text
 from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable, storable_text
+from django_outbox.messages import original_id
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import read
 from django_outbox.operations.dead_letters.content import content_of
@@ -394,6 +396,7 @@ def _row(
     at = letter.given_up_at
     is_plausible = at is not None and datetime(1971, 1, 1, tzinfo=UTC) < at
     message = message_in(letter)
+    original = original_id(message, outbox_settings().source)
     return StoredDeadLetter(
         fingerprint=fingerprint,
         queue=queue.key,
@@ -405,5 +408,6 @@ def _row(
         content=content_of(taken.raw, fingerprint),
         dead_at=as_parameter(min(at, now) if at and is_plausible else now, connection),
         changed_at=as_parameter(now, connection),
+        original_id=None if original == letter.id else original,
         protects_inbox=message.id == letter.id and not is_old(message, now),
     )

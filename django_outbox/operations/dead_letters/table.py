@@ -133,7 +133,9 @@ class DeadLetterTable:
         if asks_inboxes:
             inboxes = self._inboxes(queue)
             for part in _parts(matching):
-                answers = self._recall(queue, inboxes, self._whole(inboxes.maybe_forgotten(part)))
+                unsure = {*inboxes.maybe_forgotten(part), *inboxes.maybe_handled(part)}
+                answers = self._recall(queue, inboxes, self._whole(list(unsure)))
+                visit.handled += len(answers[Memory.HANDLED])
                 visit.forgotten += len(answers[Memory.FORGOTTEN])
         return FoundLetters(
             queue,
@@ -203,14 +205,11 @@ class DeadLetterTable:
         continues from there.
         """
         ends = monotonic() + seconds
-        hook = configured()
-        # In a shared table, only the content says in which tenant's inbox to look.
-        is_mixed = hook is not None and hook.is_shared(StoredDeadLetter)
         for queue in self._configured:
             inboxes, key = self._inboxes(queue), (self.alias, current_tenant(), queue)
             after = _positions.pop(key, 0) if seconds < inf else 0
             for part in _parts(self.matching(queue, Selection()), after):
-                rows = self._whole(part if is_mixed else inboxes.maybe_handled(part))
+                rows = self._whole(inboxes.maybe_handled(part))
                 self._end(self._recall(queue, inboxes, rows)[Memory.HANDLED])
                 if len(part) == STEP and monotonic() > ends:
                     _positions[key] = part[-1].id

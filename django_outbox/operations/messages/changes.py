@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeAlias
 from uuid import UUID
@@ -23,8 +23,14 @@ from django_outbox.operations.messages.forgotten import Include, Skipped, skippe
 from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.task_names import is_call
-from django_outbox.recovery.marks import note_for, remove_notes, without_notes
-from django_outbox.recovery.rules import Verb, may
+from django_outbox.recovery.marks import (
+    REVOKE_LIFTED,
+    REVOKED,
+    note_for,
+    remove_notes,
+    without_notes,
+)
+from django_outbox.recovery.rules import Rule, Verb, may, ruled
 from django_outbox.recovery.stages import Stage, in_stage
 from django_outbox.startup.lazy import on_use
 
@@ -52,7 +58,7 @@ class Changed:
     They are still delivered to the consumers that have failed on them or were added later.
     """
     discarded: int = 0
-    """The number of messages that a replay skipped because it would have got around their discard."""
+    """The number of messages that a replay skipped because of their discard."""
 
 
 #: A callback that is called inside each chunk's transaction. If it raises an exception, the chunk is undone.
@@ -68,6 +74,17 @@ def _requeue(rows: OutboxMessageQuerySet, reason: str) -> int:
     """
     note_changes(REQUEUE.name, _about_to_change(REQUEUE, rows))
     return lifecycle.requeue(rows.filter(REQUEUE.takes))
+
+
+def _requeue_named(rows: OutboxMessageQuerySet, reason: str) -> int:
+    """Lift the revokes of the dead calls among ``rows``, and then requeue all rows."""
+    __traceback_hide__ = True
+    for pk in rows.filter(IF_NAMED).values_list("pk", flat=True):
+        own = every_message().filter(IF_NAMED, pk=pk)
+        for payload in own.select_for_update().values_list("payload", flat=True):
+            del payload[REVOKED]
+            own.update(payload={**payload, REVOKE_LIFTED: True})
+    return _requeue(rows, reason)
 
 
 def _discard(rows: OutboxMessageQuerySet, reason: str) -> int:
@@ -246,14 +263,18 @@ class Action:
 
 #: These are selected too, so that an action can report that it has skipped them.
 _IN_FLIGHT = in_stage(OutboxMessage, Stage.RUNNING)
+#: The dead calls that the application has revoked.
+IF_NAMED = ruled(Verb.REQUEUE, OutboxMessage, Rule.IF_NAMED)
 REQUEUE = Action(
     "requeue",
     Verb.REQUEUE,
     _requeue,
-    (may(Verb.REQUEUE, OutboxMessage) | _IN_FLIGHT) & lifecycle.CAN_REQUEUE,
+    (ruled(Verb.REQUEUE, OutboxMessage, Rule.YES) | _IN_FLIGHT) & lifecycle.CAN_REQUEUE,
     (*UNPUBLISHED, Status.DISCARDED),
     is_for_tried=True,
 )
+#: The requeue of messages whose ids the operator has given.
+REQUEUE_NAMED = replace(REQUEUE, change=_requeue_named, takes=REQUEUE.takes | IF_NAMED)
 #: The requeue of discarded work. It is a separate action, so that no other requeue undoes a discard.
 RESTORE = Action(
     REQUEUE.name,

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 from uuid import UUID
@@ -16,11 +16,13 @@ from django.db import Error as DatabaseError
 from django.db.models import Q
 from django.utils.translation import gettext as _
 
+from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import InboxCache, inbox_alias, inbox_for
 from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.databases import alias_for, outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.encryption.scanning.locations import has_table
+from django_outbox.messages import event_identity
 from django_outbox.models import (
     DeadLetterStatus,
     Delivery,
@@ -52,7 +54,9 @@ def failures_among(messages: Iterable[OutboxMessage]) -> dict[UUID, list[Failure
     found = defaultdict[UUID, list[Failure]](list)
     failures = list(_at_endpoints(ids))
     with suppress(DatabaseError):  # The list must work while an inbox's own database is down.
-        failures += _on_brokers(ids) if ids else ()
+        source = outbox_settings().source
+        received = {event_identity(source, str(each)): each for each in ids}
+        failures += [(received[key], it) for key, it in _on_brokers(received)] if ids else ()
     for message_id, failure in failures:
         found[message_id].append(failure)
     return {message_id: sorted(own) for message_id, own in found.items()}
@@ -79,11 +83,14 @@ def _deliveries(ids: Collection[UUID]) -> list[tuple[UUID, str]]:
     return list(rows.values_list("message_id", "destination__name"))
 
 
-def _on_brokers(ids: Collection[UUID]) -> Iterator[tuple[UUID, Failure]]:
-    """Yield the stored dead letters, and the last failure of consumers that have not succeeded since."""
+def _on_brokers(ids: Mapping[UUID, UUID]) -> Iterator[tuple[UUID, Failure]]:
+    """Yield the stored dead letters, and the last failure of consumers that have not succeeded since.
+
+    ``ids`` maps the ids that consumers see to those in the outbox.
+    """
     moved = set[UUID]()
     if has_table(StoredDeadLetter, outbox_alias()):
-        letters = StoredDeadLetter.objects.using(outbox_alias()).filter(message_id__in=ids)
+        letters = StoredDeadLetter.objects.using(outbox_alias()).filter(message_id__in=list(ids))
         for each in letters.defer("content"):
             moved.add(each.message_id)
             if each.status == DeadLetterStatus.DEAD:
@@ -97,7 +104,8 @@ def _on_brokers(ids: Collection[UUID]) -> Iterator[tuple[UUID, Failure]]:
     stored = StoredFailure.objects.using(alias).filter(message_id__in=set(ids) - moved)
     failed = stored.filter(outcome__in=(FailureOutcome.DEAD, FailureOutcome.RETRYING))
     rows = {(each.message_id, each.consumer): each for each in failed.defer("traceback")}
-    pairs = rows.keys() - set(_deliveries({key[0] for key in rows}))
+    delivered = set(_deliveries({ids[key] for key, _name in rows}))
+    pairs = {(key, name) for key, name in rows if (ids[key], name) not in delivered}
     pairs = {pair for pair in pairs if not _has_inbox_in_cache(pair[1])}
     for pair in pairs - _handled(pairs):
         row = rows[pair]

@@ -37,7 +37,7 @@ from django_outbox.models import (
     OutboxMessage,
     OutboxMessageQuerySet,
 )
-from django_outbox.operations.inbox_retention import Memory, recall
+from django_outbox.operations.inbox_retention import Memory, recall, unseen_retention
 from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.receivers import (
     bypasses_deliveries,
@@ -46,6 +46,8 @@ from django_outbox.operations.receivers import (
     publishers_of,
 )
 from django_outbox.recovery.rules import Verb, may
+
+_STAYS_DISCARDED = Q(~may(Verb.REPLAY, Delivery), status=DeliveryStatus.DISCARDED)
 
 
 class Include(Enum):
@@ -64,7 +66,7 @@ class Skipped:
     forgotten: set[UUID] = field(default_factory=set)
     """Old messages that a consumer may have handled, although no inbox is known to record them."""
     discarded: set[UUID] = field(default_factory=set)
-    """Messages that would reach a consumer for which they were discarded."""
+    """Messages that would reach a consumer for which they were discarded, or are discarded for all."""
     owed: dict[int, list[UUID]] = field(default_factory=lambda: defaultdict(list))
     """Those that each destination has failed on, or that were published before it was added."""
 
@@ -83,10 +85,10 @@ class Skipped:
 def forgotten_text(number: int) -> str:
     """Return the number of messages that a replay skips because of their age, with the reason."""
     text = ngettext(
-        "%d message older than OUTBOX['RETENTION']['processed']. A consumer here or in another service"
+        "%d message older than OUTBOX['RETENTION']['processed'], or nearly so. A consumer here or in another service"
         " may have handled it although its inbox has no record, and would repeat the effect. Consumers"
         " on the database transport that failed on it or were added later are not skipped.",
-        "%d messages older than OUTBOX['RETENTION']['processed']. A consumer here or in another service"
+        "%d messages older than OUTBOX['RETENTION']['processed'], or nearly so. A consumer here or in another service"
         " may have handled them although its inbox has no record, and would repeat the effects. Consumers"
         " on the database transport that failed on them or were added later are not skipped.",
         number,
@@ -97,12 +99,12 @@ def forgotten_text(number: int) -> str:
 def discarded_text(number: int) -> str:
     """Return the number of messages that a replay skips because of a discard, and what to do about it."""
     text = ngettext(
-        "%d message that was discarded or stopped for a consumer which has since left the database"
-        " transport, and would now get it. To send it to one consumer, use outbox_replay --consumer NAME."
-        " To lift the discard, use outbox_consumers --remove NAME --delete-deliveries.",
-        "%d messages that were discarded or stopped for a consumer which has since left the database"
-        " transport, and would now get them. To send them to one consumer, use outbox_replay --consumer"
-        " NAME. To lift the discards, use outbox_consumers --remove NAME --delete-deliveries.",
+        "%d message that was discarded or stopped, or has expired, for all of its consumers, or for one that"
+        " has since left the database transport. To send it to one consumer, use outbox_replay --consumer"
+        " NAME. To lift the discards of one that has left, use outbox_consumers --remove NAME --delete-deliveries.",
+        "%d messages that were discarded or stopped, or have expired, for all of their consumers, or for one that"
+        " has since left the database transport. To send them to one consumer, use outbox_replay --consumer"
+        " NAME. To lift the discards of one that has left, use outbox_consumers --remove NAME --delete-deliveries.",
         number,
     )
     return text % number
@@ -110,7 +112,7 @@ def discarded_text(number: int) -> str:
 
 def skipped_among(rows: OutboxMessageQuerySet, include: Include = Include.NONE) -> Skipped:
     """Find the messages in one chunk of the outbox that a replay to all consumers skips."""
-    found = Skipped(discarded=discarded_among(rows))
+    found = Skipped(discarded=discarded_among(rows) | _discarded_for_all(rows))
     old = _is_old() if include is not Include.ALL else Q(pk__in=[])
     history = _History(rows.published().filter(old | Q(message_id__in=found.discarded)))
     receivers, outward = cache(history.receivers_of), cache(outward_publishers)
@@ -148,7 +150,7 @@ def forgotten_among(rows: OutboxMessageQuerySet, consumer: Consumer | None) -> s
 
 
 def _is_old() -> Q:
-    age = outbox_settings().retention.processed
+    age = unseen_retention()  # It is the shorter period. recall() decides for each inbox.
     return Q(pk__in=[]) if age is None else Q(created_at__lt=DatabaseNow() - age)
 
 
@@ -159,8 +161,9 @@ def _forgotten(consumer: Consumer | None, messages: list[Message], using: str) -
 
 def bypassed_discards(deliveries: QuerySet[Delivery]) -> Q:
     """Return a filter for those of the deliveries whose discard a replay must respect, but would get around."""
-    stands = Q(~may(Verb.REPLAY, Delivery), status=DeliveryStatus.DISCARDED)
-    own = deliveries.filter(stands, destination__kind__in=DestinationKind.values).order_by()
+    own = deliveries.filter(
+        _STAYS_DISCARDED, destination__kind__in=DestinationKind.values
+    ).order_by()
     columns = ("destination_id", "destination__kind", "destination__name", "topic")
     topics = defaultdict[int, list[str]](list)
     for pk, kind, name, topic in own.values_list(*columns).distinct():
@@ -169,7 +172,7 @@ def bypassed_discards(deliveries: QuerySet[Delivery]) -> Q:
         if bypasses_deliveries(name, topic) if is_consumer else publishers_of(topic) == [name]:
             topics[pk].append(topic)
     places = (Q(destination_id=pk, topic__in=its) for pk, its in topics.items())
-    return stands & Q(*places, _connector=Q.OR) if topics else Q(pk__in=[])
+    return _STAYS_DISCARDED & Q(*places, _connector=Q.OR) if topics else Q(pk__in=[])
 
 
 def discarded_among(rows: OutboxMessageQuerySet, names: Collection[str] | None = None) -> set[UUID]:
@@ -191,6 +194,32 @@ def discarded_among(rows: OutboxMessageQuerySet, names: Collection[str] | None =
         messages = [each for each, _ in _without_bodies(rows.filter(message_id__in=its))]
         found |= its - remembered(consumer_or_default(name), messages)
     return found
+
+
+def _discarded_for_all(rows: OutboxMessageQuerySet) -> set[UUID]:
+    """Return the ids of the messages whose replay would reach nobody, because each delivery stays discarded."""
+    if not has_deliveries(rows.db):
+        return set()
+    ids = list(rows.published().values_list("message_id", flat=True))
+    deliveries = Delivery.objects.using(rows.db).filter(_STAYS_DISCARDED, message_id__in=ids)
+    columns = ("message_id", "destination__kind", "destination__name")
+    ended = set(deliveries.values_list(*columns))
+    history = _History(rows.filter(message_id__in={each[0] for each in ended}))
+
+    @cache
+    def places_of(topic: str) -> list[tuple[str, str]]:
+        others = set(publishers_of(topic)).difference(database_publishers())
+        consumers = (*consumers_for(topic), *history.receivers_of(topic))
+        return [
+            *((DestinationKind.PUBLISHER, alias) for alias in others),
+            *((DestinationKind.CONSUMER, it.name) for it in consumers if _has_deliveries(topic)),
+        ]
+
+    return {
+        each.id
+        for each in history.messages
+        if (places := places_of(each.topic)) and all((each.id, *it) in ended for it in places)
+    }
 
 
 def _without_bodies(rows: OutboxMessageQuerySet) -> Iterator[tuple[Message, datetime | None]]:

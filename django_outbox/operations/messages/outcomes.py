@@ -12,7 +12,7 @@ from collections.abc import Collection
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from django.db.models import Case, OuterRef, Q, QuerySet, Subquery, TextChoices, When
+from django.db.models import Case, OuterRef, Q, QuerySet, Subquery, TextChoices, UUIDField, When
 from django.db.models.functions import Coalesce
 from django.db.models.lookups import In
 from django.utils.translation import gettext_lazy as _
@@ -133,7 +133,16 @@ def dead_letters() -> QuerySet[StoredDeadLetter]:
 
 def has_dead_letter(*conditions: Q) -> Q:
     """Return a filter for the messages with such a row that meets the conditions."""
-    return ~has_none(dead_letters().filter(*conditions, message_id=OuterRef("message_id")))
+    rows = dead_letters().filter(*conditions)
+    # This column has no index, so the subquery must not depend on the message.
+    originals = rows.filter(original_id__isnull=False).values("original_id")
+    return ~has_none(rows.filter(message_id=OuterRef("message_id"))) | Q(message_id__in=originals)
+
+
+def is_message_of_letter() -> Q:
+    """Return a filter for the outbox message of the stored dead letter in the outer query."""
+    ids = OuterRef("original_id"), OuterRef("message_id")
+    return Q(message_id=Coalesce(*ids, output_field=UUIDField()))
 
 
 def _operable() -> QuerySet[Delivery]:

@@ -251,9 +251,8 @@ def _read(
         rows = wanted.filter(query.bounds).order_by("-id" if newest_first else "id")
         return [Match(*row) for row in rows.values_list(*shown)[:most]]
     parts = [part.values(*(it for it in columns if it != "payload")) for part in query.parts]
-    if (
-        "payload" in columns
-    ):  # MySQL copies the parts, so leave out the payloads that are not needed.
+    if "payload" in columns:
+        # MySQL copies the parts, so leave out the payloads that are not needed.
         of_call = Case(When(kind=Kind.DURABLE_TASK, then="payload"))
         parts = [part.annotate(payload=of_call) for part in parts]
     found = database_for(wanted.db).search(

@@ -23,6 +23,7 @@ from django_outbox.operations.messages.outcomes import (
     dead_letters,
     has_dead_letter,
     has_delivery,
+    is_message_of_letter,
 )
 from django_outbox.operations.messages.search import IndexRows, Match, Search, rows_of_time
 from django_outbox.operations.messages.states import MessageState
@@ -452,11 +453,12 @@ class Selection:
         pk = OutboxMessage.objects.filter(message_id=OuterRef("message_id")).values("pk")[:1]
         of_task = calls_task(self.task) if self.task else Q()
         letters = dead_letters() if self.outcome is Outcome.DEAD else dead_letters().none()
+        of_letter = OutboxMessage.objects.filter(is_message_of_letter()).values("pk")[:1]
         # The outbox comes first, so that a message which is published meanwhile is not missed.
         return [
             unpublished.rows.order_by(*unpublished.order).values_list("pk", flat=True),
             deliveries.using(messages.db).filter(of_task).values_list(Subquery(pk), flat=True),
-            letters.using(messages.db).values_list(Subquery(pk), flat=True),
+            letters.using(messages.db).values_list(Subquery(of_letter), flat=True),
         ]
 
     def _pending(self, messages: OutboxMessageQuerySet, *, is_tried: bool = False) -> IndexRows:

@@ -4,6 +4,7 @@ import re
 from dataclasses import replace
 from datetime import timedelta
 from io import StringIO
+from uuid import uuid1, uuid4
 
 import pytest
 from celery import Celery
@@ -146,7 +147,7 @@ def test_the_protection_passes_to_the_next_dead_letter_of_the_message(plant, bro
 
 
 def test_a_requeue_from_the_broker_keeps_the_inbox_rows(plant, broken, settings):
-    settings.OUTBOX = plant.outbox
+    settings.OUTBOX = {**plant.outbox, "RETENTION": {"audit": timedelta(days=1)}}
     plant.publish(order())
     work(plant)
     age(timedelta(days=6))
@@ -156,11 +157,12 @@ def test_a_requeue_from_the_broker_keeps_the_inbox_rows(plant, broken, settings)
 
 
 @on_every_database
-def test_a_message_is_in_the_tab_dead_until_a_replay_has_handled_it(plant, broken, browse):
+@pytest.mark.parametrize("new_id", [uuid4, uuid1])
+def test_a_message_is_in_the_tab_dead_until_a_replay_has_handled_it(plant, broken, browse, new_id):
     def tab(state, **filters):
         return list(client.get(LIST, {"state": state, **filters}).context["cl"].result_list)
 
-    client, [event] = browse("view", "requeue"), send(1)
+    client, [event] = browse("view", "requeue"), send(1, message_id=new_id())
     run("relay", "--once")
     fail(plant)
     assert (tab("dead"), tab("dead", error="template"), tab("published")) == ([event], [event], [])
@@ -174,6 +176,36 @@ def test_a_message_is_in_the_tab_dead_until_a_replay_has_handled_it(plant, broke
     assert (tab("dead"), tab("published")) == ([], [event])
     assert list(StoredDeadLetter.objects.values_list("status", "content")) == [("handled", None)]
     assert client.get(f"{LIST}{event.pk}/change/").status_code == 200
+
+
+@on_every_database_and_mongodb
+def test_the_tab_dead_says_if_it_cannot_show_dead_letters(database, plant, browse):
+    dead_letter(plant, order())
+    move(plant)
+    page = browse("view").get(LIST, {"state": "dead"})
+    assert ("this tab leaves out" in page.text) == (database.connection.vendor == "mongodb")
+
+
+def test_a_dry_run_counts_a_handled_dead_letter_without_ending_it(plant, broken):
+    plant.publish(message := order())
+    fail(plant)
+    broken.clear()
+    plant.publish(message)
+    work(plant)
+    assert re.search(r"(?s)Would requeue 0 .*Would remove 1 ", requeue("--dry-run"))
+    assert statuses() == ["dead"]
+    assert "Removed 1 " in requeue()
+    assert statuses() == ["handled"]
+
+
+def test_a_dry_run_says_that_it_has_read_only_the_start_of_a_queue(plant, settings, monkeypatch):
+    monkeypatch.setattr("django_outbox.operations.dead_letters.actions.SHOWN", 1)
+    settings.OUTBOX = plant.outbox
+    give_up(plant, order(), make_message(topic="order.paid"))
+    for topic in ("order.placed", "order.paid"):
+        said = run("dead_letters", "--discard", "--dry-run", "--topic", topic)
+        assert "Only the first 1 of 2 " in said
+        assert "No dead letters" not in said
 
 
 def test_code_that_lacks_the_failed_consumer_does_not_end_its_dead_letter(plant, broken):
@@ -301,6 +333,31 @@ def test_a_replay_skips_what_another_service_may_have_forgotten(plant, old_event
     assert replayed(plant, "--all", "--include-forgotten") == 2
     outbox_settings(RETENTION={"processed": None})
     assert replayed(plant, "--all") == 2
+
+
+def test_a_message_for_another_service_needs_time_to_arrive(plant, old_event):
+    age(timedelta(days=6))
+    assert replayed(plant, "--all") == 1
+    age(timedelta(hours=23))
+    assert replayed(plant, "--all") == 0
+    dead_letter(plant, order(timedelta(days=6, hours=23)))
+    assert "Skipped 1 " in requeue()
+
+
+@on_every_database
+def test_a_replay_does_not_count_a_message_that_would_reach_nobody(database, settings):
+    settings.OUTBOX = SETTINGS
+    consumer("order.placed", name="ledger")(book)
+    run("consumers", "--store")
+    send(1)
+    run("relay", "--once")
+    run("discard", "--consumer", "ledger", "--status", "pending", "--all")
+    assert re.search(r"(?s)Would replay 0 .*Would skip 1 ", run("replay", "--all", "--dry-run"))
+    assert re.search(r"(?s)Replayed 0 .*Skipped 1 ", run("replay", "--all"))
+    consumer("order.placed", name="mail")(lambda message: book(message, "mail"))
+    assert "Replayed 1 " in run("replay", "--all")
+    consume()
+    assert (booked(), booked("mail")) == ([], [1])
 
 
 def test_the_admin_replays_an_old_event_only_if_asked(old_event, browse):

@@ -197,3 +197,30 @@ def test_a_worker_stores_a_revoke_that_follows_the_requeue(durable, dead):
     revoking._revoke_heard([dead.id], None, monotonic(), terminate=False)
     durable.later()
     assert booked() == [2]
+
+
+def test_a_revoked_call_that_is_dead_in_the_outbox_runs_only_if_it_is_named(durable, pay, browse):
+    result, _ = pay.delay(1), pay.delay(2)
+    OutboxMessage.objects.update(status="dead", attempts=1)
+    [sent_at] = revoking.revoke_stored(result.id, terminate=False).values()
+    asked = browse("view", "requeue").post(f"{LIST}act/requeue/", {"filters": "state=dead"})
+    for said in (asked.text, run("outbox_requeue", "--all"), run("outbox_requeue", TASK)):
+        assert "has revoked: 1." in said
+    durable.later()
+    assert booked() == [2]
+    assert "Requeued 1 " in run("outbox_requeue", f"--correlation-id={result.id}")
+    revoking._revoke_heard([result.id], sent_at, monotonic(), terminate=False)
+    durable.later()
+    assert booked() == [2, 1]
+
+
+def test_a_restore_warns_of_the_calls_that_have_expired(durable, pay, browse):
+    pay.apply_async([1], expires=-1)
+    Relay().drain()
+    pay.apply_async([2], expires=-1), pay.apply_async([3], expires=3600)
+    run(*DISCARD)
+    asked = browse("view", "requeue").post(f"{LIST}act/restore/", {"filters": "state=discarded"})
+    for said in (asked.text, run(*RESTORE, "--dry-run"), run(*RESTORE)):
+        assert "have expired: at least 2." in said
+    durable.later()
+    assert booked() == [3]

@@ -2,13 +2,15 @@
 
 import json
 from dataclasses import replace
-from uuid import UUID, uuid4
+from datetime import timedelta
+from uuid import UUID, uuid1, uuid4
 
 import pytest
 from celery import Celery
 from django.db import connection, transaction
 from django.http import HttpResponse
 from django.test.utils import CaptureQueriesContext
+from django.utils import timezone
 
 from django_outbox import Cancellation, Unique, cancel, enqueue
 from django_outbox.brokers.celery.events.format import to_celery
@@ -24,7 +26,8 @@ from django_outbox.exceptions import DuplicateMessageId, InvalidIdentifier
 from django_outbox.idempotency.calls import once_outside
 from django_outbox.idempotency.http import idempotent_request
 from django_outbox.messages.amqp import from_amqp
-from django_outbox.models import OutboxMessage, ProcessedMessage
+from django_outbox.models import ExternalCall, OutboxMessage, ProcessedMessage, StoredDeadLetter
+from django_outbox.operations.prune import prune
 from django_outbox.publishers.base import Outcome
 from django_outbox.publishers.local import result_of
 from django_outbox.tenants import TENANT_HEADER, UnknownTenant, scoped_id
@@ -212,6 +215,21 @@ def test_external_calls_of_equal_message_ids_have_different_keys():
     for name in ("acme", "beta"):
         process_once("pay", replace(message, headers={TENANT_HEADER: name}))
     assert len(set(keys)) == 2
+
+
+@pytest.mark.parametrize(("name", "new_id"), [("acme", uuid4), (None, uuid1)])
+def test_an_external_call_with_a_hashed_id_stays_while_its_message_can_return(name, new_id):
+    consumer("invoice.*", name="pay", mode="seen")(lambda got: once_outside(got, str))
+    enqueued(name, message_id=new_id())
+    Outbox().drain()
+    now, received_id = timezone.now(), ProcessedMessage.objects.get().message_id
+    ExternalCall.objects.update(updated_at=now - timedelta(days=8))
+    assert prune().external_calls == 0
+    OutboxMessage.objects.all().delete()
+    letter = StoredDeadLetter.objects.create(message_id=received_id, dead_at=now, changed_at=now)
+    assert prune(dry_run=True).external_calls == prune().external_calls == 0
+    letter.delete()
+    assert prune(dry_run=True).external_calls == prune().external_calls == 1
 
 
 def test_a_tenant_never_gets_the_stored_response_of_another(rf):

@@ -19,6 +19,7 @@ from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.logs import Traceback, class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
+from django_outbox.recovery.marks import REVOKE_LIFTED
 
 logger = get_logger("django_outbox.contrib.celery")
 
@@ -39,7 +40,9 @@ class CallMessage(KombuMessage):
         headers, self.sent_event = call.headers, call.sent_event
         if has_old_retries := rows.has_old_retries(payload, attempts):
             headers |= {"retries": 0, "eta": None}
-        self.is_wanted = bool(requeues or payload.get(rows.HAS_RETURNED))
+        self.is_wanted = bool(
+            requeues or payload.get(REVOKE_LIFTED) or payload.get(rows.HAS_RETURNED)
+        )
         """Whether the call must run although a worker remembers an earlier revoke."""
         is_just_requeued = requeues and (has_old_retries or not payload.get(rows.RETRIED_AT))
         if is_just_requeued or payload.get(rows.HAS_RETURNED):

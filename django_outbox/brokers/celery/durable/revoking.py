@@ -42,7 +42,7 @@ from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import Kind
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
 from django_outbox.producer.withdrawing import withdraw
-from django_outbox.recovery.marks import REVOKED
+from django_outbox.recovery.marks import REVOKE_LIFTED, REVOKED
 from django_outbox.recovery.rules import Verb, may
 
 logger = get_logger("django_outbox.contrib.celery")
@@ -148,6 +148,8 @@ def revoke_call(database: Database, message_id: UUID, revoked_at: datetime | Non
     if delivery and delivery.status in (DeliveryStatus.DEAD, DeliveryStatus.DISCARDED):
         delivery = next(iter(own.select_for_update()), None)
     requeued_at = delivery.requeued_at if delivery else None
+    if message and message.payload.get(REVOKE_LIFTED):
+        requeued_at = requeued_at or message.requeued_at
     if message is None or (revoked_at and requeued_at and as_utc(requeued_at) >= revoked_at):
         return False
     withdraw(database, message, REVOKED)
