@@ -79,10 +79,15 @@ def recall(
     return [memory_of(each) for each in messages]
 
 
+def is_in_cache(consumer: Consumer) -> bool:
+    """Return whether the consumer records its messages in a cache, where nothing keeps them from expiring."""
+    return isinstance(inbox_for(inbox_alias(consumer), consumer.mode), InboxCache)
+
+
 def follows_dead_letters(consumer: Consumer) -> bool:
     """Return whether this outbox's table of dead letters keeps the consumer's inbox rows from being pruned."""
     alias, hook = inbox_alias(consumer), configured()
-    if isinstance(inbox_for(alias, consumer.mode), InboxCache):
+    if is_in_cache(consumer):
         return False
     is_shared = hook and (consumer.database or hook.is_shared(ProcessedMessage))
     if hook and is_shared and not hook.is_shared(StoredDeadLetter):

@@ -17,7 +17,7 @@ from django.db.models import Q
 from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.inbox import InboxCache, inbox_alias, inbox_for
+from django_outbox.consumers.inbox import inbox_alias
 from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.databases import alias_for, outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries
@@ -35,6 +35,7 @@ from django_outbox.models import (
     StoredDeadLetter,
     StoredFailure,
 )
+from django_outbox.operations.inbox_retention import is_in_cache
 from django_outbox.operations.messages.story import Progress
 
 
@@ -114,10 +115,7 @@ def _on_brokers(ids: Mapping[UUID, UUID]) -> Iterator[tuple[UUID, Failure]]:
 
 def _has_inbox_in_cache(name: str) -> bool:
     """Return whether no table says if the consumer has succeeded since its failure."""
-    if not is_registered(name):
-        return False
-    consumer = consumer_named(name)
-    return isinstance(inbox_for(inbox_alias(consumer), consumer.mode), InboxCache)
+    return is_registered(name) and is_in_cache(consumer_named(name))
 
 
 def _handled(pairs: Collection[tuple[UUID, str]]) -> set[tuple[UUID, str]]:

@@ -37,7 +37,7 @@ from django_outbox.models import (
     OutboxMessage,
     OutboxMessageQuerySet,
 )
-from django_outbox.operations.inbox_retention import Memory, recall, unseen_retention
+from django_outbox.operations.inbox_retention import Memory, is_in_cache, recall, unseen_retention
 from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.receivers import (
     bypasses_deliveries,
@@ -155,8 +155,19 @@ def _is_old() -> Q:
 
 
 def _forgotten(consumer: Consumer | None, messages: list[Message], using: str) -> set[UUID]:
-    answers = zip(messages, recall(consumer, messages, read_clock(using)), strict=True)
-    return {message.id for message, memory in answers if memory is Memory.FORGOTTEN}
+    # The outbox keeps neither an entry in a cache nor an inbox row with a derived id. Such a record
+    # may be gone when the message arrives, so it counts no more than that of another service.
+    if consumer and is_in_cache(consumer):
+        consumer = None
+    now, by_inbox = read_clock(using), defaultdict[Consumer | None, list[Message]](list)
+    for each in messages:
+        by_inbox[consumer if each.identified().id == each.id else None].append(each)
+    return {
+        message.id
+        for inbox, own in by_inbox.items()
+        for message, memory in zip(own, recall(inbox, own, now), strict=True)
+        if memory is Memory.FORGOTTEN
+    }
 
 
 def bypassed_discards(deliveries: QuerySet[Delivery]) -> Q:

@@ -9,8 +9,10 @@ from uuid import uuid1, uuid4
 import pytest
 from celery import Celery
 from django.apps import apps
+from django.contrib.auth.models import User
 from django.core.management import CommandError, call_command
 from django.db.models import DateTimeField, F
+from django.urls import resolve
 from django.utils import timezone
 
 from django_outbox.consumers import consumer
@@ -179,10 +181,12 @@ def test_a_message_is_in_the_tab_dead_until_a_replay_has_handled_it(plant, broke
 
 
 @on_every_database_and_mongodb
-def test_the_tab_dead_says_if_it_cannot_show_dead_letters(database, plant, browse):
+def test_the_tab_dead_says_if_it_cannot_show_dead_letters(database, plant, browse, rf):
     dead_letter(plant, order())
     move(plant)
-    page = browse("view").get(LIST, {"state": "dead"})
+    request = rf.get(LIST, {"state": "dead"})
+    request.user = User(is_staff=True, is_superuser=True)  # MongoDB cannot store this model.
+    page = resolve(LIST).func(request).render()
     assert ("this tab leaves out" in page.text) == (database.connection.vendor == "mongodb")
 
 
@@ -358,6 +362,21 @@ def test_a_replay_does_not_count_a_message_that_would_reach_nobody(database, set
     assert "Replayed 1 " in run("replay", "--all")
     consume()
     assert (booked(), booked("mail")) == ([], [1])
+
+
+@pytest.mark.parametrize(
+    ("seen_in", "new_id", "number"),
+    [({}, uuid4, 1), ({}, uuid1, 0), ({"SEEN_IN": "cache"}, uuid4, 0)],
+)
+def test_a_replay_trusts_only_a_record_that_outlasts_it(
+    database, settings, seen_in, new_id, number
+):
+    settings.OUTBOX = {**SETTINGS, "CONSUMERS": seen_in}
+    consumer("order.placed", name="ledger", mode="seen")(book)
+    send(1, message_id=new_id())
+    consume()
+    age(timedelta(days=6, hours=23))
+    assert f"Replayed {number} " in run("replay", "--all")
 
 
 def test_the_admin_replays_an_old_event_only_if_asked(old_event, browse):
