@@ -321,6 +321,19 @@ def topology(publisher: str = "") -> Topology:
     return valid(*read_topology(outbox_settings().topology, _published_to(publisher)))
 
 
+def topology_without_consumers() -> Topology:
+    """Return the topology without the queues' option ``CONSUMERS``, which needs Django's apps to be loaded."""
+    raw = outbox_settings().topology
+    if isinstance(raw, Mapping) and isinstance(queues := raw.get("QUEUES"), Mapping):
+        plain = {
+            name: {key: value for key, value in options.items() if key != "CONSUMERS"}
+            for name, options in queues.items()
+            if isinstance(options, Mapping)
+        }
+        raw = {**raw, "QUEUES": {**queues, **plain}}
+    return valid(*read_topology(raw, _published_to("")))
+
+
 def connection_settings(publisher: str = "") -> tuple[Mapping[str, Any], str]:
     """Return the raw connection options, and the name of the setting that they come from.
 

@@ -75,6 +75,16 @@ def test_the_other_queues_stay_as_they_are(new_app, outbox_settings, ids, broker
     assert "quorum" not in str(added["queue_arguments"])
 
 
+@pytest.mark.parametrize(
+    "add", [lambda app: add_consumer_queue(app, "ledger"), use_topology_queues]
+)
+def test_a_queue_is_added_before_the_consumers_are_declared(new_app, outbox_settings, add):
+    queues = {**CLASSIC["QUEUES"], "other": {"CONSUMERS": ["not-imported-yet"]}}
+    outbox_settings(TOPOLOGY={**CLASSIC, "QUEUES": queues})
+    add(app := new_app())
+    assert "ledger" in app.amqp.queues
+
+
 def test_an_app_that_has_quorum_queues_is_told_the_type(new_app, outbox_settings):
     outbox_settings(TOPOLOGY=QUORUM)
     app = new_app(task_default_queue_type="quorum")

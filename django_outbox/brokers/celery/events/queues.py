@@ -191,9 +191,9 @@ def _set_queues(app: Any, queues: list[Any]) -> None:
 
 
 def _topology() -> Topology:
-    from django_outbox.brokers.rabbitmq.topology import topology
+    from django_outbox.brokers.rabbitmq.topology import topology_without_consumers
 
-    return topology()
+    return topology_without_consumers()  # Celery is configured before the consumers are declared.
 
 
 # The start of a worker.
@@ -248,13 +248,13 @@ def _prepare_worker(sender: Any, **kwargs: Any) -> None:
 
 def _create_if_missing(app: Celery, name: str) -> bool:
     """Create a missing queue as ``outbox_topology`` would. Return False if it is still missing."""
-    from django_outbox.brokers.rabbitmq.topology import configured_connection, declare
+    from django_outbox.brokers.rabbitmq.topology import configured_connection, declare, topology
     from django_outbox.publishers.broker import BrokerUnavailable
 
     if not _is_missing(app, name):
         return True
-    planned = _topology()
     with suppress(BrokerUnavailable, ImproperlyConfiguredOutbox):
+        planned = topology()
         list(declare(replace(planned, queues=(planned.work_queue(name),)), configured_connection()))
     return not _is_missing(app, name)
 
