@@ -70,8 +70,11 @@ from django_outbox.operations.messages.deliveries import (
 from django_outbox.operations.messages.failed import failures_among
 from django_outbox.operations.messages.forgotten import (
     Include,
+    ageing_warning,
     discarded_text,
     forgotten_text,
+    is_ageing,
+    partly_text,
     skipped_among,
 )
 from django_outbox.operations.messages.outcomes import (
@@ -174,6 +177,8 @@ class MessageAction:
             parts += [_("Skipped:"), forgotten_text(done.forgotten), str(INCLUDING)]
         if done.discarded:
             parts += [_("Skipped:"), discarded_text(done.discarded)]
+        if done.partly:
+            parts.append(partly_text(done.partly))
         return with_skipped(" ".join(parts), done.others)
 
 
@@ -377,6 +382,7 @@ class BulkOnMessages(MessagesBulkAction):
                 in_flight=done.in_flight,
                 forgotten=step.plan.get("forgotten", 0) + done.forgotten,
                 discarded=step.plan.get("discarded", 0) + done.discarded,
+                partly=step.plan.get("partly", 0) + done.partly,
             )
 
         action, reason, chunk = (
@@ -407,11 +413,11 @@ class BulkOnMessages(MessagesBulkAction):
 
     def report(self, entry: AuditEntry) -> str:
         """Return a text that tells the user how many messages were changed and skipped."""
-        names = ("in_flight", "forgotten", "discarded")
-        in_flight, forgotten, discarded = ((entry.plan or {}).get(it, 0) for it in names)
+        names = ("in_flight", "forgotten", "discarded", "partly")
+        in_flight, forgotten, discarded, partly = ((entry.plan or {}).get(it, 0) for it in names)
         others = entry.skipped - in_flight - forgotten - discarded
         return self._action(entry.plan or {}).report(
-            Changed(entry.count, in_flight, others, forgotten, discarded)
+            Changed(entry.count, in_flight, others, forgotten, discarded, partly)
         )
 
     def origin(self, entry: AuditEntry) -> str:
@@ -491,7 +497,7 @@ def confirmation_page(
             warnings += warnings_about(action.action, messages, rows, max_chunks=2)
     forgotten, discarded = Counter[str](), Counter[str]()
     if action.action is REPLAY and not seen.has_rest:
-        forgotten, discarded = _not_replayed(action, chosen, among)
+        forgotten, discarded, warnings = _not_replayed(action, chosen, among)
         seen = replace(seen, by_topic=seen.by_topic - forgotten - discarded)
     context = {
         "forgotten": forgotten and forgotten_text(forgotten.total()),
@@ -533,8 +539,9 @@ def _has_failed_elsewhere(chosen: Chosen, among: OutboxMessageQuerySet) -> bool:
 
 def _not_replayed(
     action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet
-) -> tuple[Counter[str], Counter[str]]:
-    """Count by topic the chosen messages that a replay skips as forgotten, and as discarded."""
+) -> tuple[Counter[str], Counter[str], list[str]]:
+    """Count by topic the chosen messages that a replay skips as forgotten, and as discarded. Add warnings."""
+    ageing, partly = set[str](), 0
     forgotten, discarded = Counter[str](), Counter[str]()
     takes = action.takes_now(chosen.selection)
     messages: Messages = among.filter(takes, pk__in=chosen.ids)
@@ -545,7 +552,10 @@ def _not_replayed(
         skipped, topics = skipped_among(rows), rows.values_list("topic", flat=True)
         forgotten.update(topics.filter(message_id__in=skipped.forgotten))
         discarded.update(topics.filter(message_id__in=skipped.discarded))
-    return forgotten, discarded
+        ageing.update(topics.filter(is_ageing()))
+        partly += skipped.partly
+    warnings = ageing_warning(ageing), partly_text(partly) if partly else ""
+    return forgotten, discarded, list(filter(None, warnings))
 
 
 def _discards(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from argparse import ArgumentTypeError
 from datetime import datetime, timedelta
 
@@ -89,6 +90,7 @@ _LIKE_TIMESTAMP = re.compile(
 #: The shorter numbers that may be a date, if the option takes one.
 _LIKE_SHORT_DATE = re.compile(
     rf"""  20[1-3]\d(\.?{_MONTH}|\d{{3}}(?<!00))?            # 2026, 202612, 2026365
+         | ({_DAY}|[1-9])\.{_MONTH} | {_MONTH}\.{_DAY}     # 31.12, 12.31
          | [23]\d{_MONTH}{_DAY} | {_DAY_AND_MONTH}[23]\d  # 261231, 311226""",
     re.VERBOSE,
 )
@@ -132,6 +134,8 @@ def moment_or_age(text: str) -> datetime | timedelta:
                 f"{text!r} looks like a date or a Unix time. Write a date as 2026-12-01, and a"
                 f" timestamp as 2026-12-01T08:30+01:00. If you mean seconds, write {typed}s."
             )
+        if text.strip().endswith("M"):
+            sys.stderr.write(f"Warning: {typed} means minutes. For months, give days, as in 30d.\n")
         return duration(text)
     try:
         day = parse_date(typed)

@@ -29,6 +29,8 @@ from django_outbox.messages.routing import fitting_topic
 from django_outbox.models import Delivery, Destination, Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
+from django_outbox.operations.dead_letters.queues import uses_table
+from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.operations.messages.changes import (
     DISCARD,
     REQUEUE,
@@ -80,6 +82,7 @@ class ChangingCommand(ActionCommand):
         self.action = self._action_for(selection)
         selection = replace(selection, is_for_undo=self.action is RESTORE)
         self._mention_similar(selection.tasks)
+        self._mention_dead_letters(selection)
         destinations = self._destinations(selection, options)
         if not destinations:
             self._mention_deliveries(selection)
@@ -221,6 +224,17 @@ class ChangingCommand(ActionCommand):
                 self.stderr.write(
                     f"No durable task is named {name!r}. Did you mean {similar[0]!r}?"
                 )
+
+    def _mention_dead_letters(self, selection: Selection) -> None:
+        of_message = selection.aggregate_type or selection.aggregate_id or selection.correlation_id
+        if of_message or Status.DEAD not in selection.statuses or not uses_table():
+            return
+        table = DeadLetterTable(outbox_alias())
+        if number := sum(table.matching(it, selection).count() for it in table.queues()):
+            self.stdout.write(
+                f"Dead letters from a broker that also match: {number:,}. This command does not change"
+                f" them. Run outbox_dead_letters --{self.action.name} with the same filters."
+            )
 
     def _mention_calls(self, calls: Search) -> None:
         if number := sum(len(batch.matches) for batch in calls.batches()):

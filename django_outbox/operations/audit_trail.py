@@ -19,6 +19,9 @@ from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.models import AuditedMessage, AuditEntry
 
+#: The change with which a forced replay removes a message from the inbox of a consumer behind a broker.
+FORCED = "force"
+
 _entry = ContextVar[AuditEntry | None]("django_outbox.audit_entry", default=None)
 
 
@@ -37,7 +40,7 @@ def note_changes(change: str, messages: Iterable[tuple[UUID, str]]) -> None:
 
     Call this in the transaction of the change, if there is one.
 
-    :param change: ``requeue`` or ``discard``.
+    :param change: ``requeue``, ``discard`` or ``FORCED``.
     :param messages: The id of each message, and the consumer or queue for which it is changed. That
         name is empty for a change in the outbox itself.
     """
@@ -63,12 +66,18 @@ def changes_of(
     return [(each, by_key[each.entry_key]) for each in changes if each.entry_key in by_key]
 
 
+def forced_among(message_ids: Collection[UUID]) -> set[tuple[UUID, str]]:
+    """Return the message id and the consumer's name of each success that a forced replay has removed."""
+    rows = AuditedMessage.objects.using(outbox_alias()).filter(message_id__in=message_ids)
+    return set(rows.filter(change=FORCED).values_list("message_id", "place"))
+
+
 def expired(alias: str) -> QuerySet[AuditedMessage] | None:
     """Return the rows that pruning should delete, or None if the audit log is kept forever."""
     age = outbox_settings().retention.audit
     if age is None or not has_table(AuditedMessage, alias):
         return None
     old = AuditedMessage.objects.using(alias).filter(changed_at__lt=DatabaseNow() - age)
-    if processed := outbox_settings().retention.processed:  # A requeue protects inbox rows.
-        old = old.exclude(change="requeue", changed_at__gte=DatabaseNow() - processed)
+    if processed := outbox_settings().retention.processed:  # The inboxes depend on these.
+        old = old.exclude(change__in=("requeue", FORCED), changed_at__gte=DatabaseNow() - processed)
     return old.order_by("changed_at")

@@ -30,7 +30,10 @@ def requeue(
 
     Dead messages become pending again, and their attempt count is reset. Retrying and postponed
     messages keep their attempt count. All other messages are skipped, and so are retrying messages
-    in the state ``paused``.
+    in the state ``paused``, and revoked calls.
+
+    Only the outbox is changed. A message or a task that has failed in a worker is already published,
+    so requeue it with ``call_command("outbox_dead_letters", "--requeue", …)``.
 
     :param messages: A queryset of ``OutboxMessage`` objects.
     :param chunk: The number of messages to change per transaction.

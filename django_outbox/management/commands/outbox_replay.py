@@ -10,6 +10,7 @@ from django.core.management.base import CommandError
 from django.db.models import Q
 
 from django_outbox.conf import has_durable_setting
+from django_outbox.consumers.registry import is_registered
 from django_outbox.databases.base import chunks
 from django_outbox.management.arguments import (
     ActionCommand,
@@ -20,7 +21,13 @@ from django_outbox.management.arguments import (
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import Status
 from django_outbox.operations.messages.changes import REPLAY, Changed, Progress
-from django_outbox.operations.messages.forgotten import Include, skipped_among
+from django_outbox.operations.messages.forgotten import (
+    Include,
+    ageing_warning,
+    is_ageing,
+    partly_text,
+    skipped_among,
+)
 from django_outbox.operations.messages.replay_to_consumer import (
     destination_of,
     forced_consumer,
@@ -31,7 +38,7 @@ from django_outbox.operations.messages.replay_to_consumer import (
 )
 from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import Selection, every_message
-from django_outbox.operations.messages.task_names import is_call
+from django_outbox.operations.messages.task_names import consumer_of_task, is_call
 
 _DURABLE = (
     f"The calls of durable tasks are replayed only with --consumer {DURABLE_CONSUMER} --force, which"
@@ -107,9 +114,16 @@ class Command(ActionCommand):
             calls = selection.search(is_call(options["new_consumer"]), ~replayable)
             if number := sum(len(batch.matches) for batch in calls.batches()):
                 self.stdout.write(
-                    f"Calls that are left out, because they were revoked or have expired: {number:,}."
+                    f"Calls that are left out, because they are unfinished, were revoked or have expired: {number:,}."
                 )
+        if options["include"] is Include.NONE and not is_registered(options["new_consumer"] or ""):
+            ageing = selection.search(self.takes(selection, options), is_ageing()).batches()
+            if warning := ageing_warning(it.topic for batch in ageing for it in batch.matches):
+                self.stdout.write(warning)
+        self._partly = 0
         super().run(selection, progress, options | {"is_named": selection.names_ids})
+        if self._partly:
+            self.stdout.write(partly_text(self._partly))
 
     def describe(self, selection: Selection, options: dict[str, Any]) -> str:
         which = super().describe(selection, options)
@@ -131,7 +145,9 @@ class Command(ActionCommand):
     def apply(self, search: Search, progress: Progress, options: dict[str, Any]) -> Changed:
         name, queue = options["new_consumer"], options["queue"]
         if not name:
-            return REPLAY.apply(search, progress=progress, include=options["include"])
+            done = REPLAY.apply(search, progress=progress, include=options["include"])
+            self._partly += done.partly
+            return done
         sent = replay_to_consumer(
             search,
             name,
@@ -156,6 +172,7 @@ class Command(ActionCommand):
             found = (
                 skipped_for(name, queue, rows, include) if name else skipped_among(rows, include)
             )
+            self._partly += found.partly
             pks = rows.values_list("id", flat=True)
             forgotten.update(pks.filter(message_id__in=found.forgotten))
             discarded.update(pks.filter(message_id__in=found.discarded))
@@ -177,7 +194,11 @@ class Command(ActionCommand):
     def _say_nothing_matches(self, selection: Selection, options: dict[str, Any]) -> None:
         super()._say_nothing_matches(selection, options)
         may_be_meant = options["new_consumer"] in ("", DURABLE_CONSUMER) and not options["force"]
-        if may_be_meant and has_durable_setting():
+        if consumers := list(filter(None, map(consumer_of_task, selection.tasks))):
+            self.stdout.write(
+                f"To replay events to a consumer task, use --consumer {consumers[0]}."
+            )
+        elif may_be_meant and has_durable_setting():
             self.stdout.write(_DURABLE)
 
     def _say_not_taken(self, number: int, name: str) -> None:

@@ -229,9 +229,10 @@ class BrokerQueues:
         seen, decided = 0, list[tuple[UUID, str]]()
         inboxes, skipped = self._inboxes(queue), Counter[Memory]()
         unsent = unsent_of(selection, include_forgotten) if decision is Decision.REQUEUE else ()
+        restores = decision is Decision.DISCARD
 
         def decide(letter: DeadLetter) -> Decision:
-            nonlocal seen
+            nonlocal seen, restores
             seen += 1
             progress(seen)
             if not selection.selects(letter):
@@ -239,6 +240,11 @@ class BrokerQueues:
             if unsent and (memory := inboxes.recall([letter])[0]) in unsent:
                 skipped[memory] += 1
                 return Decision.DISCARD if memory is Memory.HANDLED else Decision.KEEP
+            if restores:
+                try:
+                    inboxes.restore_successes([letter])
+                except Exception:  # A broker's dead letters can be discarded without a database.
+                    restores = False
             decided.append((letter.id, queue))
             if not selection.message_ids:
                 return decision

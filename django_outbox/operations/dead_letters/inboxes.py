@@ -20,11 +20,13 @@ from django_outbox.brokers.celery.events.format import from_task_message, is_tas
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import NO_CONSUMER, failures_of
+from django_outbox.consumers.inbox import remember
 from django_outbox.consumers.registry import Consumer, consumers_for, is_registered
 from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import Message
 from django_outbox.models import FailureOutcome, StoredDeadLetter
+from django_outbox.operations.audit_trail import forced_among
 from django_outbox.operations.inbox_retention import Memory, follows_dead_letters, recall
 from django_outbox.operations.receivers import (
     broker_queues,
@@ -96,6 +98,16 @@ class Inboxes:
             for position, memory in zip(positions, found, strict=True):
                 answers[position].add(memory)
         return [self._combined(*each) for each in zip(letters, messages, answers, strict=True)]
+
+    def restore_successes(self, letters: Sequence[DeadLetter]) -> None:
+        """Put back the inbox rows that a forced replay has removed, because that replay is being discarded."""
+        __traceback_hide__ = True
+        messages = [message_in(each) for each in letters]
+        forced = forced_among([each.id for each in messages])
+        for letter, message in zip(letters, messages, strict=True) if forced else ():
+            for consumer in self._consumers(letter.topic, letter.task):
+                if (message.id, consumer.name) in forced:
+                    remember(consumer, [message])
 
     def maybe_handled(self, rows: Sequence[StoredDeadLetter]) -> list[StoredDeadLetter]:
         """Return the rows that ``recall()`` may find handled, without reading their content."""

@@ -8,7 +8,9 @@ from contextlib import suppress
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.deliveries.destinations import uses_deliveries
+from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
+from django_outbox.models import StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import (
     REACH,
     BrokerQueues,
@@ -21,8 +23,15 @@ from django_outbox.operations.dead_letters.queues import (
     keeps_in_table,
     uses_table,
 )
-from django_outbox.operations.dead_letters.table import DeadLetterTable
+from django_outbox.operations.dead_letters.table import DeadLetterTable, stored_queues
 from django_outbox.publishers.registry import all_brokers
+
+
+def _has_rows_left() -> bool:
+    """Return whether the table still has dead letters from before ``DEAD_LETTERS_IN`` was changed."""
+    with suppress(Exception):  # The database may be down, or the project may have none.
+        return has_table(StoredDeadLetter, outbox_alias()) and any(stored_queues(outbox_alias()))
+    return False
 
 
 class AllDeadLetters:
@@ -31,7 +40,7 @@ class AllDeadLetters:
     Create one for each command or request.
 
     :param needs_database: If true, always look for dead letters in the database. By default it is
-        read only if the settings store dead letters there, so that a project that uses only brokers
+        needed only if the settings store dead letters there, so that a project that uses only brokers
         can reach its dead letters while its database is down.
     :param is_bounded: If true, read only the first messages of each broker queue, so that a web
         request stays short.
@@ -51,7 +60,7 @@ class AllDeadLetters:
         if delivers or needs_database or outbox_settings().celery.app:
             self.deliveries = DeadDeliveries.stored_in(outbox_alias())
             self._tables.append(self.deliveries)
-        if needs_database or uses_table():
+        if needs_database or uses_table() or _has_rows_left():
             self.table = DeadLetterTable(outbox_alias())
             self._tables.append(self.table)
         self._in_tables = {queue: store for store in self._tables for queue in store.queues()}

@@ -25,7 +25,7 @@ from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
-from django_outbox.operations.audit_trail import note_changes
+from django_outbox.operations.audit_trail import forced_among, note_changes
 from django_outbox.operations.dead_letters.actions import (
     GROUPS,
     FoundLetters,
@@ -191,7 +191,10 @@ class DeadLetterTable:
                         step = step.exclude(id__in=answers[Memory.FORGOTTEN])
                     self._requeue(queue, step, send, visit)
                 elif decision is Decision.DISCARD:
-                    named = step.values_list("message_id", flat=True)
+                    named = list(step.values_list("message_id", flat=True))
+                    if forced := [each for each, _ in forced_among(named)]:
+                        replays = step.filter(message_id__in=forced)
+                        inboxes.restore_successes([self._with_body(queue, it) for it in replays])
                     note_changes("discard", [(each, queue) for each in named])
                     visit.discarded += self._mark(step, DeadLetterStatus.DISCARDED)
                 progress(visit.seen)

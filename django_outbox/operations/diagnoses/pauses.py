@@ -38,7 +38,7 @@ def pause_ignored(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report the running processes that do not obey a pause."""
     for seen in stats.pauses:
         if seen.problem:
-            summary = _("The consumer '%s' does not obey its pause.") % seen.name
+            summary = _("'%s' does not obey its pause.") % seen.name
             yield Diagnosis(
                 "pause_ignored", Level.WARNING, seen.name, summary, seen.problem, _button()
             )
@@ -57,7 +57,7 @@ def pause_ignored(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         )
     for row in stats.flow:
         pause = stats.pause_of(row.kind, row.name) if row.kind == QUEUE else None
-        if pause and _is_consumed_anyway(stats, row.name, pause):
+        if pause and not pause.problem and _is_consumed_anyway(stats, row.name, pause):
             yield ignored_on_queue(row.name)
 
 

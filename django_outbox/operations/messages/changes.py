@@ -59,6 +59,8 @@ class Changed:
     """
     discarded: int = 0
     """The number of messages that a replay skipped because of their discard."""
+    partly: int = 0
+    """How many of the skipped messages a replay still delivers to some of their consumers."""
 
 
 #: A callback that is called inside each chunk's transaction. If it raises an exception, the chunk is undone.
@@ -223,7 +225,7 @@ class Action:
         database aborts a transaction, the chunk is retried. ``include`` says which old messages a
         replay sends although an inbox may have forgotten them.
         """
-        changed = in_flight = forgotten = discarded = seen = 0
+        changed = in_flight = forgotten = discarded = partly = seen = 0
         database = database_for(every_message().db)
 
         def change(ids: list[int], skipped: Skipped) -> Changed:
@@ -234,7 +236,9 @@ class Action:
                 # Not count(): django-mongodb-backend 6 counts with a stage that transactions refuse.
                 counts = self.change(rows, reason), len(rows.in_flight().values_list("id"))
                 others = max(len(ids) - sum(counts) - len(skipped.ids), 0)
-                done = Changed(*counts, others, len(skipped.forgotten), len(skipped.discarded))
+                done = Changed(
+                    *counts, others, len(skipped.forgotten), len(skipped.discarded), skipped.partly
+                )
                 if record is not None:
                     record(done)
                 return done
@@ -252,13 +256,14 @@ class Action:
             in_flight += done.in_flight
             forgotten += done.forgotten
             discarded += done.discarded
+            partly += done.partly
             seen += len(ids)
             if progress is not None:
                 progress(seen)
         if changed:
             database.wake_relays()
         others = seen - changed - in_flight - forgotten - discarded
-        return Changed(changed, in_flight, others, forgotten, discarded)
+        return Changed(changed, in_flight, others, forgotten, discarded, partly)
 
 
 #: These are selected too, so that an action can report that it has skipped them.

@@ -7,7 +7,7 @@ replay skips it, and only renews the deliveries for which that is safe.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import Enum, auto
@@ -15,7 +15,7 @@ from functools import cache
 from uuid import UUID
 
 from django.db.models import Q, QuerySet
-from django.utils.translation import ngettext
+from django.utils.translation import gettext, ngettext
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import remembered
@@ -75,6 +75,11 @@ class Skipped:
         """All skipped messages."""
         return self.forgotten | self.discarded
 
+    @property
+    def partly(self) -> int:
+        """The number of skipped messages that some destinations get all the same."""
+        return len({each for ids in self.owed.values() for each in ids})
+
     def deliver_owed(self, using: str) -> None:
         """Replay the messages to those destinations, for which no effect can be repeated."""
         for destination_id, ids in self.owed.items():
@@ -108,6 +113,32 @@ def discarded_text(number: int) -> str:
         number,
     )
     return text % number
+
+
+def partly_text(number: int) -> str:
+    """Return the number of skipped messages that still go to some of their consumers."""
+    text = gettext(
+        "Skipped messages that still go to the consumers which failed on them or were added later: %d."
+    )
+    return text % number
+
+
+def is_ageing() -> Q:
+    """Return a filter for the messages that are not old yet, but may be when a backlog has been handled."""
+    if (age := unseen_retention()) is None:
+        return Q(pk=None)
+    return Q(~_is_old(), created_at__lt=DatabaseNow() - age / 2)
+
+
+def ageing_warning(topics: Iterable[str]) -> str:
+    """Return a warning if another service may get one of these topics of ageing messages, or else ""."""
+    if not any(map(cache(outward_publishers), topics)):
+        return ""
+    return gettext(
+        "Some of these messages approach the age of OUTBOX['RETENTION']['processed']. If one is still"
+        " waiting at that age, another service may repeat its effect. Check that the relay and those"
+        " consumers are running and have no backlog, or suspend pruning there."
+    )
 
 
 def skipped_among(rows: OutboxMessageQuerySet, include: Include = Include.NONE) -> Skipped:

@@ -18,7 +18,7 @@ from django.db.models import Q
 
 from django_outbox.brokers.celery.events.format import task_for
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.inbox import forget
+from django_outbox.consumers.inbox import forget, remembered
 from django_outbox.consumers.registry import (
     REACTION_SUFFIX,
     Consumer,
@@ -45,6 +45,7 @@ from django_outbox.messages.routing import (
     subscribes,
 )
 from django_outbox.models import Delivery, OutboxMessageQuerySet
+from django_outbox.operations.audit_trail import FORCED, note_changes
 from django_outbox.operations.messages.changes import CHUNK, Messages, Progress, id_chunks
 from django_outbox.operations.messages.forgotten import (
     Include,
@@ -160,8 +161,7 @@ def replayable_to(name: str, *, is_named: bool) -> Q:
     """
     if name not in TASK_CONSUMERS or not has_deliveries(outbox_alias()):
         return Q()
-    waits = in_stage(Delivery, Stage.UNTRIED, Stage.TRIED, Stage.RUNNING)
-    refused = ruled(Verb.RESEND, Delivery, Rule.NO) & ~waits
+    refused = ruled(Verb.RESEND, Delivery, Rule.NO)
     if not is_named:
         refused |= ruled(Verb.RESEND, Delivery, Rule.IF_NAMED)
     if name == TASK_CONSUMER:  # The stored result of a Django task keeps it expired.
@@ -258,7 +258,11 @@ def replay_to_consumer(
                 taken = [message for message in found if destination.takes(message.topic)]
                 wanted = [message for message in taken if message.id not in skipped]
                 if forced is not None:
-                    forget(forced, wanted)
+                    _forget(
+                        forced,
+                        wanted,
+                        is_on_database=not queue and bool(_patterns_in_database(name)),
+                    )
                 _send(destination, wanted, sent)
                 sent += len(wanted)
                 not_taken += len(found) - len(taken)
@@ -268,6 +272,13 @@ def replay_to_consumer(
             if progress is not None:
                 progress(seen)
     return Sent(sent, not_taken, forgotten, discarded)
+
+
+def _forget(consumer: Consumer, messages: Sequence[Message], *, is_on_database: bool) -> None:
+    if not is_on_database:  # No delivery records the success, which a discard must restore.
+        handled = remembered(consumer, [each.identified() for each in messages])
+        note_changes(FORCED, [(each, consumer.name) for each in handled])
+    forget(consumer, messages)
 
 
 def skipped_for(name: str, queue: str, rows: OutboxMessageQuerySet, include: Include) -> Skipped:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from django.utils.translation import gettext as _
 
@@ -55,13 +55,16 @@ def held_topics(kind: PauseKind, name: str, alias: str) -> tuple[str, ...]:
 
 
 def why_ignored(pause: Pause) -> str:
-    """Return why a consumer's pause does not stop it under the current settings, or an empty string.
+    """Return why the pause of a consumer or a queue does not stop it under the current settings, or an empty string.
 
     That happens if the consumer has moved to another transport or service while it was paused.
     """
-    if pause.kind != PauseKind.CONSUMER:
+    if pause.kind == PauseKind.TOPIC:
         return ""
     try:
+        if pause.kind == PauseKind.QUEUE:
+            _refuse_queue_of_tasks(pause.name)
+            return ""
         topics = _of_consumer(pause.name, (), pause._state.db or outbox_alias())
     except ImproperlyConfiguredOutbox:  # The system checks report it.
         return ""
@@ -118,6 +121,7 @@ def _check_topic(pattern: str) -> None:
 
 def _check_queue(name: str, reports: Sequence[Report]) -> None:
     _refuse_celery(name, [each for each in reports if each.queue == name])
+    _refuse_queue_of_tasks(name)
     known = {*queue_names(), *(each.queue for each in reports if each.transport != "celery")} - {""}
     if name not in known:
         raise _unknown(_("The settings define no queue '%(name)s'. Known: %(known)s."), name, known)
@@ -167,8 +171,14 @@ def _readers(consumers: Sequence[Consumer], reports: Sequence[Report]) -> dict[s
     for report in reports:
         if report.consumer and report.transport != "database":
             found[report.queue or report.transport].add(report.consumer)
+    of_celery = {queue for _name, queue in _called_tasks()}
     declared = {
-        queue.name: {each.name for each in queue.receivers(consumers)} for queue in broker_queues()
+        # As in outbox_consume, a queue runs a Celery task only if it names the task's consumer.
+        queue.name: {
+            it.name for it in queue.receivers(consumers) if queue.consumers or not it.is_celery_task
+        }
+        for queue in broker_queues()
+        if queue.name not in of_celery
     }
     return {**found, **declared}
 
@@ -220,14 +230,25 @@ def _refuse_celery(name: str, reports: Sequence[Report]) -> None:
 
 def _refuse_called_task(name: str) -> None:
     """Refuse the pause of a task that a ``CeleryPublisher`` calls, even if no worker is running."""
+    if queue := dict(_called_tasks()).get(name):
+        raise _read_by_celery(name, queue)
+
+
+def _refuse_queue_of_tasks(name: str) -> None:
+    if any(queue == name for _name, queue in _called_tasks()):
+        raise _read_by_celery(name, name)
+
+
+def _called_tasks() -> Iterator[tuple[str, str]]:
+    """Yield the consumer's name and the queue of each of our tasks that a ``CeleryPublisher`` calls."""
     for alias, config in outbox_settings().publishers.items():
         tasks = config.options.get("TASKS")
         if not isinstance(tasks, Mapping):
             continue
-        own = [task for task, consumer in task_consumers().items() if consumer.name == name]
+        own = task_consumers()
         for pattern, task in tasks.items():
             if task in own and any(alias in each.publishers for each in _routes_of(pattern)):
-                raise _read_by_celery(name, config.options.get("QUEUE") or "QUEUE")
+                yield own[task].name, config.options.get("QUEUE") or "QUEUE"
 
 
 def _read_by_celery(name: str, queue: str) -> PauseRefused:

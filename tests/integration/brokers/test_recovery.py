@@ -340,7 +340,9 @@ def test_a_replay_skips_what_another_service_may_have_forgotten(plant, old_event
 
 
 def test_a_message_for_another_service_needs_time_to_arrive(plant, old_event):
+    assert "no backlog" not in run("replay", "--all", "--dry-run")
     age(timedelta(days=6))
+    assert "no backlog" in run("replay", "--all", "--dry-run")
     assert replayed(plant, "--all") == 1
     age(timedelta(hours=23))
     assert replayed(plant, "--all") == 0
@@ -389,16 +391,60 @@ def test_the_admin_replays_an_old_event_only_if_asked(old_event, browse):
         assert OutboxMessage.objects.pending().count() == number
 
 
-def test_a_skipped_event_still_reaches_its_dead_delivery(plant, broken, settings):
+def test_a_skipped_event_still_reaches_its_dead_delivery(plant, broken, settings, browse):
     settings.OUTBOX = both(plant)
     send(1)
     consume()
     age()
     prune()
     broken.clear()
+    asked = browse("view", "replay").post(
+        f"{LIST}act/replay/", {"_selected_action": OutboxMessage.objects.get().pk}
+    )
+    for said in (asked.text, run("replay", "--all", "--dry-run"), run("replay", "--all")):
+        assert "added later: 1." in said
     assert replayed(plant, "--all") == 0
     consume()
     assert (booked(), booked("mail")) == ([1], [1])
+
+
+@pytest.mark.parametrize("is_moved", [True, False])
+def test_discarding_a_forced_replay_keeps_the_first_success(plant, broken, is_moved):
+    broken.clear()
+    send(1)
+    run("relay", "--once")
+    work(plant)
+    broken.add("mail")
+    run("replay", "--all", "--consumer", "mail", "--force")
+    fail(plant) if is_moved else work(plant)
+    assert "Discarded 1 " in run("dead_letters", "--discard", "--all", "--reason", "mistake")
+    broken.clear()
+    assert replayed(plant, "--all") == 1
+    work(plant)
+    assert booked("mail") == [1]
+
+
+def test_no_command_overlooks_the_table(plant, outbox_settings):
+    dead_letter(plant, order())
+    move(plant)
+    assert "from a broker that also match: 1." in run("requeue", "--topic", "order.*")
+    outbox_settings(CONSUMERS={})
+    assert "Requeued 1 " in requeue()
+
+
+def test_the_queue_of_celery_tasks_is_neither_paused_nor_shared(plant, settings):
+    settings.OUTBOX = {**SETTINGS, "TOPOLOGY": plant.settings}
+    run("pause", "--queue", plant.queue, "--reason", "audit")
+    settings.OUTBOX = settings.OUTBOX | {
+        "PUBLISHERS": {**SETTINGS["PUBLISHERS"], "tasks": {**CELERY, "QUEUE": plant.queue}},
+        "ROUTES": [("#", {"publisher": ["default", "tasks"]})],
+    }
+    assert "no effect" in run("pause")
+    with pytest.raises(CommandError, match="cancel_consumer"):
+        run("pause", "--queue", plant.queue, "--reason", "audit")
+    for name in ("mail", "report"):
+        consumer("order.placed", name=name)(book)
+    assert "Paused " in run("pause", "--consumer", "mail", "--reason", "audit")
 
 
 # A consumer moves from the database to the broker.

@@ -224,3 +224,11 @@ def test_a_restore_warns_of_the_calls_that_have_expired(durable, pay, browse):
         assert "have expired: at least 2." in said
     durable.later()
     assert booked() == [3]
+
+
+def test_a_replay_does_not_count_a_call_that_still_waits(pay):
+    pay.delay(1)
+    Relay().drain()
+    for said in (run(*REPLAY, "--dry-run"), run(*REPLAY)):
+        assert "unfinished" in said
+        assert "Nothing to replay" in said

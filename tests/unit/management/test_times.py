@@ -63,7 +63,9 @@ def test_a_number_like_a_timestamp_is_seconds_only_with_its_unit(parse, text):
     assert parse(f"{text}s") == timedelta(seconds=float(text))
 
 
-@pytest.mark.parametrize("text", ["2026", "202612", "2026365", "261231", "311226", "20260231"])
+@pytest.mark.parametrize(
+    "text", ["2026", "202612", "2026365", "261231", "311226", "20260231", "31.12", "12.31"]
+)
 def test_a_shortened_or_impossible_date_is_refused(text):
     with pytest.raises(ArgumentTypeError, match="2026-12-01"):
         moment_or_age(text)
@@ -73,6 +75,11 @@ def test_ordinary_numbers_are_seconds():
     minutes, hours = range(0, 86_400, 60), range(0, 800 * 86_400, 3_600)
     for seconds in (90, 2_000, 315_360_000, *minutes, *hours):
         assert moment_or_age(str(seconds)) == timedelta(seconds=seconds)
+
+
+def test_a_capital_m_is_minutes_with_a_warning(capsys):
+    assert moment_or_age("1M") == moment_or_age("1m")
+    assert capsys.readouterr().err.count("means minutes") == 1
 
 
 def test_an_age_is_told_from_a_time():
