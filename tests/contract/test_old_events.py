@@ -113,7 +113,7 @@ def test_a_forgotten_event_goes_only_to_consumers_that_failed_or_are_new(failed_
 @on_every_database
 @pytest.mark.parametrize("failed_order", [uuid5(NAMESPACE_URL, "order 1")], indirect=True)
 def test_no_effect_of_an_event_with_a_derived_id_is_repeated(failed_order):
-    assert "Skipped" not in replay("--consumer", "ledger")
+    assert "Skipped 1 " in replay("--consumer", "ledger")  # Its inbox row is due to be pruned.
     pruning.prune()
     age()
     pruning.prune()
