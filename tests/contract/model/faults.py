@@ -12,7 +12,10 @@ PACKAGE = Path(__file__).resolve().parents[3] / "django_outbox"
 
 class Fault(NamedTuple):
     process: str
-    """The sequences about this kind of process run first, which only saves time."""
+    """The sequences about this kind of process run first, which only saves time.
+
+    "recovery" and the name of a project choose the sequences in ``recovery/`` instead.
+    """
     old: str
     new: str
 
@@ -92,12 +95,12 @@ FAULTS = {
     "consumer-pauses-are-ignored": Fault("worker", "- skip - paused.consumers", "- skip"),
     "paused-messages-are-overtaken": Fault("relay", "head and row.waits_for(head)", "False"),
     # cancel(), Unique, Replace and stop().
-    "started-deliveries-are-cancellable": Fault("worker", "and each.started_at is None", ""),
-    "claimed-messages-are-cancellable": Fault(
-        "relay", "message.attempts == 0 and not message.leased_by", "message.attempts == 0"
+    "started-deliveries-are-cancellable": Fault(
+        "worker", '_all(_has("started_at", None), ', "_all("
     ),
+    "claimed-messages-are-cancellable": Fault("relay", '_has("leased_by", ""), ', ""),
     "replace-keeps-the-old-message": Fault(
-        "relay", '_discard(database, waiting, f"{REPLACED}{message.message_id}")', "pass"
+        "relay", 'withdraw(database, waiting, f"{REPLACED}{message.message_id}")', "pass"
     ),
     "unique-forgets-its-message": Fault("relay", "stored.message_id = message.message_id", "pass"),
     "claims-ignore-a-stop": Fault("worker", "if each.delivery.is_stopped:", "if False:"),
@@ -130,13 +133,15 @@ FAULTS = {
         "relay", 'Status.PENDING, "attempts": 0, "unr', 'Status.PENDING, "unr'
     ),
     "running-deliveries-are-discardable": Fault(
-        "worker", "State.DEAD.condition | _NOT_RUNNING", "State.DEAD.condition | _OPEN"
+        "worker",
+        "may(Verb.DISCARD, Delivery) & ~State.DISCARDED.condition",
+        "State.DEAD.condition | _OPEN",
     ),
     "requeued-messages-lose-their-place": Fault(
         "relay", 'default=F("created_at")', "default=DatabaseNow()"
     ),
     "replay-revives-discarded-deliveries": Fault(
-        "worker", "rows.exclude(status=DeliveryStatus.DISCARDED, started_at=None)", "rows"
+        "worker", "(Rule.IF_TRIED, ~untried)", "(Rule.IF_TRIED, Q())"
     ),
     "pruning-ignores-deliveries": Fault("worker", "unneeded=has_none(deliveries)", "unneeded=None"),
     "released-deliveries-forget-their-start": Fault(
@@ -147,9 +152,13 @@ FAULTS = {
         "(deliveries, is_waiting_for_retry(), _DUE_NOW)",
         "(deliveries, _OPEN, _DUE_NOW)",
     ),
-    "requeue-revives-cancelled-deliveries": Fault("operator", "ended & ~is_cancelled()", "ended"),
+    "requeue-revives-cancelled-deliveries": Fault(
+        "operator", "ended = may(Verb.RESEND, Delivery)", "ended = ~_OPEN"
+    ),
     "replay-resets-open-deliveries": Fault(
-        "operator", "~_OPEN & ~is_cancelled()", "~is_cancelled()"
+        "operator",
+        "may(Verb.RESEND, Delivery), values",
+        "may(Verb.RESEND, Delivery) | _OPEN, values",
     ),
     "ended-deliveries-are-marked-as-dead": Fault(
         "operator",
@@ -186,6 +195,19 @@ FAULTS = {
     ),
     "requeued-deliveries-keep-their-attempts": Fault(
         "worker", '**_RESUMED,\n    "attempts": 0,', "**_RESUMED,"
+    ),
+    # Taking work back, and bringing it back.
+    "revoked-calls-stand-in-for-new-ones": Fault(
+        "recovery Calls", "found.allows(Verb.UNIQUE)", "found.message.status != Status.DISCARDED"
+    ),
+    "reasons-count-as-attempts": Fault(
+        "recovery Calls",
+        '_any(_has("last_error", ""), _starts_with("last_error", NOTE))',
+        '_has("last_error", "")',
+    ),
+    "dead-letters-outlive-the-inbox": Fault("recovery Broker", "returnable_letters(alias),", ""),
+    "handled-messages-stay-dead-letters": Fault(
+        "recovery Broker", "self._end(self._recall(queue, inboxes, rows)[Memory.HANDLED])", "pass"
     ),
 }
 

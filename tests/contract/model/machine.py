@@ -37,6 +37,7 @@ from tests.contract.model import loops
 from tests.contract.model.loops import HOUR, LOOPS
 from tests.contract.model.reference import (
     BROKER,
+    CANCELLABLE,
     CONSUMER,
     DEAD,
     DISCARDED,
@@ -152,13 +153,14 @@ class Outbox:
         assert outcome == expected, f"the key's outcome is {outcome}, and not {expected}"
         self.seen[f"key: {outcome}"] += 1
         earlier = reference.latest_with_key.get(name)
+        is_cancellable = reference.cancellability(earlier) in CANCELLABLE
 
         def committed():
             if outcome == "dropped":
                 assert message_id == self.ids[earlier]
                 reference.kept_waiting(earlier)
                 return
-            if outcome == "replaced":
+            if is_cancellable:
                 reference.cancelled(earlier)
             self.ids[number], self.tables.numbers[message_id] = message_id, number
             message = Message(topic, aggregate, DESTINATIONS[family], topic.endswith(".paid"))
@@ -168,14 +170,11 @@ class Outbox:
         return committed
 
     def _cancel(self, number):
-        if self.reference.is_restorable_call(number):
-            assert cancel(self.ids[number]) == "cancelled", f"{number} could still be restored"
-            return lambda: self.reference.cancelled_for_good(number)
         state, result = self.reference.cancellability(number), cancel(self.ids[number])
         expected = _CANCELLATIONS.get(state, "cancelled")
         assert result == expected, f"cancel() returned {result} for {number}, which is {state}"
         self.seen[f"cancel: {state}"] += 1
-        return lambda: state == "waiting" and self.reference.cancelled(number)
+        return lambda: state in CANCELLABLE and self.reference.cancelled(number)
 
     def commit(self, action, *arguments):
         """Run the action "enqueue" or "cancel" in a transaction."""

@@ -10,6 +10,7 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from contextlib import redirect_stdout
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
@@ -21,6 +22,9 @@ from django.test.utils import setup_databases, teardown_databases
 from tests.contract.model.faults import FAULTS, planted
 
 ALIAS, UNCHANGED = "postgresql", "unchanged"
+#: The sequences in ``recovery/`` need fixtures, so pytest runs them, with these faults or unchanged.
+RECOVERY = [name for name, fault in FAULTS.items() if fault.process.startswith("recovery")]
+UNCHANGED_RECOVERY = "unchanged-recovery"
 #: The exit status of a process in which the reference or a constraint has objected.
 CAUGHT = 3
 
@@ -33,9 +37,28 @@ def plant(name):
     )
 
 
+def run_recovery(name):
+    failures = []
+
+    class Plugin:
+        def pytest_runtest_logreport(self, report):
+            failures.extend(report.longreprtext.splitlines())
+
+    kind = FAULTS[name].process.split()[1] if name in FAULTS else ""
+    path = Path(__file__).parent / "recovery" / "test_recovery.py"
+    with redirect_stdout(sys.stderr):
+        status = pytest.main([str(path), "-x", "-m", "slow", "-k", kind], [Plugin()])
+    if failures and "disagree" in failures[0]:
+        sys.stdout.write(f"in sequence {failures[1]}")
+        return CAUGHT
+    return 1 if status or failures else 0
+
+
 def run_sequences(name, database):
-    if name != UNCHANGED:
+    if name in FAULTS:
         plant(name)
+    if name in (*RECOVERY, UNCHANGED_RECOVERY):
+        return run_recovery(name)
     django.setup()
     connections["default"].settings_dict["NAME"] = database
     from tests.contract.model.operators import STATES, apply_actions
@@ -61,7 +84,7 @@ def try_out(name, database):
     command = [sys.executable, "-m", __spec__.name, "--child", name, database]
     child = subprocess.run(command, capture_output=True, text=True, check=False)
     verdicts = (
-        {0: "passed", CAUGHT: "FAILED"} if name == UNCHANGED else {0: "SURVIVED", CAUGHT: "caught"}
+        {0: "passed", CAUGHT: "FAILED"} if name not in FAULTS else {0: "SURVIVED", CAUGHT: "caught"}
     )
     verdict = verdicts.get(child.returncode)
     details = child.stdout if verdict else child.stderr
@@ -70,7 +93,7 @@ def try_out(name, database):
 
 
 def main(names):
-    if unknown := set(names) - {UNCHANGED, *FAULTS}:
+    if unknown := set(names) - {UNCHANGED, UNCHANGED_RECOVERY, *FAULTS}:
         return f"There is no fault {', '.join(sorted(unknown))}. Choose from {', '.join(FAULTS)}."
     django.setup()
     if ALIAS not in connections:
@@ -78,7 +101,9 @@ def main(names):
     made = setup_databases(0, interactive=False, aliases=[ALIAS], serialized_aliases=[])
     try:
         database = connections[ALIAS].settings_dict["NAME"]
-        results = [try_out(name, database) for name in names or [*FAULTS, UNCHANGED]]
+        results = [
+            try_out(name, database) for name in names or [*FAULTS, UNCHANGED, UNCHANGED_RECOVERY]
+        ]
     finally:
         teardown_databases(made, verbosity=0)
     return 0 if all(results) else f"{results.count(False)} of {len(results)} runs went wrong."

@@ -22,6 +22,8 @@ SUCCEED, FAIL, REJECT, OUTAGE = "succeed", "fail", "reject", "outage"
 EXPIRE = "expire"
 #: What a handler does if it raises ``PostponeConsumer``.
 BAN = "ban"
+#: A message that was never attempted and could still run. An operator may have discarded some or all of it.
+CANCELLABLE = ("waiting", "partly waiting", "restorable")
 MAX_ATTEMPTS = 2
 #: A service is down once this many messages have failed in a row, each for the first time.
 IN_A_ROW = 3
@@ -89,6 +91,8 @@ class Entry:
     was_claimed: bool = False
     was_interrupted: bool = False
     is_first_try: bool = True
+    is_replay: bool = False
+    is_replay_old: bool = False
     # Only for deliveries.
     is_blocked: bool = False
     is_running: bool = False
@@ -242,43 +246,41 @@ class Reference:
             self.latest_with_key[key] = number
 
     def cancellability(self, number):
-        """Return "waiting", "discarded" before any attempt, "attempted" or "missing"."""
+        """Return "missing", "attempted", "discarded" for good, or one of ``CANCELLABLE``."""
         entry, deliveries = self.entries.get((OUTBOX, number)), self.deliveries_of(number)
         if entry is None:
             return "missing"
         if self.messages[number].is_cancelled:
             return "discarded"
         if not entry.was_claimed:
-            return "waiting" if entry.status == OPEN else "discarded"
-        is_untouched = all(each.status == OPEN and not each.has_started for each in deliveries)
+            if entry.status == OPEN:
+                return "waiting"
+            return "restorable" if TASKS in self.messages[number].destinations else "discarded"
         is_handed_on = entry.status == DONE and entry.is_first_try and deliveries
-        return "waiting" if is_handed_on and is_untouched else "attempted"
-
-    def is_restorable_call(self, number):
-        """Return whether an operator has discarded this task before any attempt. Cancelling makes that final."""
-        message, entry = self.messages[number], self.entries.get((OUTBOX, number))
-        if entry is None or message.is_cancelled or TASKS not in message.destinations:
-            return False
-        if not entry.was_claimed:
-            return entry.status == DISCARDED
-        own = self.entries.get((TASKS, number))
-        is_untried = own and own.status == DISCARDED and not (own.has_started or own.has_expired)
-        return is_untried and entry.status == DONE and entry.is_first_try
-
-    def cancelled_for_good(self, number):
-        self.messages[number].is_cancelled = True
-        self.entries[OUTBOX, number].take_away(DISCARDED)
+        if not is_handed_on or any(each.has_started or each.has_expired for each in deliveries):
+            return "attempted"
+        states = {
+            (OPEN,): "waiting",
+            (DISCARDED, OPEN): "partly waiting",
+            (DISCARDED,): "restorable",
+        }
+        return states.get(tuple(sorted({each.status for each in deliveries})), "attempted")
 
     def key_outcome(self, key, *, replaces):
         if key not in self.latest_with_key:
             return "new"
         replaces |= self.messages[self.latest_with_key[key]].has_deadline  # It would expire first.
-        outcomes = {"waiting": "replaced" if replaces else "dropped", "discarded": "new"}
+        outcomes = {
+            "waiting": "replaced" if replaces else "dropped",
+            "partly waiting": "replaced",
+            "restorable": "new",
+            "discarded": "new",
+        }
         return outcomes.get(self.cancellability(self.latest_with_key[key]), "too_late")
 
     def kept_waiting(self, number):
         """A transaction that found the message waiting has committed."""
-        assert self.cancellability(number) == "waiting", f"{number} started while it was locked"
+        assert self.cancellability(number) in CANCELLABLE, f"{number} started while it was locked"
 
     def cancelled(self, number):
         self.kept_waiting(number)
@@ -410,6 +412,7 @@ class Reference:
             message.is_overdue = message.has_deadline
         for entry in self.entries.values():
             entry.is_leased, entry.is_delayed, entry.is_old = False, False, True
+            entry.is_replay_old = entry.is_replay
         for service in self.services.values():
             service.may_probe = True
         for quota in self.quotas.values():
@@ -485,21 +488,31 @@ class Reference:
         if entry.status in (OPEN, DEAD):
             self.seen[f"{entry.place}: discard {'refused' if is_busy else 'done'}"] += 1
             if not is_busy:
-                entry.take_away(DISCARDED)
+                # The replay of a success is done again, and its retention period counts from the replay.
+                was_done = entry.is_replay or (entry.place, entry.number) in self.effects
+                entry.take_away(DONE if was_done else DISCARDED)
+                entry.is_old = was_done and self.entries[OUTBOX, entry.number].is_replay_old
 
     def replayed(self, entry):
         """Endpoints, and deliveries that were stopped or discarded before they started, are left alone."""
-        if entry.status != DONE:
+        barred = {
+            each.place
+            for each in self.deliveries_of(entry.number)
+            if each.status == DISCARDED and (each.was_stopped or not each.has_started)
+        } - {ENDPOINT}
+        reaches_nobody = barred and barred == set(self.messages[entry.number].destinations)
+        if entry.status != DONE or reaches_nobody:
             return
         self.seen["outbox: replayed"] += 1
+        entry.is_replay, entry.is_replay_old = True, False
         entry.let_go()
         entry.attempts, entry.is_first_try, entry.position = 0, False, next(self.positions)
         for each in self.deliveries_of(entry.number):
-            if each.place == ENDPOINT or each.was_stopped:
+            if each.place == ENDPOINT or each.place in barred:
                 continue
             if each.status == DEAD:
                 self.requeued(each)
-            elif each.status != OPEN and each.has_started:
+            elif each.status != OPEN:
                 del self.entries[each.place, each.number]
 
     def stopped(self, entry):
