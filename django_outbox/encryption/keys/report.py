@@ -285,11 +285,13 @@ def leftovers(inventory: Inventory, rings: Iterable[Keyring]) -> Iterator[str]:
             if kid != ring.primary.kid:
                 yield (
                     f"The key {kid!r} of the keyring {ring.name!r} is still in use: {where}."
+                    " These numbers count values, of which one row can have several."
                     f" {how_to_release(ring.name)}"
                 )
     for (topic, kid), count in sorted(inventory.imported().items()):
         yield (
-            f"{count:,} values keep the key {kid!r} of the service that sends {topic!r}. If it is in"
+            f"{count:,} {'value keeps' if count == 1 else 'values keep'} the key {kid!r} of the"
+            f" service that sends {topic!r}. If it is in"
             " TOPIC_KEYS, leave it there until their messages are handled or discarded."
         )
     for name, count in inventory.keyless().items():
