@@ -139,7 +139,7 @@ class AuditedMessage(models.Model):
     # The ``key`` of the action's entry. Not a foreign key, so that pruning can delete both in small steps.
     entry_key = models.UUIDField()
     message_id = models.UUIDField()
-    # "requeue", "discard", or "force" if a forced replay to a broker has removed its inbox row.
+    # For the values, see ``note_changes()`` in operations/audit_trail.py.
     change = models.CharField(max_length=20)
     # The consumer, publisher or dead-letter queue, or empty for the outbox itself.
     place = ExactCharField(max_length=255, blank=True)

@@ -19,8 +19,12 @@ from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.models import AuditedMessage, AuditEntry
 
-#: The change with which a forced replay removes a message from the inbox of a consumer behind a broker.
+#: The change with which a forced replay removes a message from the inbox of a consumer.
 FORCED = "force"
+#: The change for each dead letter of a requeue that a broker has not confirmed in full.
+ATTEMPTED = "attempt"
+#: The changes after which a message may be on its way to its consumers.
+REQUEUES = ("requeue", ATTEMPTED)
 
 _entry = ContextVar[AuditEntry | None]("django_outbox.audit_entry", default=None)
 
@@ -40,7 +44,7 @@ def note_changes(change: str, messages: Iterable[tuple[UUID, str]]) -> None:
 
     Call this in the transaction of the change, if there is one.
 
-    :param change: ``requeue``, ``discard`` or ``FORCED``.
+    :param change: ``requeue``, ``discard``, ``replay``, ``ATTEMPTED`` or ``FORCED``.
     :param messages: The id of each message, and the consumer or queue for which it is changed. That
         name is empty for a change in the outbox itself.
     """
@@ -79,5 +83,5 @@ def expired(alias: str) -> QuerySet[AuditedMessage] | None:
         return None
     old = AuditedMessage.objects.using(alias).filter(changed_at__lt=DatabaseNow() - age)
     if processed := outbox_settings().retention.processed:  # The inboxes depend on these.
-        old = old.exclude(change__in=("requeue", FORCED), changed_at__gte=DatabaseNow() - processed)
+        old = old.exclude(change__in=(*REQUEUES, FORCED), changed_at__gte=DatabaseNow() - processed)
     return old.order_by("changed_at")

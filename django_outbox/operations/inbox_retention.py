@@ -31,6 +31,7 @@ from django_outbox.models import (
     ProcessedMessage,
     StoredDeadLetter,
 )
+from django_outbox.operations.audit_trail import REQUEUES
 from django_outbox.tenants import current_tenant
 
 
@@ -130,7 +131,7 @@ def still_stored(
             OutboxMessage.objects.using(alias),
             returnable_letters(alias),
             # A requeue straight from a broker's queue leaves no other trace.
-            AuditedMessage.objects.using(alias).filter(_is_recent(), change="requeue"),
+            AuditedMessage.objects.using(alias).filter(_is_recent(), change__in=REQUEUES),
         ]
         for rows in (each for each in sources if has_table(each.model, alias)):
             own = _among(rows, message_ids)

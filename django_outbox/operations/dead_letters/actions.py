@@ -23,7 +23,7 @@ from django_outbox.logs import message_count_text
 from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable
 from django_outbox.messages import Message, json_fault
-from django_outbox.operations.audit_trail import note_changes
+from django_outbox.operations.audit_trail import ATTEMPTED, note_changes
 from django_outbox.operations.dead_letters.inboxes import Inboxes
 from django_outbox.operations.inbox_retention import Memory
 from django_outbox.operations.messages.selection import Selection
@@ -265,15 +265,20 @@ class BrokerQueues:
             )
             return decision
 
-        visit = self._store.visit(self._own(queue), decide, self._reach)
+        # A broker does not say which dead letters it has refused, so any of them may be on its way.
+        change = ATTEMPTED if decision is Decision.REQUEUE else ""
+        try:
+            visit = self._store.visit(self._own(queue), decide, self._reach)
+            confirmed = visit.requeued if decision is Decision.REQUEUE else visit.discarded
+            if confirmed == len(decided):
+                change = decision.name.lower()
+        finally:
+            with suppress(DatabaseError):  # A broker works without the database.
+                note_changes(change, decided if change else ())
         visit.forgotten = skipped[Memory.FORGOTTEN]
         if decision is Decision.REQUEUE:
             visit.handled, visit.discarded = visit.discarded, 0
         log_change(queue, visit, reason)
-        # A broker does not say which dead letters it has refused, and works without the database.
-        if visit.requeued + visit.discarded == len(decided):
-            with suppress(DatabaseError):
-                note_changes(decision.name.lower(), decided)
         return visit
 
 

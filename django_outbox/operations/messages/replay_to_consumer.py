@@ -258,11 +258,7 @@ def replay_to_consumer(
                 taken = [message for message in found if destination.takes(message.topic)]
                 wanted = [message for message in taken if message.id not in skipped]
                 if forced is not None:
-                    _forget(
-                        forced,
-                        wanted,
-                        is_on_database=not queue and bool(_patterns_in_database(name)),
-                    )
+                    _forget(forced, wanted)
                 _send(destination, wanted, sent)
                 sent += len(wanted)
                 not_taken += len(found) - len(taken)
@@ -274,10 +270,12 @@ def replay_to_consumer(
     return Sent(sent, not_taken, forgotten, discarded)
 
 
-def _forget(consumer: Consumer, messages: Sequence[Message], *, is_on_database: bool) -> None:
-    if not is_on_database:  # No delivery records the success, which a discard must restore.
-        handled = remembered(consumer, [each.identified() for each in messages])
-        note_changes(FORCED, [(each, consumer.name) for each in handled])
+def _forget(consumer: Consumer, messages: Sequence[Message]) -> None:
+    received = [each.identified() for each in messages]
+    handled = remembered(consumer, received)
+    # Behind a broker, nothing else records the success, which a discard must restore.
+    note_changes(FORCED, [(each, consumer.name) for each in handled])
+    note_changes("replay", [(it.id, consumer.name) for it in received if it.id not in handled])
     forget(consumer, messages)
 
 
