@@ -59,6 +59,9 @@ from django_outbox.operations.messages.unrunnable import warnings_about
 
 #: The most consumers or reasons that a hint names.
 _NAMED = 10
+_FINAL = (
+    "Work that was cancelled, replaced, revoked or stopped, or has expired, cannot be restored."
+)
 
 
 class ChangingCommand(ActionCommand):
@@ -97,7 +100,7 @@ class ChangingCommand(ActionCommand):
             if self.action is RESTORE:
                 self.stdout.write(
                     "In the outbox, only the calls of tasks can be restored. The discard of an event"
-                    " or a mail that was never published is final."
+                    " or a mail that was never published is final. " + _FINAL
                 )
             return
         selected = SelectedDeliveries(self.action, selection, destinations)
@@ -129,6 +132,8 @@ class ChangingCommand(ActionCommand):
             reasons = count_reasons(selected.changeable(), *([calls.wanted] if calls else []))
             for line, number in reasons.most_common(_NAMED):
                 self.stdout.write(f"{number:,} {line or 'discarded without a reason'}")
+            if not reasons:
+                self.stdout.write(_FINAL)
             named = [it for it in reasons if selection.error.casefold() in it.casefold()]
             if selection.error and named and len({*map(str.casefold, reasons)}) > 1:
                 raise CommandError(

@@ -10,13 +10,15 @@ from django.db.models import QuerySet
 from django_outbox.deliveries.lifecycle import count_passed
 from django_outbox.logs import message_count_text
 from django_outbox.logs.times import shown
-from django_outbox.models import Delivery
+from django_outbox.models import Delivery, DeliveryStatus
 from django_outbox.operations.audit import entries
 from django_outbox.operations.audit_trail import changes_of
+from django_outbox.operations.messages.changes import Messages, id_chunks
 from django_outbox.operations.messages.deliveries import left_out
 from django_outbox.operations.messages.faults import FaultGroup, summarised
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.recovery.rules import Rule, Verb, ruled
+from django_outbox.recovery.stages import WAS_INTERRUPTED
 
 
 def table(groups: Sequence[FaultGroup], *, is_complete: bool) -> Iterator[str]:
@@ -55,11 +57,28 @@ def requeue_warnings(
         )
     if overtaken := count_passed(rows.exclude(left_out(verb, selection))):
         yield order_warning(overtaken)
-    if interrupted := rows.filter(ruled(verb, Delivery, Rule.WARNS)).count():
+    asked = rows.filter(ruled(verb, Delivery, Rule.WARNS, Rule.IF_NAMED), WAS_INTERRUPTED.where)
+    if interrupted := asked.exclude(left_out(verb, selection)).count():
         yield (
             f"Interrupted calls in this selection: {interrupted:,}. They may already have had their"
             " effect, which a requeue repeats. To leave them out, select the others with --error."
         )
+
+
+def replay_warnings(calls: Messages) -> Iterator[str]:
+    """Yield a warning for the revoked calls that a forced replay runs, and one for the interrupted calls."""
+    revoked = interrupted = 0
+    for ids in id_chunks(calls):
+        own = every_message().filter(id__in=ids).values_list("message_id", flat=True)
+        rows = Delivery.objects.using(own.db).filter(message_id__in=list(own))
+        revoked += rows.filter(ruled(Verb.RESEND, Delivery, Rule.IF_NAMED)).count()
+        interrupted += (
+            rows.filter(WAS_INTERRUPTED.where).exclude(status=DeliveryStatus.DONE).count()
+        )
+    if revoked:
+        yield f"Revoked calls that run all the same, because you have named them: {revoked:,}."
+    if interrupted:
+        yield f"Interrupted calls, which may already have had their effect: {interrupted:,}."
 
 
 def order_warning(overtaken: int) -> str:

@@ -135,7 +135,8 @@ _REVOKED: Final = _all(
     _starts_with("topic", f"{DURABLE_TASKS}."),  # This saves the subquery for all other deliveries.
     Fact(Q(GreaterThan(_RevokeMark(IntegerField()), Coalesce("requeues", 0))), _is_revoked),
 )
-_INTERRUPTED: Final = _all(
+#: For deliveries: the call may have had its effect, even if it has been revoked since.
+WAS_INTERRUPTED: Final = _all(
     IS_CALL, _any(_has("last_cause", Cause.CRASHED), _has("last_cause", Cause.TIMED_OUT))
 )
 _OTHERWISE: Final = _all()
@@ -167,14 +168,14 @@ _STAGES: Final[dict[Table, dict[tuple[str, ...], dict[Stage, Fact]]]] = {
         (DeliveryStatus.DONE,): {Stage.DONE: _OTHERWISE},
         (DeliveryStatus.DEAD,): {
             Stage.REVOKED: _REVOKED,
-            Stage.INTERRUPTED: _INTERRUPTED,
+            Stage.INTERRUPTED: WAS_INTERRUPTED,
             Stage.DEAD: _OTHERWISE,
         },
         (DeliveryStatus.DISCARDED,): {
             Stage.WITHDRAWN: _any(_CANCELLED, _REVOKED),
             Stage.STOPPED: _has("last_cause", Cause.STOPPED),
             Stage.EXPIRED: _has("last_cause", Cause.EXPIRED),
-            Stage.DISCARDED_INTERRUPTED: _INTERRUPTED,
+            Stage.DISCARDED_INTERRUPTED: WAS_INTERRUPTED,
             Stage.DISCARDED: _OTHERWISE,
         },
     },

@@ -11,6 +11,7 @@ from django.db.models import Q
 
 from django_outbox.conf import has_durable_setting
 from django_outbox.consumers.registry import is_registered
+from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.base import chunks
 from django_outbox.management.arguments import (
     ActionCommand,
@@ -18,6 +19,7 @@ from django_outbox.management.arguments import (
     ProgressLine,
     outbox_errors_in_words,
 )
+from django_outbox.management.dead_deliveries import replay_warnings
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import Status
 from django_outbox.operations.messages.changes import REPLAY, Changed, Progress
@@ -36,6 +38,7 @@ from django_outbox.operations.messages.replay_to_consumer import (
     replayable_to,
     skipped_for,
 )
+from django_outbox.operations.messages.replayed_steps import overlap_among
 from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.task_names import consumer_of_task, is_call
@@ -110,6 +113,12 @@ class Command(ActionCommand):
         super().handle(*args, **options)
 
     def run(self, selection: Selection, progress: ProgressLine, options: dict[str, Any]) -> None:
+        if options["new_consumer"] == DURABLE_CONSUMER and options["force"]:
+            takes = self.takes(selection, options)
+            overlap = overlap_among(selection.search(takes))
+            options = options | {"covered": overlap.covered}
+            for line in (*replay_warnings(selection.search(takes)), *overlap.warnings()):
+                self.stdout.write(line)
         if replayable := replayable_to(options["new_consumer"], is_named=selection.names_ids):
             calls = selection.search(is_call(options["new_consumer"]), ~replayable)
             if number := sum(len(batch.matches) for batch in calls.batches()):
@@ -140,6 +149,8 @@ class Command(ActionCommand):
         if not name:
             return takes
         takes &= replayable_to(name, is_named=selection.names_ids)
+        if covered := options.get("covered"):
+            takes &= ~Q(database_for(outbox_alias()).has_pk_in(covered))
         return takes & Q(kind__in=kinds_for(name, options["queue"], force=options["force"]))
 
     def apply(self, search: Search, progress: Progress, options: dict[str, Any]) -> Changed:

@@ -232,3 +232,26 @@ def test_a_replay_does_not_count_a_call_that_still_waits(pay):
     for said in (run(*REPLAY, "--dry-run"), run(*REPLAY)):
         assert "unfinished" in said
         assert "Nothing to replay" in said
+
+
+@pytest.mark.parametrize("command", [("outbox_requeue", TASK), REPLAY])
+def test_a_named_call_that_is_interrupted_and_revoked_gets_both_warnings(dead, command):
+    Delivery.objects.update(last_cause="crashed")
+    dead.revoke()
+    said = run(*command, f"--correlation-id={dead.id}")
+    assert "you have named them" in said
+    assert "may already have had their effect" in said
+
+
+def test_a_restore_says_why_it_leaves_a_withdrawn_call(first):
+    first.revoke()
+    run(*DISCARD)
+    assert "cannot be restored" in run(*RESTORE, f"--correlation-id={first.id}")
+
+
+def test_the_page_of_a_call_shows_each_forced_replay(durable, dead, browse):
+    for reason in ("after the failure", "after the success"):
+        run(*REPLAY, f"--reason={reason}")
+        durable.later()
+    page = browse("view").get(f"{LIST}{OutboxMessage.objects.first().pk}/change/")
+    assert all(f"Forced replay: after the {it}" in page.text for it in ("failure", "success"))

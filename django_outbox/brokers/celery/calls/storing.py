@@ -402,12 +402,18 @@ class StoredCall:
         the texts that Celery has made for its logs.
         """
         __traceback_hide__ = True
-        if self.properties.get("content_type") != JSON_CONTENT_TYPE:
+        if (body := self.json_body()) is None:
             return {name: self.headers[f"{name}repr"] for name in ("args", "kwargs")}
-        method = self.headers.get("compression")
-        body = read_json((decompress(self.body, method) if method else self.body).decode())
         args, kwargs = (body["args"], body["kwargs"]) if isinstance(body, dict) else body[:2]
         return {"args": args, "kwargs": kwargs}
+
+    def json_body(self) -> Any:
+        """Return the decoded body, or None if its serializer is not JSON."""
+        __traceback_hide__ = True
+        if self.properties.get("content_type") != JSON_CONTENT_TYPE:
+            return None
+        method = self.headers.get("compression")
+        return read_json((decompress(self.body, method) if method else self.body).decode())
 
 
 def stored_call(message: Message) -> StoredCall:

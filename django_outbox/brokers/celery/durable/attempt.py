@@ -38,6 +38,7 @@ from django_outbox.brokers.celery.durable.settling import (
     may_pass,
     store_outcome,
 )
+from django_outbox.brokers.celery.durable.steps import REVOKED_STEPS, withdrawn_steps
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
@@ -198,10 +199,14 @@ class DurableAttempt(Attempt):
             self._runs_again,
             steps,
             outbox_in(self._database.alias),
+            set(message.payload.get(REVOKED_STEPS, ())),
         )
         work = Consuming(self.consumer.name, (message,))
         current_requests.set(self._requests)
         try:
+            if self.lease.delivery.requeues and (run.owed or fields.get("errbacks")):
+                with self.bookkeeping():
+                    run.revoked_steps |= withdrawn_steps(fields, self._database.alias)
             with (
                 consuming(work),
                 Timing(work),

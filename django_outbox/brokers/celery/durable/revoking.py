@@ -31,6 +31,8 @@ from django_outbox.brokers.celery.calls.writing import (
     can_write_beside,
     has_transaction,
 )
+from django_outbox.brokers.celery.durable.rows import CallRow
+from django_outbox.brokers.celery.durable.steps import calls_before
 from django_outbox.databases import Database, database_for, outbox_alias, set_to
 from django_outbox.databases.clock import as_utc, read_clock
 from django_outbox.databases.outboxes import Outbox
@@ -119,7 +121,9 @@ def _revoke(
     calls = messages.filter(kind=Kind.DURABLE_TASK, correlation_id__in=task_ids)
     # Pending and settled rows are in different indexes.
     parts = (calls.filter(status=Status.PENDING), calls.exclude(status=Status.PENDING))
-    ids = {each for part in parts for each in part.values_list("message_id", flat=True)}
+    columns = ("message_id", "correlation_id", f"payload__{REVOKED}")
+    rows = [each for part in parts for each in part.values_list(*columns)]
+    ids = {each[0] for each in rows}
     deliveries = Delivery.objects.using(database.alias)
     # The outbox comes first, so that a call which gets its delivery meanwhile is not missed.
     found = {
@@ -130,15 +134,47 @@ def _revoke(
             "message_id"
         ),
     }
-    for (message_id,) in sorted(found):
+    # The other ids may be those of steps that have no row yet, or that a replay will start again.
+    steps = set(task_ids) - {task_id for key, task_id, mark in rows if mark or (key,) in found}
+    earlier, is_complete = calls_before(steps, database.alias) if steps else ({}, True)
+    if not is_complete and steps.difference((each[1] for each in rows), *earlier.values()):
+        _report_step("too many calls are stored to search them all")
+    for message_id in sorted({*earlier, *(each for (each,) in found)}):
+        running = deliveries.filter(message_id=message_id).running()
         with block(database):
-            if revoke_call(database, message_id, revoked_at) and terminate:
-                running = deliveries.filter(message_id=message_id).running()
+            if message_id in earlier and _lock(database, message_id, revoked_at):
+                CallRow(database, message_id).revoke_steps(earlier[message_id])
+                if running.exists():
+                    _report_step("an earlier step is running")
+            if (
+                (message_id,) in found
+                and revoke_call(database, message_id, revoked_at)
+                and terminate
+            ):
                 store_for(database.alias).request_stop(running)
+
+
+def _report_step(reason: str) -> None:
+    logger.warning(
+        "The revoke of a step that is not stored yet may not survive a restart of the workers, because"
+        " %s. Revoke it again when the step before it has ended.",
+        reason,
+        extra={"event": "revoke_failed", "error": reason},
+    )
 
 
 def revoke_call(database: Database, message_id: UUID, revoked_at: datetime | None = None) -> bool:
     """Withdraw one call in the open transaction, and return whether the revoke applies to it."""
+    __traceback_hide__ = True
+    if message := _lock(database, message_id, revoked_at):
+        withdraw(database, message, REVOKED)
+    return message is not None
+
+
+def _lock(
+    database: Database, message_id: UUID, revoked_at: datetime | None
+) -> OutboxMessage | None:
+    """Lock and return a call, unless it is gone or has been requeued since the revoke."""
     __traceback_hide__ = True
     messages = OutboxMessage.objects.using(database.alias).filter(message_id=message_id)
     message = next(iter(messages.select_for_update()), None)
@@ -150,10 +186,7 @@ def revoke_call(database: Database, message_id: UUID, revoked_at: datetime | Non
     requeued_at = delivery.requeued_at if delivery else None
     if message and message.payload.get(REVOKE_LIFTED):
         requeued_at = requeued_at or message.requeued_at
-    if message is None or (revoked_at and requeued_at and as_utc(requeued_at) >= revoked_at):
-        return False
-    withdraw(database, message, REVOKED)
-    return True
+    return None if revoked_at and requeued_at and as_utc(requeued_at) >= revoked_at else message
 
 
 def _revoke_heard(

@@ -7,7 +7,7 @@ same order header, and the call has one story and at most one dead letter.
 from __future__ import annotations
 
 import base64
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 from uuid import UUID
 
@@ -16,6 +16,7 @@ from kombu.utils import json
 
 from django_outbox.brokers.celery.calls.storing import call_text, encrypted_call
 from django_outbox.brokers.celery.durable.run import NextCall
+from django_outbox.brokers.celery.durable.steps import REVOKED_STEPS
 from django_outbox.databases import Database
 from django_outbox.encryption.jwe import is_wrapper
 from django_outbox.models import OutboxMessage
@@ -44,7 +45,13 @@ class CallRow:
         text = retry.call.text
         is_encrypted = is_wrapper(retry.new.payload["call"])
         call = encrypted_call(text, self._topic, self._id) if is_encrypted else text
-        self._save({**retry.new.payload, "call": call, RETRIED_AT: attempts})
+        # A further step may have been revoked during the run.
+        fields = {name: it for name, it in retry.new.payload.items() if name != REVOKED_STEPS}
+        self._save({**fields, "call": call, RETRIED_AT: attempts})
+
+    def revoke_steps(self, task_ids: Collection[str]) -> None:
+        """Store that these later steps are revoked."""
+        self._save({REVOKED_STEPS: sorted({*self.payload.get(REVOKED_STEPS, ()), *task_ids})})
 
     def reset_retries(self) -> None:
         """Make the task see no earlier retries, because the call has been requeued."""

@@ -55,6 +55,8 @@ class Run:
     """The tasks of the next steps that an earlier run has started, and that this one has yet to skip."""
     outbox: Outbox
     """Where the held calls will be stored."""
+    revoked_steps: set[str] = field(default_factory=set)
+    """The ids of the later steps that the application has withdrawn."""
     has_begun: bool = False
     has_returned: bool = False
     returned: Any = field(default=None, repr=False)

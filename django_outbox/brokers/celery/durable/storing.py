@@ -22,7 +22,7 @@ from django_outbox.brokers.celery.calls.writing import (
     has_transaction,
     write_call,
 )
-from django_outbox.brokers.celery.durable import refusals, transactions
+from django_outbox.brokers.celery.durable import refusals, steps, transactions
 from django_outbox.brokers.celery.durable.beat import ending_beat_without_keys
 from django_outbox.brokers.celery.durable.envelopes import outbox_in
 from django_outbox.brokers.celery.durable.matching import is_durable, is_selected
@@ -168,10 +168,12 @@ def _row_of(outgoing: Outgoing, call: Captured, *, is_sequel: bool) -> NewCall |
     priority = urgency_of(call, outgoing.producer.connection)
     fields = {"task": call.task, "queue_name": queue, "priority": priority}
     fields[OFFERED] = is_offered_at_once(outgoing.app, call, has_key=KEY_OPTION in outgoing.options)
+    revoked = run.revoked_steps if (run := current_run.get()) else ()
+    fields |= steps.fields_for(call.task, str(call.details["id"]), outgoing.message.body, revoked)
     keyed, is_encrypted = outgoing.options.get(KEY_OPTION), settings.celery.seal or has_keyring()
     new = new_call(call, Kind.DURABLE_TASK, fields, keyed, is_encrypted=is_encrypted)
     if call.size > settings.max_call_bytes and not is_sequel:
-        is_in_stored_call = current_run.get() is not None
+        is_in_stored_call = run is not None
         if not refusals.may_be_sequel(outgoing.app, is_in_stored_call=is_in_stored_call):
             raise MessageTooLarge(new.row.topic, call.size, settings.max_call_bytes)
     return new if refusals.fits_database(new) else Bypass.TOO_LARGE
