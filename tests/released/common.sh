@@ -40,7 +40,8 @@ create_database() {
       on_postgresql -c "DROP DATABASE IF EXISTS $database" -c "CREATE DATABASE $database"
       ;;
     mariadb)
-      export DATABASE_URL=mysql://root@127.0.0.1/$database
+      # With TLS, PyMySQL reads all of the system's certificates for each connection.
+      export DATABASE_URL=mysql://root@127.0.0.1/$database?ssl_disabled=1
       on_mariadb -e "DROP DATABASE IF EXISTS $database; CREATE DATABASE $database CHARACTER SET utf8mb4"
       ;;
     *) echo "$1 is not sqlite3, postgresql or mariadb." >&2 && false ;;
