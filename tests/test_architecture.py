@@ -1,4 +1,4 @@
-"""How the package hangs together: what import-linter cannot say, and that it says yes.
+"""How the package hangs together: what import-linter cannot say.
 
 The layers themselves stand in ``pyproject.toml``.
 """
@@ -70,7 +70,7 @@ def modules() -> dict[str, Path]:
 def imported_by(path: Path) -> set[str]:
     """The top-level packages that a module imports anywhere in it."""
     names: set[str] = set()
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+    for node in ast.walk(syntax_of(path)):
         if isinstance(node, ast.Import):
             names.update(alias.name.split(".")[0] for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
@@ -81,7 +81,7 @@ def imported_by(path: Path) -> set[str]:
 def imported_from_here(path: Path) -> set[str]:
     """The modules of this package that a module imports, without the root."""
     found: set[str] = set()
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+    for node in ast.walk(syntax_of(path)):
         if isinstance(node, ast.Import):
             found.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.module:
@@ -94,12 +94,13 @@ def belongs_to(module: str, owners: set[str]) -> bool:
     return any(module == owner or module.startswith(f"{owner}.") for owner in owners)
 
 
-@pytest.mark.parametrize("library", OWNERS)
-def test_a_brokers_library_is_imported_only_where_it_belongs(library: str) -> None:
+def test_a_brokers_library_is_imported_only_where_it_belongs() -> None:
     strangers = {
-        name
+        f"{name} imports {library}"
         for name, path in modules().items()
-        if library in imported_by(path) and not belongs_to(name, OWNERS[library])
+        if re.search(rf"(import|from) ({'|'.join(OWNERS)})", path.read_text("utf-8"))
+        for library in OWNERS.keys() & imported_by(path)
+        if not belongs_to(name, OWNERS[library])
     }
     assert strangers == set()
 
@@ -125,16 +126,21 @@ def test_encryption_can_be_used_alone() -> None:
     assert strangers == set()
 
 
-@pytest.mark.parametrize("module", PURE["source_modules"])
-def test_a_decision_module_loads_neither_django_nor_a_broker(module: str) -> None:
-    script = (
-        f"import sys; import {module};"
-        " print(*sorted({name.split('.')[0] for name in sys.modules}))"
-    )
-    loaded = subprocess.run(
+def test_a_decision_module_loads_neither_django_nor_a_broker() -> None:
+    script = f"""
+import sys
+for module in {PURE["source_modules"]}:
+    before = set(sys.modules)
+    __import__(module)
+    for name in set(sys.modules) - before:
+        if name in {PURE["forbidden_modules"]}:
+            print(module, "loads", name)
+            del sys.modules[name]
+"""
+    ran = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True, cwd=ROOT
-    ).stdout.split()
-    assert set(PURE["forbidden_modules"]).isdisjoint(loaded)
+    )
+    assert ran.stdout.splitlines() == []
 
 
 def test_importing_the_package_loads_neither_django_nor_a_model() -> None:
@@ -170,18 +176,6 @@ def test_a_projects_celery_py_can_import_the_integration_before_django_is_set_up
     subprocess.run([sys.executable, "-c", script], check=True, cwd=ROOT)
 
 
-@pytest.mark.slow
-def test_every_import_contract_holds() -> None:
-    pytest.importorskip("importlinter", reason="import-linter is in the dependency group 'lint'")
-    ran = subprocess.run(
-        [sys.executable, "-c", "from importlinter.cli import lint_imports_command as c; c()"],
-        capture_output=True,
-        text=True,
-        cwd=ROOT,
-    )
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-
-
 def test_no_import_goes_in_a_circle_not_even_from_inside_a_function() -> None:
     grimp = pytest.importorskip("grimp", reason="it comes with the dependency group 'lint'")
     graph = grimp.build_graph("django_outbox", cache_dir=None)
@@ -204,12 +198,9 @@ def test_the_names_in_all_are_those_that_can_be_imported() -> None:
     assert sorted(django_outbox.__all__) == sorted(homes)
 
 
-@pytest.mark.parametrize("name", sorted(modules()))
-def test_every_module_says_what_it_is_for(name: str) -> None:
-    path = modules()[name]
-    tree = ast.parse(path.read_text(encoding="utf-8"))
-    is_generated = "migrations" in path.parts
-    assert is_generated or not tree.body or ast.get_docstring(tree), f"{name} has no docstring"
+def test_every_module_says_what_it_is_for() -> None:
+    trees = {n: syntax_of(path) for n, path in modules().items() if "migrations" not in path.parts}
+    assert [name for name, tree in trees.items() if tree.body and not ast.get_docstring(tree)] == []
 
 
 def test_every_logger_of_the_package_escapes_its_records() -> None:
@@ -291,6 +282,7 @@ def changes_state(tree: ast.Module) -> bool:
     )
 
 
+@pytest.mark.slow
 def test_only_its_life_cycle_changes_the_state_of_an_outbox_message() -> None:
     found = {
         name

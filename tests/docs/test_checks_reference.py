@@ -6,8 +6,6 @@ import re
 from collections import Counter
 from pathlib import Path
 
-import pytest
-
 ROOT = Path(__file__).parents[2]
 ID = re.compile(r"django_outbox\.[EWI]\d{3}")
 
@@ -23,16 +21,14 @@ def test_there_are_checks():
     assert len(IN_CODE) > 15
 
 
-@pytest.mark.parametrize("check_id", sorted(IN_CODE))
-def test_an_id_belongs_to_one_message(check_id):
-    assert ID.fullmatch(check_id)
-    assert IN_CODE[check_id] == 1
+def test_an_id_belongs_to_one_message():
+    assert [each for each, count in IN_CODE.items() if count > 1 or not ID.fullmatch(each)] == []
 
 
-@pytest.mark.parametrize("check_id", sorted(IN_CODE))
-def test_a_check_has_a_test(check_id):
-    tests = (ROOT / "tests/integration/checks").glob("test_*.py")
-    assert any(check_id in test.read_text() for test in tests)
+def test_a_check_has_a_test():
+    files = (ROOT / "tests/integration/checks").glob("test_*.py")
+    tests = "".join(each.read_text() for each in files)
+    assert [each for each in IN_CODE if each not in tests] == []
 
 
 def test_the_reference_lists_every_check_and_no_other():

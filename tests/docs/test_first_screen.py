@@ -3,8 +3,9 @@
 import re
 from pathlib import Path
 
-import pytest
 from django.utils.text import slugify
+
+from tests.support.offenders import check_each
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text("utf-8")
@@ -46,18 +47,22 @@ def test_every_section_that_the_readme_links_to_exists():
     assert all(lines_from(page, anchor) for page, anchor in LINKS.values())
 
 
-@pytest.mark.parametrize("words", RECIPES)
-def test_a_recipe_is_one_link_away_and_on_the_first_screen(words):
-    page, anchor = LINKS[words.lower()]
-    screen = "\n".join(lines_from(page, anchor)[:SCREEN])
-    code = "".join(screen.split("```")[1::2])
-    assert [each for each in RECIPES[words] if each not in code] == []
+def test_a_recipe_is_one_link_away_and_on_the_first_screen():
+    def check(words):
+        page, anchor = LINKS[words.lower()]
+        screen = "\n".join(lines_from(page, anchor)[:SCREEN])
+        code = "".join(screen.split("```")[1::2])
+        assert [each for each in RECIPES[words] if each not in code] == []
+
+    check_each(check, RECIPES)
 
 
-@pytest.mark.parametrize("page", sorted({page for page, _ in LINKS.values()}))
-def test_a_linked_page_has_no_block_that_only_sphinx_can_fill(page):
-    directives = re.findall(r"^```\{([\w-]+)\}", (ROOT / page).read_text("utf-8"), re.MULTILINE)
-    assert set(directives) <= {"code-block", "toctree"}
+def test_a_linked_page_has_no_block_that_only_sphinx_can_fill():
+    def check(page):
+        directives = re.findall(r"^```\{([\w-]+)\}", (ROOT / page).read_text("utf-8"), re.MULTILINE)
+        assert set(directives) <= {"code-block", "toctree"}
+
+    check_each(check, sorted({page for page, _ in LINKS.values()}))
 
 
 def test_the_deployment_guide_links_to_every_file():

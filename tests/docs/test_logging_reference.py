@@ -36,8 +36,11 @@ METHODS = {"debug", "info", "warning", "error", "exception", "critical", "log"}
 def calls() -> Iterator[tuple[str, ast.Call]]:
     """Every call of a logger in the package."""
     for path in sorted((ROOT / "django_outbox").rglob("*.py")):
+        source = path.read_text(encoding="utf-8")
+        if "logger" not in source:
+            continue
         assigned: dict[str, ast.expr] = {}
-        for node in in_order(ast.parse(path.read_text(encoding="utf-8"))):
+        for node in in_order(ast.parse(source)):
             match node:
                 case ast.Assign(targets=[ast.Name(id=name)], value=value):
                     assigned[name] = value

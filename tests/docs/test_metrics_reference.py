@@ -19,6 +19,7 @@ from prometheus_client.metrics import MetricWrapperBase
 
 from django_outbox.conf import OutboxSettings
 from django_outbox.contrib.prometheus import OutboxCollector, ProcessMetrics
+from tests.support.offenders import check_each
 from tests.support.services import do_without
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -72,24 +73,27 @@ def test_the_reference_lists_every_metric_with_its_type_and_labels() -> None:
     assert listed == IN_CODE
 
 
-@pytest.mark.parametrize(("where", "query"), QUERIES, ids=[where for where, _ in QUERIES])
-def test_a_query_names_only_metrics_and_labels_that_exist(where: str, query: str) -> None:
-    named = METRIC.findall(query)
-    assert named
-    known: set[str] = {"le", "job", "database"}  # Several outboxes add the last one.
-    for name, selectors in named:
-        base = re.sub(r"_(bucket|count|sum)$", "", name)
-        kind, labels = IN_CODE.get(name) or IN_CODE[base]
-        assert name == base or kind == "histogram"
-        assert set(re.findall(r"(\w+)\s*=", selectors)) <= {*labels, "job"}
-        known |= labels
-    for grouped in re.findall(r"\b(?:by|on)\s*\(([^)]*)\)", query):
-        assert {each.strip() for each in grouped.split(",")} <= known
+def test_a_query_names_only_metrics_and_labels_that_exist():
+    def check(item):
+        _where, query = item
+        named = METRIC.findall(query)
+        assert named
+        known: set[str] = {"le", "job", "database"}  # Several outboxes add the last one.
+        for name, selectors in named:
+            base = re.sub(r"_(bucket|count|sum)$", "", name)
+            kind, labels = IN_CODE.get(name) or IN_CODE[base]
+            assert name == base or kind == "histogram"
+            assert set(re.findall(r"(\w+)\s*=", selectors)) <= {*labels, "job"}
+            known |= labels
+        for grouped in re.findall(r"\b(?:by|on)\s*\(([^)]*)\)", query):
+            assert {each.strip() for each in grouped.split(",")} <= known
+
+    check_each(check, QUERIES)
 
 
-@pytest.mark.parametrize("metric", sorted(IN_CODE.keys() - {"django_outbox_breaker_open"}))
-def test_the_dashboard_or_an_alert_shows_every_metric(metric: str) -> None:
-    assert any(metric in query for _, query in QUERIES)
+def test_the_dashboard_or_an_alert_shows_every_metric() -> None:
+    hidden = {metric for metric in IN_CODE if not any(metric in query for _, query in QUERIES)}
+    assert hidden <= {"django_outbox_breaker_open"}
 
 
 def test_states_that_are_asked_for_exist(database: Any) -> None:

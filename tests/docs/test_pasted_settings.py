@@ -5,6 +5,7 @@ import re
 import pytest
 
 from django_outbox.conf import outbox_settings, settings_problems
+from tests.support.offenders import check_each
 from tests.support.pages import DOCS, set_up, set_up_keys
 
 BLOCK = re.compile(r"^```(?:\{code-block\} )?python\n(?::caption:.*?\n\n)?(.*?)^```", re.M | re.S)
@@ -62,17 +63,21 @@ def test_only_the_set_up_assigns_the_settings_and_the_readme_repeats_it():
     assert repeated == [set_up(celery=True), set_up_keys()]
 
 
-@pytest.mark.parametrize("page", PAGES)
-def test_a_page_only_adds_to_the_readme_and_to_any_other_page(page, paste):
-    for earlier in PAGES.keys() - {page}:
-        assert undone(paste(earlier), paste(earlier, page)) == REPLACED.get(page, []), earlier
+def test_a_page_only_adds_to_the_readme_and_to_any_other_page(paste):
+    def check(page):
+        for earlier in PAGES.keys() - {page}:
+            assert undone(paste(earlier), paste(earlier, page)) == REPLACED.get(page, []), earlier
+
+    check_each(check, PAGES)
 
 
-@pytest.mark.parametrize("page", sorted(PAGES.keys() - {"several-databases"}))
-def test_the_settings_are_valid_and_the_readme_still_gets_its_event(page, paste, settings):
-    pages = ["kafka", page] if page == "debezium" else [page]
-    settings.OUTBOX = paste(*pages)["OUTBOX"]
-    assert settings_problems() == []
-    [alias] = outbox_settings().routes.route_for("invoice.issued").publishers
-    tasks = settings.OUTBOX["PUBLISHERS"][alias].get("TASKS")
-    assert alias == "default" or tasks == {"invoice.*": "ledger.book_invoice"}
+def test_the_settings_are_valid_and_the_readme_still_gets_its_event(paste, settings):
+    def check(page):
+        pages = ["kafka", page] if page == "debezium" else [page]
+        settings.OUTBOX = paste(*pages)["OUTBOX"]
+        assert settings_problems() == []
+        [alias] = outbox_settings().routes.route_for("invoice.issued").publishers
+        tasks = settings.OUTBOX["PUBLISHERS"][alias].get("TASKS")
+        assert alias == "default" or tasks == {"invoice.*": "ledger.book_invoice"}
+
+    check_each(check, sorted(PAGES.keys() - {"several-databases"}))

@@ -7,8 +7,9 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
 from django.core.management import get_commands, load_command_class
+
+from tests.support.offenders import check_each
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
@@ -30,12 +31,15 @@ def shown_commands() -> Iterator[tuple[str, str]]:
 COMMANDS = sorted(set(shown_commands()))
 
 
-@pytest.mark.parametrize(("page", "line"), COMMANDS)
-def test_every_command_shown_exists_and_takes_the_options_shown(page: str, line: str) -> None:
-    name, *arguments = shlex.split(line.replace("…", ""))
-    command = load_command_class(get_commands()[name], name)
-    # Placeholders are words in capitals; options that take a choice or a number are given for real.
-    command.create_parser("manage.py", name).parse_args(arguments)
+def test_every_command_shown_exists_and_takes_the_options_shown():
+    def check(item):
+        _page, line = item
+        name, *arguments = shlex.split(line.replace("…", ""))
+        command = load_command_class(get_commands()[name], name)
+        # Placeholders are words in capitals; options that take a choice or a number are given for real.
+        command.create_parser("manage.py", name).parse_args(arguments)
+
+    check_each(check, COMMANDS)
 
 
 def test_the_files_that_the_readme_links_to_exist() -> None:

@@ -8,9 +8,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from django_outbox.conf import outbox_settings, settings_problems
+from tests.support.offenders import check_each
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "settings.md"
 ROW = re.compile(r"^\| `([A-Z_]+)` \| [^|]+ \| `([^|]+)` \| [^|]+ \|$", re.MULTILINE)
@@ -31,14 +30,16 @@ def test_every_key_stands_in_the_reference_and_no_other(settings: Any) -> None:
     assert set(DEFAULTS) == known
 
 
-@pytest.mark.parametrize("key", sorted(DEFAULTS.keys() - DERIVED))
-def test_the_default_in_the_reference_is_the_default(key: str, settings: Any) -> None:
-    settings.OUTBOX = {}
-    untouched = outbox_settings()
-    settings.OUTBOX = {key: literal(DEFAULTS[key])}
-    if key == "MAX_MESSAGE_BYTES":  # Only if it is set does it apply to durable calls.
-        untouched = replace(untouched, max_call_bytes=untouched.max_message_bytes)
-    assert outbox_settings() == untouched
+def test_the_default_in_the_reference_is_the_default(settings):
+    def check(key):
+        settings.OUTBOX = {}
+        untouched = outbox_settings()
+        settings.OUTBOX = {key: literal(DEFAULTS[key])}
+        if key == "MAX_MESSAGE_BYTES":  # Only if it is set does it apply to durable calls.
+            untouched = replace(untouched, max_call_bytes=untouched.max_message_bytes)
+        assert outbox_settings() == untouched
+
+    check_each(check, sorted(DEFAULTS.keys() - DERIVED))
 
 
 def test_the_first_part_of_the_url_configuration_is_the_default_source(settings: Any) -> None:

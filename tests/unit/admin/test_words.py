@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from django_outbox.causes import Cause
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.monitoring.stats import Count
@@ -16,9 +14,8 @@ def test_more_than_are_counted_are_10_000_and_more() -> None:
     assert str(Count(4_512)) == outbox_count(Count(4_512)) == "4,512"
 
 
-@pytest.mark.parametrize("cause", Cause)
-def test_every_cause_has_advice(cause: Cause) -> None:
-    assert advice_for(cause)
+def test_every_cause_has_advice() -> None:
+    assert [cause for cause in Cause if not advice_for(cause)] == []
 
 
 def test_a_failure_without_a_known_cause_gets_no_advice() -> None:
