@@ -54,12 +54,17 @@ def wait_until(
     every: float | None = None,
     patience: float = PATIENCE,
 ) -> None:
-    """Ask every so many seconds until the condition holds. By default, the interval grows from 10 to 50 ms."""
-    began = time.monotonic()
+    """Ask every so many seconds until the condition holds. By default, the interval grows from 10 to 50 ms.
+
+    A costly condition is asked less often, because it takes the processor from the work that it waits for.
+    """
+    began, used = time.monotonic(), time.thread_time()
     while not condition():
-        waited = time.monotonic() - began
+        waited, cost = time.monotonic() - began, time.thread_time() - used
         assert waited < patience, f"waited in vain until {what}"
-        time.sleep(min(0.01 + waited / 50, 0.05) if every is None else every)
+        interval = min(0.01 + waited / 50, 0.05) if every is None else every
+        time.sleep(max(interval, min(10 * cost, waited / 10, 0.5)))
+        used = time.thread_time()
 
 
 def wait_for(event: threading.Event, what: str) -> None:
