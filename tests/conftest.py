@@ -28,6 +28,7 @@ from django_outbox.publishers import locmem
 from tests.support import services
 from tests.support.aliases import point_default_at
 from tests.support.children import python_path
+from tests.support.levels import QUICK, THOROUGH_FOLDERS, has_no_quick_test, mark_levels
 from tests.support.mongodb import mongodb
 from tests.support.rabbitmq import rabbitmq, rabbitmq_node, rabbitmq_publisher, rabbitmq_vhost
 from tests.support.redis_server import redis_server
@@ -46,53 +47,6 @@ __all__ = [
 _URLS = {"postgresql": services.POSTGRESQL_URL, "mysql": services.MYSQL_URL}
 _NAMES = {"postgresql": "PostgreSQL", "mysql": "MariaDB"}
 
-#: Whole processes that are started and killed, browsers, and projects that are built from nothing.
-_THOROUGH = {"acceptance", "browser", "deploy", "faults"}
-#: These tests get the marker ``compatibility``, because they examine other libraries themselves.
-_COMPATIBILITY = (
-    "test_autodiscovery.py",
-    "test_start_up.py",
-    "test_surface.py",
-    "unit/test_",
-    "docs/test_patches_reference.py",
-    "integration/consumers/test_guard.py",
-    "integration/django_tasks/test_backport.py",
-)
-#: These get it unless they are slow. They test the parts that extend Django, Celery or another library.
-_COMPATIBILITY_IF_QUICK = (
-    "unit/",
-    "contract/test_database_claim.py",
-    "contract/test_database_inbox.py",
-    "contract/test_database_insert.py",
-    "integration/admin/test_bulk.py",
-    "integration/admin/test_message",
-    "integration/checks/",
-    "integration/consumers/test_celery",
-    "integration/contrib/",
-    "integration/databases/test_connections.py",
-    "integration/databases/test_failover.py",
-    "integration/databases/test_migration",
-    "integration/django_tasks/",
-    "integration/encryption/test_admin.py",
-    "integration/encryption/test_blind_index.py",
-    "integration/encryption/test_comparisons.py",
-    "integration/encryption/test_exception_pages.py",
-    "integration/encryption/test_fields.py",
-    "integration/encryption/test_kms.py",
-    "integration/encryption/test_migration",
-    "integration/encryption/test_ordering.py",
-    "integration/encryption/test_uniqueness.py",
-    "integration/erasure/test_fields.py",
-    "integration/erasure/test_model_shapes.py",
-    "integration/mail/",
-    "integration/outgoing_webhooks/test_http.py",
-    "integration/producer/",
-    "integration/publishers/",
-    "integration/testing/",
-    "integration/transports/test_conformance_kafka.py",
-    "integration/transports/test_conformance_rabbitmq.py",
-    "integration/wakeups/",
-)
 _NEXT_TEST_EMPTIES = pytest.StashKey[bool]()
 
 # How long an example takes says more about the machine than about the code.
@@ -135,34 +89,15 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Keep each process of the quick suite from compiling and importing tests that it would deselect."""
+    is_quick_suite = config.option.markexpr == QUICK and not config.option.file_or_dir
+    return (is_quick_suite and has_no_quick_test(collection_path)) or None
+
+
 @pytest.hookimpl(tryfirst=True)  # before -m chooses
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark what a change seldom breaks without breaking something quicker too.
-
-    ``tests/contract`` asks every database what each has to do; elsewhere one is enough to begin with.
-    """
-    root = f"{Path(__file__).parent.as_posix()}/"
-    for item in items:
-        path = item.path.as_posix().removeprefix(root)
-        folder = path.partition("/")[0]
-        alias = getattr(item, "callspec", None) and item.callspec.params.get("database")
-        is_elsewhere = alias not in {None, settings.TEST_DEFAULT_DATABASE} and folder != "contract"
-        starts_a_broker = "rabbitmq_node" in getattr(item, "fixturenames", ())
-        if folder in _THOROUGH or is_elsewhere or starts_a_broker:
-            item.add_marker("thorough")
-        if folder == "contract" and alias in {"mysql", "mongodb"} - {
-            settings.TEST_DEFAULT_DATABASE
-        }:
-            item.add_marker("slow")
-        # Each version of Django has its own version of the MongoDB backend.
-        if path.startswith(_COMPATIBILITY) or "_compat" in path or alias == "mongodb":
-            item.add_marker("compatibility")
-        if path.startswith(_COMPATIBILITY_IF_QUICK) and not item.get_closest_marker("slow"):
-            item.add_marker("compatibility")
-        is_slow_here = any(alias in mark.args for mark in item.iter_markers("deep_on"))
-        # .ci/run has a step for Debezium's tests, which installs it.
-        if folder == "debezium" or is_slow_here:
-            item.add_marker("deep")
+    mark_levels(items, settings.TEST_DEFAULT_DATABASE)
     _spread_waiting_tests(items)
 
 
@@ -171,7 +106,7 @@ def _spread_waiting_tests(items: list[pytest.Item]) -> None:
 
     They would otherwise all be left for the end of a run, and the processors would be partly idle.
     """
-    waits = [item.path.parent.name in {*_THOROUGH, "docs"} for item in items]
+    waits = [item.path.parent.name in {*THOROUGH_FOLDERS, "docs"} for item in items]
     totals, seen = Counter(waits), Counter[bool]()
     places: dict[Path, float] = {}
     for item, kind in zip(items, waits, strict=True):

@@ -12,7 +12,6 @@ from tests.support.children import python_path
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.compatibility,
     pytest.mark.skipif(sys.platform != "linux", reason="only Linux can adopt a process"),
 ]
 

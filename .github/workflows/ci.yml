@@ -4,12 +4,6 @@ on:
   push:
     branches: [main]
   pull_request:
-  workflow_call:
-    inputs:
-      full:
-        description: Test the full matrix of versions
-        type: boolean
-        default: false
 
 permissions:
   contents: read
@@ -24,13 +18,10 @@ jobs:
       fail-fast: false
       matrix:
         steps:
-          - style imports migrations types package newcomer
+          - style imports migrations types package canaries
+          - newcomer
+          - released
           - docs tests
-          - oldest mysqlclient
-          - matrix debezium
-          - released celery56
-          - newest
     uses: ./.github/workflows/steps.yml
     with:
       steps: ${{ matrix.steps }}
-      full: ${{ inputs.full || false }}

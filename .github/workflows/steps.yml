@@ -5,11 +5,11 @@ on:
   workflow_call:
     inputs:
       steps:
-        description: Steps of .ci/run, separated by spaces
+        description: Steps or parts of .ci/run, separated by spaces
         type: string
         required: true
       full:
-        description: Test the full matrix of versions
+        description: Pass --full
         type: boolean
         default: false
 
@@ -20,10 +20,10 @@ jobs:
   run:
     runs-on: ubuntu-latest
     timeout-minutes: 90
-    # .ci/run installs its programs and starts its servers on Debian, as root. The step newest also mounts /proc.
+    # .ci/run installs its programs and starts its servers on Debian, as root. The script .ci/newest also mounts /proc.
     container:
       image: debian:bookworm-slim
-      options: --init --shm-size=1g ${{ contains(inputs.steps, 'newest') && '--privileged' || '' }}
+      options: --init --shm-size=1g ${{ (inputs.steps == 'sql' || inputs.steps == 'brokers') && '--privileged' || '' }}
     env:
       UV_CACHE_DIR: /var/cache/uv
       UV_LINK_MODE: copy

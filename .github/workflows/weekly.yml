@@ -10,9 +10,7 @@ permissions:
 
 jobs:
   full:
-    uses: ./.github/workflows/ci.yml
-    with:
-      full: true
+    uses: ./.github/workflows/full.yml
 
   # A failure here warns of a coming release of Django, Celery or another library. It does not block our releases.
   prereleases:

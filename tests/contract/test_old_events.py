@@ -33,6 +33,8 @@ from tests.support.databases import on_every_database, on_every_database_and_mon
 from tests.support.deliveries import SETTINGS, book, booked, consume, send
 from tests.support.stored import stored
 
+pytestmark = pytest.mark.slow
+
 LONG = timedelta(days=20)
 
 

@@ -10,7 +10,7 @@ from tests.support import services
 from tests.support.pages import DOCS
 from tests.support.small_project import SETTINGS, small_project
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.canary, pytest.mark.slow]
 
 PAGE = (DOCS / "reference/patches.md").read_text("utf-8")
 LISTED = {

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 
-import pytest
-
 from django_outbox.models import ProcessedMessage
 from tests.support.celery_messages import call_of, send
 from tests.support.dead_letters import QUICKLY_INTO_TABLE, dead
@@ -16,7 +14,6 @@ from tests.support.workers import workers
 from tests.testapp.models import LedgerEntry
 
 __all__ = ["workers"]
-pytestmark = pytest.mark.compatibility
 
 
 def event(where, failures=0):

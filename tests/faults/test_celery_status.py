@@ -16,7 +16,6 @@ from tests.support.threads import wait_until
 from tests.support.workers import QUICKLY, workers
 
 __all__ = ["workers"]
-pytestmark = pytest.mark.compatibility
 
 
 @pytest.fixture

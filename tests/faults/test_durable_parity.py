@@ -268,9 +268,7 @@ SCENARIOS = {
 }
 
 
-@pytest.mark.parametrize(
-    "pool", [pytest.param("prefork", marks=pytest.mark.compatibility), "threads", "gevent"]
-)
+@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
 def test_celery_reports_the_same_about_each_call(open_site, pool):
     def observe(site):
         with monitor(site.app) as events:

@@ -24,6 +24,8 @@ from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.calls.storing import encoded
 from tests.support.celery_versions import changed
 
+pytestmark = pytest.mark.canary
+
 
 @pytest.fixture
 def app():

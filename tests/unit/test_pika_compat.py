@@ -4,12 +4,15 @@ import inspect
 import socket
 
 import pika
+import pytest
 from pika import frame, spec
 from pika.adapters.select_connection import IOLoop
 from pika.adapters.utils import connection_workflow as workflow
 from pika.adapters.utils.selector_ioloop_adapter import SelectorIOServicesAdapter
 
 from django_outbox.brokers.rabbitmq import compat
+
+pytestmark = pytest.mark.canary
 
 
 def changed(what):

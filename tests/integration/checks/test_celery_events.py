@@ -10,7 +10,7 @@ from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.contrib.celery import add_consumer_queue
 
-pytestmark = [pytest.mark.slow, pytest.mark.compatibility]
+pytestmark = pytest.mark.slow
 
 RABBITMQ, REDIS = "amqp://127.0.0.1:1//", "redis://127.0.0.1:1/0"
 BACKEND = "django_outbox.publishers.celery.CeleryPublisher"

@@ -99,7 +99,6 @@ def test_a_pattern_that_celery_would_read_differently_is_reported(durable, key):
     assert reported("django_outbox.W320") == []
 
 
-@pytest.mark.compatibility
 @pytest.mark.parametrize(
     "options", [{}, {"atomic": True}, {"autoretry_for": [OSError]}, {"pydantic": True}], ids=str
 )

@@ -36,7 +36,7 @@ WITH_CELERY = f"{SETTINGS}OUTBOX = {{'CELERY': {{'APP': 'tasks_app:app'}}}}"
 
 
 @pytest.mark.slow
-@pytest.mark.compatibility
+@pytest.mark.canary
 def test_the_installed_libraries_have_every_name():
     assert missing.check_features(FEATURES) == []
     for owner in {owner for each in FEATURES for owner in each.names}:

@@ -372,6 +372,7 @@ def test_that_a_call_took_effect_is_known_where_its_outcome_cannot_be_stored(dat
     assert once_outside(message, lambda key: 1, look_up=lambda key: Found(7)) == 7
 
 
+@pytest.mark.deep_on("postgresql", "sqlite")  # So CI runs it on MariaDB.
 def test_that_a_call_took_effect_is_known_where_its_outcome_is_too_large(database):
     """MariaDB ends the connection over a statement that is larger than it allows."""
     if connection.vendor != "mysql":

@@ -10,6 +10,8 @@ from rest_framework.views import APIView
 
 from django_outbox.idempotency import compat
 
+pytestmark = pytest.mark.canary
+
 
 def changed(what):
     return f"{what} has changed: adapt django_outbox/idempotency/compat.py"

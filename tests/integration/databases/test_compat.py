@@ -22,6 +22,8 @@ from tests.support.databases import (
     on_sqlite,
 )
 
+pytestmark = pytest.mark.canary
+
 
 def changed(what, part="databases"):
     return f"{what} has changed: adapt django_outbox/{part}/compat.py"

@@ -501,6 +501,7 @@ def test_a_failover_between_creating_deliveries_and_settling_loses_nothing(datab
 
 
 @on_postgresql_and_mysql
+@pytest.mark.canary
 def test_the_watchdog_sees_every_call_that_waits_for_the_server(database, monkeypatch):
     """A canary for the private methods that ``compat.wrap_round_trips`` wraps."""
     seen, waiting = [], watchdog._Watch._waiting

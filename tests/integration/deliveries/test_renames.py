@@ -30,7 +30,7 @@ from tests.support.pages import section
 from tests.support.status import ago, process, running
 from tests.support.tenants import tenant
 
-pytestmark = pytest.mark.usefixtures("transport")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("transport")]
 PAGE = "howto/rename-a-consumer.md"
 OLD, NEW = "shop.tasks.points", "loyalty.points"
 

@@ -9,6 +9,8 @@ import pytest
 
 from tests.support.pypi import pypi_packages
 
+pytestmark = pytest.mark.canary
+
 LTS = "django==5.2.20"
 needs_django_6 = pytest.mark.skipif(django.VERSION < (6, 0), reason="this Django has no tasks")
 

@@ -30,7 +30,7 @@ from tests.support.tasks import IMMEDIATE, task
 from . import tasks
 from .tasks import FAILED, READY, SUCCESSFUL
 
-pytestmark = [pytest.mark.slow, pytest.mark.compatibility, pytest.mark.usefixtures("project")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project")]
 HOUR, EXPIRED = timedelta(hours=1), (FAILED, 0)
 
 

@@ -28,6 +28,8 @@ from tests.support.tasks import task
 
 from .conftest import LOCAL
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["browse"]
 
 SECRET = "Zyxwvut"

@@ -34,7 +34,7 @@ from . import tasks
 from .conftest import LOCAL
 from .tasks import Refused
 
-pytestmark = [pytest.mark.slow, pytest.mark.compatibility]
+pytestmark = pytest.mark.slow
 
 SECRET = "a secret for the locks of these tests"
 begun, released, failing = threading.Event(), threading.Event(), set()

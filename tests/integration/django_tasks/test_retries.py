@@ -27,7 +27,7 @@ from .tasks import FAILED, READY
 
 __all__ = ["plant"]
 
-pytestmark = pytest.mark.usefixtures("project")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project")]
 
 ERRORS = {
     "OSError": OSError,
@@ -132,7 +132,6 @@ def test_a_consumer_is_retried_only_after_the_exceptions_that_it_names(run, batc
     assert set(ERRORS) - waiting == {"PermissionError", "ValueError"}
 
 
-@pytest.mark.slow
 def test_the_options_apply_on_rabbitmq(plant, settings):
     settings.OUTBOX = {**plant.outbox, "CONSUMERS": TWO}
     results = [picky.enqueue("ValueError"), later.enqueue(0)]

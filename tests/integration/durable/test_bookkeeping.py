@@ -220,7 +220,6 @@ def test_a_chord_that_was_partly_sent_is_completed_without_repeating_a_member(
 
 
 @of_every_kind
-@pytest.mark.compatibility
 @pytest.mark.parametrize("error", [OperationalError, RuntimeError])
 def test_a_next_step_that_the_broker_refuses_is_sent_later_without_repeating_the_others(
     durable, monkeypatch, options, error

@@ -12,6 +12,8 @@ from tests.integration.admin.conftest import LIST, browse, hidden
 from tests.support.databases import on_every_database, on_postgresql
 from tests.support.stored_calls import in_outbox
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["browse"]
 SEARCH = f"{LIST}search/calls/?name=shop.mail"
 ADDRESS = "ada@example.org"

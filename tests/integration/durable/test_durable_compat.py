@@ -2,6 +2,7 @@
 
 import inspect
 
+import pytest
 from billiard import pool
 from celery import Celery, Task
 from celery.worker import control, state
@@ -10,6 +11,8 @@ from kombu import Message
 from django_outbox.brokers.celery.durable import compat
 from django_outbox.libraries import names
 from django_outbox.libraries.missing import check_features
+
+pytestmark = pytest.mark.canary
 
 
 def test_every_listed_name_exists():

@@ -40,6 +40,8 @@ from tests.support.rows import rewind
 from tests.support.stored_calls import delivered
 from tests.support.tenants import HOOK, active, tenant
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["browse"]
 
 SECRET = "reset-token-4711"
@@ -217,7 +219,6 @@ def test_a_project_without_the_setting_is_told_of_its_calls(durable, pay, failin
     assert not Destination.objects.filter(kind="consumer", name="celery-tasks").exists()
 
 
-@pytest.mark.slow
 def test_many_tasks_take_no_more_queries(durable, browse):
     client, counts = browse("view"), []
     pages = (

@@ -20,7 +20,7 @@ from tests.support.durable_shop import book, booked
 from tests.support.stored_calls import HOUR, delivered, in_outbox, run, running, worker
 
 __all__ = ["browse"]
-pytestmark = pytest.mark.usefixtures("durable")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("durable")]
 TASK = f"{LIST}consumers/task/?name=shop.mail"
 
 
@@ -65,7 +65,6 @@ def act(client, path, form, **answers):
 
 
 @on_every_database
-@pytest.mark.slow
 @pytest.mark.parametrize("at_once", [1, 1000])
 def test_each_tab_lists_the_messages_that_have_its_badge(operator, calls, monkeypatch, at_once):
     monkeypatch.setattr(search, "AT_ONCE", at_once)

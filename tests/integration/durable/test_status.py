@@ -28,7 +28,7 @@ from tests.support.history import store, this_minute
 from tests.support.stored_calls import HOUR, delivered, in_outbox, run, running, worker
 
 __all__ = ["browse"]
-pytestmark = pytest.mark.usefixtures("durable")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("durable")]
 
 
 def problems(code):

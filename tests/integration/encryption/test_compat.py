@@ -30,6 +30,8 @@ from django_outbox.encryption.models import KeyMove
 from django_outbox.libraries.compat import insert_statement
 from tests.encryptionapp.models import Customer, Order
 
+pytestmark = pytest.mark.canary
+
 AUTOCOMPLETE_VIEW = "django.contrib.admin.views.autocomplete.AutocompleteJsonView"
 BASE_ADMIN = "django.contrib.admin.options.BaseModelAdmin"
 

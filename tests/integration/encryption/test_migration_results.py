@@ -22,7 +22,6 @@ from tests.support.databases import on_every_database
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.compatibility,
     on_every_database,
     pytest.mark.usefixtures("database"),
 ]

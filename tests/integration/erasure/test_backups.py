@@ -37,7 +37,7 @@ from tests.support.databases import on_every_database
 from tests.support.tenants import HOOK, OWN_TABLES, SharedTables, retire, tenant
 
 __all__ = ["destroys_keys"]
-pytestmark = pytest.mark.usefixtures("clinic", "topics")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clinic", "topics")]
 
 
 def pending():
@@ -93,7 +93,6 @@ def test_after_the_wrapping_key_is_destroyed_a_dump_opens_only_for_the_other_per
     assert readable == {b"Bob"}
 
 
-@pytest.mark.slow
 @on_every_database
 def test_a_check_fails_after_a_restore_until_the_journal_is_applied(rings):
     ada, bob = patient("Ada"), patient("Bob")
@@ -319,7 +318,6 @@ def test_wrapping_a_key_again_cannot_undo_an_erasure(rings):
     assert SubjectKey.objects.get().wrapped == ""
 
 
-@pytest.mark.slow
 def test_a_key_that_still_wraps_a_persons_key_is_not_destroyed(rings):
     patient()
     rings(entry("s2"), entry("s1", "retired"))

@@ -17,14 +17,13 @@ from tests.integration.erasure.conftest import nurse, patient, refused, run, sub
 from tests.integration.erasure.models import Nurse, Patient, Visit
 from tests.support.databases import on_every_database, on_mysql, on_postgresql_and_mysql
 
-pytestmark = pytest.mark.usefixtures("clinic")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clinic")]
 
 
 def warnings():
     return [each.id.rpartition(".")[2] for each in check_subjects()]
 
 
-@pytest.mark.slow
 @on_every_database
 def test_rows_that_share_a_generated_id_are_not_erased_together(define):
     member = define("Member", uid=models.UUIDField(default=uuid4), text=text_of("uid"))
@@ -115,7 +114,6 @@ def test_an_erasure_waits_for_a_merge(with_save):
     assert (Visit.objects.get().notes, is_erased(subject(twin))) == ("a broken arm", with_save)
 
 
-@pytest.mark.slow
 @on_every_database
 @pytest.mark.parametrize("changed", [None, ("doctor", "doctor"), ("patient", "doctor")])
 def test_a_field_that_lost_or_changed_its_subject_keeps_its_values(define, changed):

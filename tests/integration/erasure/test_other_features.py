@@ -34,7 +34,7 @@ from tests.support.dead_letters import give_up, move, plant, wait_for
 
 __all__ = ["plant"]
 
-pytestmark = pytest.mark.usefixtures("clinic", "topics")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clinic", "topics")]
 
 LETTERS = "django_outbox.StoredDeadLetter"
 
@@ -48,7 +48,6 @@ def erased_in_the_table():
     return [is_erased_member(each.message.payload["name"]["$jwe"]) for each in events]
 
 
-@pytest.mark.slow
 @on_every_database
 def test_stored_dead_letters_are_exported_erased_and_can_still_be_requeued(plant):
     ada, bob = patient(), patient("Bob")
@@ -109,7 +108,6 @@ def test_a_dead_letter_that_cannot_be_read_is_reported(plant):
     assert LETTERS not in report.erased
 
 
-@pytest.mark.slow
 @on_every_database
 def test_parked_messages_are_reencrypted_and_erased_and_stay_parked(rings, outbox_settings):
     outbox_settings(

@@ -17,7 +17,7 @@ from django_outbox.encryption.admin import EraseMixin
 from tests.integration.erasure.conftest import NURSE_VALUES, nurse, patient, subject
 from tests.integration.erasure.models import Nurse, Visit
 
-pytestmark = pytest.mark.usefixtures("clinic")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clinic")]
 
 EDITABLE = ["number", *(name for name in NURSE_VALUES if name != "binary")]
 LIST = "/admin/clinic/nurse/"

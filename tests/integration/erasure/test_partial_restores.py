@@ -29,7 +29,7 @@ from tests.integration.erasure.models import Nurse, Patient, Visit
 from tests.support.databases import on_every_database
 from tests.support.tenants import HOOK, OWN_TABLES, OwnTables, retire, tenant
 
-pytestmark = pytest.mark.usefixtures("clinic")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clinic")]
 
 
 def backup_of(model):

@@ -23,7 +23,7 @@ from tests.support.databases import on_every_database
 from tests.support.messages import received
 from tests.support.tasks import task
 
-pytestmark = pytest.mark.usefixtures("clinic", "topics")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clinic", "topics")]
 
 
 def erase_and_save(_message=None):

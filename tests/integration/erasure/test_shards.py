@@ -29,6 +29,8 @@ from tests.integration.erasure.models import Patient
 from tests.support.celery_apps import no_app_stays  # noqa: F401 - a fixture
 from tests.support.tables import empty_tables
 
+pytestmark = pytest.mark.slow
+
 NORTH = "sqlite"
 SHARDS = ["default", NORTH]
 NAME = Patient._meta.get_field("name")

@@ -11,6 +11,8 @@ from django_outbox.event_types.registry import find_event_type
 from tests.support.node import npm_package
 from tests.support.registries import forget_event_type
 
+pytestmark = pytest.mark.slow
+
 TOPIC = "asyncapi.registered"
 
 
@@ -41,7 +43,6 @@ def official_schema():
     return json.loads(path.read_text())
 
 
-@pytest.mark.slow
 def test_the_document_is_valid_by_the_official_schema():
     types = [find_event_type(TOPIC, 1), find_event_type(TOPIC, 2)]
     document = asyncapi_document(types, title="Billing", version="1.0.0", exchange="domain.events")

@@ -24,6 +24,7 @@ def signed_request(**extra):
 
 
 @pytest.mark.parametrize("before", [None, lambda request: (request.body, request.read())])
+@pytest.mark.canary
 def test_the_body_can_be_read_before_and_after_the_view(client, before):
     """This is also the canary for the private attributes in ``compat``."""
     request = signed_request()

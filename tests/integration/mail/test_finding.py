@@ -25,9 +25,10 @@ from tests.support.databases import (
 from tests.support.key_service import NEW_INDEX_KEY, NEW_KEY, OLD_KEY
 from tests.support.tenants import HOOK, tenant
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore::PendingDeprecationWarning", "ignore::DeprecationWarning"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::PendingDeprecationWarning", "ignore::DeprecationWarning"),
+]
 
 
 def found(address):

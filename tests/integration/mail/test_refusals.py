@@ -22,7 +22,6 @@ from tests.support.mail_services import ADA, ANSWERS, BOB, ID
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.compatibility,
     pytest.mark.filterwarnings(
         "ignore::PendingDeprecationWarning",
         "ignore::DeprecationWarning",

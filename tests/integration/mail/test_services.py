@@ -44,7 +44,6 @@ from tests.support.tenants import HOOK, tenant
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.compatibility,
     pytest.mark.filterwarnings(
         "ignore::PendingDeprecationWarning",
         "ignore::DeprecationWarning",

@@ -11,6 +11,8 @@ from tests.support.aliases import set_up
 from tests.support.databases import on_every_database, on_postgresql_and_mysql
 from tests.support.outages import database_away, tables_missing
 
+pytestmark = pytest.mark.slow
+
 COMMANDS = [
     ["outbox_stats"],
     ["outbox_requeue", "--all"],

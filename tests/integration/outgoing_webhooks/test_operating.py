@@ -27,6 +27,8 @@ from tests.support.databases import on_every_database
 from tests.support.threads import Worker, wait_until
 from tests.support.webhooks import OUTBOX, place, send
 
+pytestmark = pytest.mark.slow
+
 
 def ago(**duration):
     return timezone.now() - timedelta(**duration)
@@ -50,7 +52,6 @@ def test_a_missing_or_slow_sender_is_diagnosed(endpoint):
     assert problems() == []
 
 
-@pytest.mark.slow
 def test_a_sender_has_a_heartbeat_and_is_reported_if_it_is_killed(endpoint):
     def senders():
         return [row.attached for row in collect_status().flow]
@@ -103,7 +104,6 @@ def test_the_links_in_the_row_of_the_flow_have_targets(endpoint, receiver, clien
     }
 
 
-@pytest.mark.slow
 def test_the_dashboard_links_to_the_endpoints_that_get_nothing(endpoint, receiver, client):
     receiver.answers = {"/gone": 410, "/failing": 500}
     gone, failing, paused, unreadable = map(endpoint, ("/gone", "/failing", "/paused", "/"))
@@ -150,7 +150,6 @@ def test_metrics_count_requests_and_endpoints(endpoint, receiver):
         prometheus.uninstall(registry)
 
 
-@pytest.mark.slow
 @on_every_database
 def test_missed_events_and_attempts_have_a_retention_of_their_own(endpoint, receiver, configure):
     configure(HEALTH_EVENTS=False)

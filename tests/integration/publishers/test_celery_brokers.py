@@ -104,7 +104,6 @@ def test_the_relay_expects_the_apps_name_in_the_certificate(rabbitmq_node, publi
 
 
 @pytest.mark.slow
-@pytest.mark.compatibility
 def test_nothing_is_published_to_a_master_that_sentinel_replaces(sentinel, publisher, app_on):
     path = app_on(sentinel.url, broker_transport_options={"master_name": "shop"})
     during, after = (publisher(APP=path, QUEUE=name) for name in ("during", "after"))
@@ -136,7 +135,6 @@ def test_a_batch_during_which_the_master_changes_is_sent_again(sentinel, publish
 
 
 @pytest.mark.slow
-@pytest.mark.compatibility
 def test_on_sqs_an_error_concerns_the_account_the_queue_or_the_message(sqs, publisher, app_on):
     name = f"{uuid4().hex}.fifo"
     url = sqs.client.create_queue(QueueName=name, Attributes={"FifoQueue": "true"})["QueueUrl"]

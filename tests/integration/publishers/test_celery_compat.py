@@ -4,9 +4,12 @@ import time
 from types import SimpleNamespace
 
 import kombu
+import pytest
 
 from django_outbox.brokers.celery import compat
 from tests.support.celery_versions import changed
+
+pytestmark = pytest.mark.canary
 
 
 def test_the_keys_of_a_redis_broker_are_found(redis_server):

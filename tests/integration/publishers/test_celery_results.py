@@ -13,7 +13,6 @@ from django_outbox.models import OutboxMessage
 from tests.support.celery_apps import no_app_stays
 
 __all__ = ["no_app_stays"]
-pytestmark = pytest.mark.compatibility
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from tests.support.workers import workers
 
 __all__ = ["woken", "workers"]
 
-pytestmark = [pytest.mark.slow, pytest.mark.compatibility]
+pytestmark = [pytest.mark.slow, pytest.mark.canary]
 
 
 def test_the_database_scheduler_of_django_celery_beat_runs_the_relay_task(

@@ -34,7 +34,7 @@ from tests.support.databases import (
 from tests.support.deliveries import book, booked, send
 from tests.support.threads import PATIENCE, elsewhere
 
-pytestmark = pytest.mark.usefixtures("no_hurry")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_hurry")]
 
 HOUR = timedelta(hours=1)
 
@@ -69,7 +69,6 @@ def pages_read(work):
 
 
 @on_postgresql
-@pytest.mark.slow
 @pytest.mark.parametrize("is_routed", [False, True])
 def test_an_event_reads_few_pages_beside_an_old_snapshot(shop, no_margin, is_routed):
     if connection.pg_version < 150000:
@@ -212,7 +211,6 @@ def test_ticks_leave_out_a_search_that_has_become_slow(shop, monkeypatch):
     assert booked() == [1]
 
 
-@pytest.mark.slow
 def test_idle_consumers_add_no_query_and_few_function_calls(shop):
     def cost():
         running._outboxes.clear()

@@ -19,6 +19,8 @@ from tests.support.threads import elsewhere, wait_until
 from tests.support.woken import woken
 from tests.support.workers import workers
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["woken", "workers"]
 
 
@@ -112,8 +114,6 @@ def test_an_outbox_that_fails_does_not_end_the_series(
     assert OutboxMessage.objects.count() == 7
 
 
-@pytest.mark.slow
-@pytest.mark.compatibility
 @pytest.mark.parametrize(
     "woken", ["redis", pytest.param("rabbitmq", marks=pytest.mark.thorough)], indirect=True
 )

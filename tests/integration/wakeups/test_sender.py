@@ -53,7 +53,6 @@ def test_the_sender_asks_the_routers_again_after_a_tick(shop, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.compatibility
 @pytest.mark.parametrize("broker", ["redis", "rabbitmq", "rabbitmq with gevent"])
 def test_a_silent_connection_is_logged_and_replaced(shop, request, monkeypatch, caplog, broker):
     monkeypatch.setattr(sender, "_TIMEOUT", 1.0)

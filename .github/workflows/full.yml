@@ -1,0 +1,20 @@
+# Runs each part of .ci/run --full in its own job.
+name: Full
+
+on:
+  workflow_call:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  parts:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [checks, suite, sql, celery, brokers, django52, django60, python]
+    uses: ./.github/workflows/steps.yml
+    with:
+      steps: ${{ matrix.part }}
+      full: true
