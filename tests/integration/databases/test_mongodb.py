@@ -230,6 +230,9 @@ def test_people_can_do_with_messages_what_they_can_elsewhere(database: Database)
     OutboxMessage.objects.update(status="dead", last_error="no queue")
     assert REQUEUE.apply(OutboxMessage.objects.all()).changed == 3
     assert DISCARD.apply(OutboxMessage.objects.all(), reason="a test").changed == 3
+    assert collect_stats().counts["published"].number == 3  # Only the replay was discarded.
+    OutboxMessage.objects.update(status="dead", replayed_at=None, published_at=None)
+    assert DISCARD.apply(OutboxMessage.objects.all(), reason="a test").changed == 3
     OutboxMessage.objects.update(available_at="2020-01-01T00:00:00Z")
     assert prune().discarded == 3
     assert len(locmem.outbox) == 3

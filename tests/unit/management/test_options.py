@@ -13,7 +13,7 @@ from django.core.management import (
 
 from django_outbox.libraries.commands import Tuning
 
-pytestmark = pytest.mark.compatibility
+pytestmark = pytest.mark.canary
 
 OF_DJANGO = {each.dest for each in BaseCommand().create_parser("", "")._actions}
 
