@@ -9,8 +9,6 @@ import pytest
 
 from tests.support.pypi import pypi_packages
 
-pytestmark = pytest.mark.canary
-
 LTS = "django==5.2.20"
 needs_django_6 = pytest.mark.skipif(django.VERSION < (6, 0), reason="this Django has no tasks")
 
@@ -113,6 +111,7 @@ def test_the_versions_that_wagtail_installs_work_on_the_lts_release(python, vers
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.canary
 @needs_django_6
 @pytest.mark.thorough
 @pytest.mark.parametrize("version", ["0.9.0", "0.12.0"])
@@ -145,6 +144,7 @@ assert "django_tasks" not in sys.modules
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.canary
 @pytest.mark.skipif(django.VERSION >= (6, 0), reason="this Django has tasks")
 def test_a_project_without_any_tasks_framework_is_told_what_to_install(python):
     done = python(f"import sys; sys.modules['django_tasks'] = None{START}")

@@ -74,7 +74,7 @@ def test_only_numbers_and_the_addresses_of_monitoring_can_be_overridden():
     "line",
     [
         "outbox_discard --aggregate user:anna --aggregate user:ben",
-        "outbox_replay --new-consumer anna --consumer ben",
+        "outbox_replay --consumer anna --consumer ben",
         "outbox_erase user:1 --tenant=anna --ten ben",
         "outbox_keys destroy k1 --ring default --ring index",
     ],
@@ -83,6 +83,11 @@ def test_a_second_value_is_refused_without_being_shown(line):
     with pytest.raises(CommandError, match="only one value") as raised:
         parsed(line)
     assert "anna" not in str(raised.value)
+
+
+def test_a_replay_refuses_two_consumers_under_different_options():
+    with pytest.raises(CommandError, match="different consumers"):
+        call_command("outbox_replay", "--all", "--new-consumer=anna", "--consumer=ben")
 
 
 @pytest.mark.parametrize(
