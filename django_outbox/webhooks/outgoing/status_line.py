@@ -12,9 +12,10 @@ from collections.abc import Callable
 from typing import Final, cast
 
 _VERSION: Final = b"HTTP/1."
-#: Any number of interim answers, such as 103 Early Hints, and then the final status.
+#: Any number of interim answers, such as 103 Early Hints, and then the final status. The groups must not
+#: be possessive, because early releases of Python 3.11 match those wrongly.
 _STATUS: Final = re.compile(
-    rb"\s*+(?:HTTP/1\.\d +1\d\d[^\n]*+\n(?:[^\r\n][^\n]*+\n)*+\r?\n)*+HTTP/1\.\d +([2-9]\d\d)\s"
+    rb"\s*+(?:HTTP/1\.\d +1\d\d[^\n]*+\n(?:[^\r\n][^\n]*+\n)*\r?\n)*HTTP/1\.\d +([2-9]\d\d)\s"
 )
 #: The search for a status line ends after this many bytes.
 _MOST_BYTES: Final = 16 * 1024
