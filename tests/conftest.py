@@ -95,6 +95,23 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return (is_quick_suite and has_no_quick_test(collection_path)) or None
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """In a fresh clone, let one process compile a test module and its imports while the others wait."""
+    with ExitStack() as stack:
+        if isinstance(collector, pytest.Module) and _will_be_compiled(collector.path):
+            import fcntl
+
+            fcntl.flock(stack.enter_context(collector.path.open("rb")), fcntl.LOCK_EX)
+        return (yield)
+
+
+def _will_be_compiled(path: Path) -> bool:
+    if sys.platform == "win32" or sys.dont_write_bytecode:
+        return False
+    return not any(path.parent.glob(f"__pycache__/{path.stem}.{sys.implementation.cache_tag}*"))
+
+
 @pytest.hookimpl(tryfirst=True)  # before -m chooses
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     mark_levels(items, settings.TEST_DEFAULT_DATABASE)

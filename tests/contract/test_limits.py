@@ -23,6 +23,8 @@ from tests.support.deliveries import SETTINGS, book, booked, consume, send, stat
 from tests.support.limits import claim, claim_and_stop, claimer, pass_minutes, problems, publish
 from tests.support.threads import Worker
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def transport(database, outbox_settings, monkeypatch):

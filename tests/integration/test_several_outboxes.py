@@ -43,6 +43,7 @@ from tests.support.tenants import OwnTables, active, tenant
 
 OTHER = "sqlite"
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.django_db(databases=["default", OTHER]),
     pytest.mark.usefixtures("_has_two_databases"),
 ]
@@ -244,7 +245,6 @@ def test_test_cases_requests_and_replicas_cause_no_alarm(listed, settings, monke
     assert stored() == [3, 0]
 
 
-@pytest.mark.slow
 @pytest.mark.django_db(databases=["default", OTHER], transaction=True)
 def test_on_commit_causes_no_alarm_while_the_request_has_another_transaction(listed, monkeypatch):
     monkeypatch.setitem(connections[OTHER].settings_dict, "ATOMIC_REQUESTS", True)
@@ -319,7 +319,6 @@ def test_health_and_metrics_cover_each_outbox(listed):
     assert {it.labels["database"]: it.value for it in up.samples} == {"default": 1, OTHER: 1}
 
 
-@pytest.mark.slow
 @pytest.mark.django_db(databases=["default", OTHER], transaction=True)
 def test_an_operator_finds_and_requeues_a_message_in_the_admin(listed, settings, client):
     site, urls = AdminSite(), ModuleType("urls")
@@ -438,7 +437,6 @@ def take_down(patches):
     patches.setattr(type(connections[OTHER]), "_cursor", refuse)
 
 
-@pytest.mark.slow
 @pytest.mark.django_db(databases=["default", OTHER], transaction=True)
 def test_the_main_dashboard_names_a_database_that_is_down(listed, settings, client, monkeypatch):
     site, urls = AdminSite(), ModuleType("urls")

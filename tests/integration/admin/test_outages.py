@@ -2,11 +2,15 @@
 
 from datetime import timedelta
 
+import pytest
+
 from django_outbox.consumers import consumer, outages
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.models import AuditEntry, Outage
 from tests.integration.admin.conftest import LIST
 from tests.support.deliveries import SETTINGS, consume, send
+
+pytestmark = pytest.mark.slow
 
 
 def test_try_now_makes_one_probe_and_needs_the_permission(browse, outbox_settings, monkeypatch):

@@ -18,6 +18,8 @@ from tests.support.databases import on_postgresql
 from tests.support.plants import Plant
 from tests.support.tenants import HOOK, OWN_TABLES, tenant
 
+pytestmark = pytest.mark.slow
+
 LOG = "/admin/django_outbox/auditentry/"
 PAUSE = "/admin/django_outbox/pause/new/", {"kind": "topic", "name": "a.#", "reason": "x"}
 
@@ -40,7 +42,6 @@ def addresses(pk):
                 yield f"/admin/django_outbox/{model._meta.model_name}/{route}"
 
 
-@pytest.mark.slow
 def test_every_page_of_a_shared_outbox_is_refused(owner):
     message = make()
     with tenant("acme"):
@@ -96,7 +97,6 @@ def test_a_setting_that_is_not_a_list_names_no_operator(owner, settings):
         assert owner.get(LIST).status_code == 403
 
 
-@pytest.mark.slow
 def test_a_tenant_with_its_own_outbox_does_not_reach_the_broker(owner, settings, rabbitmq):
     plant = Plant(rabbitmq, TYPE="classic")
     settings.OUTBOX = {"TOPOLOGY": plant.settings}

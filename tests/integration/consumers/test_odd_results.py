@@ -31,6 +31,8 @@ from tests.support.deliveries import SETTINGS, book, booked, consume, make_due, 
 from tests.support.tasks import task
 from tests.testapp.models import LedgerEntry
 
+pytestmark = pytest.mark.slow
+
 
 def explode(*_):
     raise ZeroDivisionError
@@ -159,7 +161,6 @@ def work():
         consume("--skip-checks")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_local", [False, True], ids=["deliveries", "local"])
 @pytest.mark.parametrize("handler", ["consumer", "batch", "task"])
 def test_the_next_message_is_handled_whatever_a_handler_raises_or_returns(
@@ -194,7 +195,6 @@ def test_the_next_message_is_handled_whatever_a_handler_raises_or_returns(
     check()
 
 
-@pytest.mark.slow
 def test_a_celery_task_has_a_storable_result_whatever_its_handler_raises_or_returns(caplog):
     app = Celery("project", broker="memory://", set_as_current=False)
     odd = app.task(base=ConsumerTask, name="odd", shared=False)(odd_consumer)
@@ -243,7 +243,6 @@ def test_a_return_value_that_cannot_be_stored_fails_the_task_once(value, is_loca
     assert (OutboxMessage if is_local else Delivery).objects.get().status == "dead"
 
 
-@pytest.mark.slow
 @on_mysql
 def test_a_return_value_that_is_too_large_for_the_server_fails_the_task_once():
     with connection.cursor() as cursor:

@@ -32,6 +32,8 @@ from . import tasks
 from .conftest import LOCAL
 from .tasks import FAILED, READY, RUNNING, SUCCESSFUL
 
+pytestmark = pytest.mark.slow
+
 
 @task
 def statuses(*ids):
@@ -160,7 +162,6 @@ def test_a_claimed_task_is_ready_until_it_starts():
     assert refreshed(later).status == SUCCESSFUL
 
 
-@pytest.mark.slow
 @on_every_database
 def test_tasks_run_by_priority_across_the_selected_queues():
     for amount, priority, queue in [(1, -5, "a"), (2, 0, "a"), (3, 9, "b"), (4, 50, "c")]:
@@ -180,7 +181,6 @@ def test_an_unknown_queue_is_refused(settings):
         consume("--tasks", "mial")
 
 
-@pytest.mark.slow
 @on_every_database
 def test_a_failing_task_is_ready_then_failed_and_ready_again_after_a_requeue():
     finished = []
@@ -242,7 +242,6 @@ def test_a_task_that_already_has_a_delivery_can_be_replaced_and_cancelled():
     assert cancel(second.result.id) is Cancellation.TOO_LATE
 
 
-@pytest.mark.slow
 def test_a_relay_for_tasks_runs_the_deliveries_that_it_creates():
     tasks.book.enqueue("ledger", 1)
     call_command("outbox_relay", "--tasks", "--once")
@@ -262,7 +261,6 @@ def test_a_task_that_stores_data_for_an_erased_person_fails_once(publishers, out
     assert not Delivery.objects.exclude(status="done").exists()
 
 
-@pytest.mark.slow
 def test_the_page_of_a_task_shows_its_failure():
     tasks.book_and_fail.enqueue("ledger")
     row = OutboxMessage.objects.get()
@@ -283,7 +281,6 @@ def hang():
     goes_on.wait(PATIENCE)
 
 
-@pytest.mark.slow
 def test_a_relay_is_not_alive_while_a_task_exceeds_the_consumer_timeout(
     outbox_settings, monkeypatch, tmp_path
 ):

@@ -14,6 +14,8 @@ from tests.support.deliveries import SETTINGS, consume
 from tests.support.limits import claim, pass_minutes, problems, publish
 from tests.support.tasks import task
 
+pytestmark = pytest.mark.slow
+
 calls = []
 
 

@@ -23,6 +23,8 @@ from tests.support.tasks import task
 from .conftest import LOCAL
 from .tasks import FAILED, SUCCESSFUL
 
+pytestmark = pytest.mark.slow
+
 calls, down = [], set()
 
 

@@ -15,6 +15,8 @@ from tests.support.databases import on_every_database, on_postgresql, on_postgre
 from tests.support.durable_shop import book, booked, outcomes
 from tests.support.tenants import OWN_TABLES, active, tenant
 
+pytestmark = pytest.mark.slow
+
 DONE, INTERRUPTED = ("done", ""), ("dead", "crashed")
 
 

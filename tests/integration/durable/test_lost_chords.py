@@ -6,7 +6,7 @@ from celery import chord
 from django_outbox.models import Delivery
 from tests.support.durable_shop import book, booked
 
-pytestmark = pytest.mark.canary
+pytestmark = [pytest.mark.slow, pytest.mark.canary]
 
 
 @pytest.fixture

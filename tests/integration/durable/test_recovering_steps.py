@@ -13,7 +13,7 @@ from tests.support.durable_shop import booked
 from tests.support.stored_calls import run, running
 
 __all__ = ["pay"]
-pytestmark = on_every_database
+pytestmark = [pytest.mark.slow, on_every_database]
 SHAPES = {
     "chain": lambda a, b, c: a | b | c,
     "group": lambda a, b, c: a | group(b, c),

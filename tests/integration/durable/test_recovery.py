@@ -18,7 +18,7 @@ from tests.support.durable_shop import book, booked, outcomes
 from tests.support.stored_calls import run
 
 __all__ = ["browse"]
-pytestmark = on_every_database
+pytestmark = [pytest.mark.slow, on_every_database]
 TASK = "--task=shop.pay"
 DISCARD = ("outbox_discard", TASK, "--status=pending", "--status=dead", "--reason=OPS-31")
 RESTORE = ("outbox_requeue", TASK, "--status=discarded")

@@ -21,6 +21,8 @@ pytest.importorskip("rest_framework")
 from rest_framework import exceptions, views
 from rest_framework.response import Response
 
+pytestmark = pytest.mark.slow
+
 
 def call(name, *args):
     project_app().tasks[name].delay(*args)

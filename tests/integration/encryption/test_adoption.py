@@ -19,6 +19,7 @@ from tests.support.databases import on_every_database
 from tests.support.threads import Worker
 
 pytestmark = [
+    pytest.mark.slow,
     on_every_database,
     pytest.mark.usefixtures("closed_cursors"),
 ]

@@ -46,6 +46,8 @@ from tests.encryptionapp.models import Customer
 from tests.integration.encryption.conftest import FarKeys, entry, wrong_entry
 from tests.support.small_project import SmallProject
 
+pytestmark = pytest.mark.slow
+
 REFERENCE = Path(__file__).parents[3] / "docs" / "reference" / "checks.md"
 
 
@@ -71,7 +73,6 @@ Command().check(**Command().get_check_kwargs({}))
 """
 
 
-@pytest.mark.slow
 def test_no_check_needs_a_database_that_is_up(tmp_path: Path):
     """From Django 6.1 on, models are checked against every database."""
     project = SmallProject(

@@ -26,7 +26,7 @@ from django_outbox.operations.personal_data.reencryption import PayloadSource
 from tests.integration.encryption.conftest import entry
 from tests.support.databases import on_every_database_and_mongodb
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 TOPIC = "parcel.sent"
 ROTATED = [entry("b"), entry("a", "retired")]
@@ -102,7 +102,6 @@ def test_messages_in_every_state_and_results_get_the_new_key(database, rings):
         assert (row.status, decrypted(row.payload, row.message_id)) == (status, '"Ada"')
 
 
-@pytest.mark.slow
 def test_all_commands_name_a_finished_message_whose_key_is_disabled(rings, destroys_keys):
     message(Status.DISCARDED)
     rings(default=[entry("b"), entry("a", "disabled")])
@@ -125,7 +124,6 @@ def test_the_lost_key_of_a_finished_message_does_not_stop_migrate_while_others_a
     assert check_fingerprints(databases=["default"]) == []
 
 
-@pytest.mark.slow
 def test_all_commands_name_what_they_cannot_see(rings, destroys_keys, monkeypatch):
     monkeypatch.setattr(rotation, "NOTICED_AFTER", 0)
     message(Status.PUBLISHED)
@@ -186,7 +184,6 @@ def test_a_disabled_key_is_counted_in_a_dead_letter(rings):
     assert DeadLetterSource().census("default").kids == {"a": 1, "b": 1}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("keyrings", [{}, {"default": entry("b")}], ids=["no keyring", "keyring"])
 def test_a_consuming_service_counts_its_dead_letters_against_an_imported_key(settings, keyrings):
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS": keyrings, "TOPIC_KEYS": IMPORTED}

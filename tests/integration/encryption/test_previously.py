@@ -20,7 +20,7 @@ from tests.integration.encryption.conftest import put_stored, stored
 from tests.support.databases import on_every_database_and_mongodb
 from tests.support.other_libraries import LIBRARIES
 
-pytestmark = pytest.mark.usefixtures("closed_cursors")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("closed_cursors")]
 
 DECRYPTORS = {
     "django-encrypted-model-fields": EncryptedModelFields(),
@@ -68,7 +68,6 @@ def check_ids(**options):
     return {each.id.rpartition(".")[2] for each in checks.run_checks(**options)}
 
 
-@pytest.mark.slow
 @on_every_database_and_mongodb
 @pytest.mark.parametrize("library", DECRYPTORS)
 def test_every_value_that_the_previous_library_wrote_is_read_and_converted(

@@ -51,7 +51,7 @@ from tests.support import deliveries
 from tests.support.databases import on_every_database
 from tests.support.plans import queries
 
-pytestmark = pytest.mark.usefixtures("clinic", "topics")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clinic", "topics")]
 
 ACKED_AS_ERASED = Ack(Processed.ERASED)
 

@@ -24,7 +24,7 @@ from tests.support.databases import on_every_database
 from tests.support.registries import forget_event_type
 from tests.support.tenants import HOOK, retire, tenant
 
-pytestmark = pytest.mark.usefixtures("clinic")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clinic")]
 
 
 @contextmanager
@@ -45,7 +45,6 @@ def erased_elsewhere(person, also=lambda: None):
     return label
 
 
-@pytest.mark.slow
 @on_every_database
 def test_an_erasure_of_a_copy_is_not_repeated_and_can_be_dismissed_for_good():
     ada = patient()
@@ -68,7 +67,6 @@ def test_an_erasure_of_a_copy_is_not_repeated_and_can_be_dismissed_for_good():
     assert (problems(), names()) == ([], [""])
 
 
-@pytest.mark.slow
 def test_an_erasure_of_another_database_is_applied_on_request_and_then_is_ones_own():
     label = erased_elsewhere(patient())
     restore = backup()
@@ -82,7 +80,6 @@ def test_an_erasure_of_another_database_is_applied_on_request_and_then_is_ones_o
     assert problems() == ["E086"]
 
 
-@pytest.mark.slow
 def test_a_restore_into_a_new_database_needs_no_option():
     ada = patient()
     addresses.remember_after_migrate(using="default")
@@ -94,7 +91,6 @@ def test_a_restore_into_a_new_database_needs_no_option():
         assert (problems(), names(), DatabaseAddress.objects.count()) == ([], [""], 2)
 
 
-@pytest.mark.slow
 def test_an_entry_without_a_label_applies_to_every_database(tmp_path):
     erased_elsewhere(patient())
     [file] = tmp_path.rglob("*.json")
@@ -103,7 +99,6 @@ def test_an_entry_without_a_label_applies_to_every_database(tmp_path):
     assert (problems(), names()) == ([], [""])
 
 
-@pytest.mark.slow
 def test_the_address_of_postgresql_names_the_cluster():
     if connection.vendor != "postgresql":
         pytest.skip("needs PostgreSQL")
@@ -117,7 +112,6 @@ def test_the_address_of_postgresql_names_the_cluster():
         assert erase(subject(patient())).is_journalled
 
 
-@pytest.mark.slow
 def test_a_dump_of_a_copy_does_not_erase_anybody(tmp_path):
     dump = str(tmp_path / "keys.json")
     erased_elsewhere(patient(), lambda: run("dumpdata", KEYS, "--output", dump))
@@ -142,7 +136,6 @@ def test_a_dump_of_a_copy_that_deleted_a_tenant_does_not_erase_anybody(tmp_path,
     assert names() == ["Ada"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("content", [b"", b"[]", b'{"subject": 7}', b"\xff"])
 def test_damaged_files_do_not_stop_the_other_erasures(tmp_path, content):
     known = [patient("Ada"), patient("Bob")]
@@ -161,7 +154,6 @@ def test_damaged_files_do_not_stop_the_other_erasures(tmp_path, content):
     assert run("outbox_erase", "--again").count("damaged") == 1  # The other one is repaired.
 
 
-@pytest.mark.slow
 def test_an_entry_with_an_altered_id_does_not_erase_that_person(tmp_path):
     ada, bob = patient("Ada"), patient("Bob")
     restore = backup()
@@ -176,7 +168,6 @@ def test_an_entry_with_an_altered_id_does_not_erase_that_person(tmp_path):
     assert names() == ["", "Bob"]
 
 
-@pytest.mark.slow
 def test_a_file_with_another_extension_is_still_an_entry(tmp_path):
     ada = patient("Ada")
     restore = backup()
@@ -207,7 +198,6 @@ def test_a_command_that_meets_a_conflict_says_to_run_it_again():
         run("outbox_erase", subject(ada), "--noinput")
 
 
-@pytest.mark.slow
 def test_a_missing_journal_is_reported(tmp_path):
     ada = patient()
     restore = backup()
@@ -219,7 +209,6 @@ def test_a_missing_journal_is_reported(tmp_path):
     assert "ERASURE_JOURNAL" in warnings.getvalue()
 
 
-@pytest.mark.slow
 def test_one_failing_erasure_does_not_stop_the_others():
     persons = [patient("Ada"), patient("Bob"), patient("Cem")]
     restore = backup()
@@ -264,7 +253,6 @@ def test_an_older_dump_does_not_replace_working_keys(rings, tmp_path, old):
     assert (list(SubjectKey.objects.values()), names()) == (before, ["Ada"])
 
 
-@pytest.mark.slow
 def test_after_a_restore_the_checks_name_the_dump_of_the_keys(rings):
     patient()
     rings(entry("s2"), entry("s1", "destroyed"))

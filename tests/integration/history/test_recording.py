@@ -33,7 +33,7 @@ from tests.support.history import recorded
 from tests.support.ports import free_port
 from tests.support.threads import Worker, wait_until
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 LEDGER, QUIET = Series("consumer", "ledger"), Series("consumer", "quiet")
 LOCAL = {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}}
 
@@ -151,7 +151,6 @@ def test_a_due_delivery_behind_many_later_ones_is_not_taken_for_idleness(monkeyp
     assert (found[QUIET].backlog, found[LEDGER].backlog, found[TOTAL].backlog) == (1, 0, 1)
 
 
-@pytest.mark.slow
 @on_every_database
 @pytest.mark.parametrize("paused", [{}, {"consumer": "ledger"}, {"topic": "order.#"}], ids=str)
 def test_a_few_rows_give_the_figures_of_the_whole_status(monkeypatch, paused):
@@ -176,7 +175,6 @@ def test_a_few_rows_give_the_figures_of_the_whole_status(monkeypatch, paused):
     assert (few[TOTAL].backlog, few[TOTAL].wait) == ((4, 1) if "topic" in paused else (6, 2))
 
 
-@pytest.mark.slow
 @on_postgresql
 @pytest.mark.parametrize("waiting", [0, 1])
 def test_a_measurement_does_not_read_a_page_for_each_row_that_a_snapshot_keeps(waiting):
@@ -212,7 +210,6 @@ def test_a_measurement_does_not_read_a_page_for_each_row_that_a_snapshot_keeps(w
     assert after - before < passed / 2
 
 
-@pytest.mark.slow
 def test_tasks_are_recorded_under_their_names(settings):
     from django_outbox.django_tasks.running import register_consumer
     from tests.integration.django_tasks.tasks import book
@@ -230,7 +227,6 @@ def test_tasks_are_recorded_under_their_names(settings):
     assert recorded(TOTAL).handled == 1
 
 
-@pytest.mark.slow
 def test_a_consumer_without_a_worker_gets_the_backlog_of_its_queue(outbox_settings, rabbitmq):
     name, backend = rabbitmq.exchange(), "django_outbox.publishers.rabbitmq.RabbitMQPublisher"
     outbox_settings(

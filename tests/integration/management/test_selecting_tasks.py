@@ -19,6 +19,8 @@ from tests.support.durable_shop import durable
 from tests.support.publishing import make_message
 from tests.support.stored import stored
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["durable", "plant", "shop"]
 
 

@@ -22,6 +22,8 @@ from django_outbox.operations.prune import prune
 from tests.support.databases import on_every_database
 from tests.support.stored import stored
 
+pytestmark = pytest.mark.slow
+
 LONG_AGO = timezone.now() - timedelta(days=60)
 
 batches: list[list[ArchivedMessage]] = []
@@ -222,7 +224,6 @@ def test_an_archive_and_deleting_at_settle_contradict_each_other(outbox_settings
     assert "ARCHIVE" in hint
 
 
-@pytest.mark.slow
 def test_what_is_archived_shows_no_value(database, archived):
     old(payload={"name": "Ünal"}, correlation_id="of-Ünal", headers={"h": "Ünal"})
     prune()

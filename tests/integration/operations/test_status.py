@@ -58,7 +58,7 @@ from tests.support.threads import wait_until
 
 __all__ = ["browse", "plant", "relay"]
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 MINUTE = timedelta(minutes=1)
 
 
@@ -99,7 +99,6 @@ def test_a_large_backlog_is_a_lower_bound_and_hides_no_other(monkeypatch):
     assert [str(row.backlog) for row in collect_status().flow] == ["5+", "2"]
 
 
-@pytest.mark.slow
 def test_the_dashboard_needs_no_more_queries_for_more_data(browse):
     client, counts = browse("view"), []
     for size in (1, 25):
@@ -194,7 +193,6 @@ def test_requeueing_old_messages_does_not_fail_the_health_check():
     assert list(health()) == ["too_old"]
 
 
-@pytest.mark.slow
 def test_a_message_that_waits_long_for_a_queue_is_an_error(database, rabbitmq, outbox_settings):
     def problems():
         return {each.code: each.advice for each in diagnose(collect_status())}
@@ -212,7 +210,6 @@ def test_a_message_that_waits_long_for_a_queue_is_an_error(database, rabbitmq, o
     assert problems()["too_old"] == advice_for(Cause.NACKED)
 
 
-@pytest.mark.slow
 def test_a_message_that_waits_long_for_a_missing_exchange_fails_the_health_check(
     rabbitmq, outbox_settings
 ):
@@ -224,7 +221,6 @@ def test_a_message_that_waits_long_for_a_missing_exchange_fails_the_health_check
     assert list(health()) == ["too_old"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["no exchange", "no queue", "full queue"])
 def test_a_delivery_that_one_of_several_publishers_keeps_refusing_fails_the_health_check(
     rabbitmq, outbox_settings, fault
@@ -272,7 +268,6 @@ def test_advice_follows_the_stored_cause_and_not_the_words_of_the_error(outbox_s
     assert advice_for(Cause.HANDLER_REJECTED) in " ".join(printed.getvalue().split())
 
 
-@pytest.mark.slow
 @on_every_database_and_mongodb
 def test_the_workers_of_a_process_share_one_row_which_says_why_it_ended():
     first, second = Activity("memory", [("", "ledger")]), Activity("memory", [("", "mail")])
@@ -302,7 +297,6 @@ def test_the_workers_of_a_process_share_one_row_which_says_why_it_ended():
     assert not ConsumerProcess.objects.exists()
 
 
-@pytest.mark.slow
 def test_an_extension_reaches_every_front_end(browse, request):
     class Hooks(StatusExtension):
         def extend(self, stats, database):
@@ -334,7 +328,6 @@ def test_an_extension_reaches_every_front_end(browse, request):
 # Brokers.
 
 
-@pytest.mark.slow
 def test_rabbitmq_reports_its_queues_and_scrapes_share_one_connection(
     plant: Plant, outbox_settings, caplog
 ):
@@ -357,7 +350,6 @@ def test_rabbitmq_reports_its_queues_and_scrapes_share_one_connection(
     assert caplog.records == []
 
 
-@pytest.mark.slow
 def test_a_broker_that_hangs_makes_its_figures_unknown_and_not_zero(
     plant: Plant, outbox_settings, browse, monkeypatch
 ):
@@ -379,7 +371,6 @@ def test_a_broker_that_hangs_makes_its_figures_unknown_and_not_zero(
         backlog.close_monitors()
 
 
-@pytest.mark.slow
 def test_a_queue_that_does_not_exist_has_no_backlog(plant: Plant, outbox_settings):
     outbox_settings(TOPOLOGY={**plant.settings, "QUEUES": {"absent": {"BINDINGS": ["#"]}}})
     assert collect_status().flow[0].backlog is None
@@ -502,7 +493,6 @@ def test_a_django_task_on_a_broker_is_named():
     assert (found.task, str(found.message)) == ("shop.tasks.export", call.id)
 
 
-@pytest.mark.slow
 def test_a_topic_that_workers_may_not_bind_is_reported_until_the_command_has_bound_it(
     plant: Plant, outbox_settings, monkeypatch, caplog
 ):

@@ -10,7 +10,7 @@ from tests.support.databases import on_every_database
 from tests.support.threads import wait_until
 from tests.support.webhooks import place, send, senders
 
-pytestmark = pytest.mark.usefixtures("long_delays")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("long_delays")]
 
 
 @pytest.fixture
@@ -22,7 +22,6 @@ def listed(made):
     return [(each.status, each.attempts, each.error) for each in webhooks.events_of(made)]
 
 
-@pytest.mark.slow
 @on_every_database
 def test_each_event_has_a_status(endpoint, receiver):
     made, _ = endpoint(), endpoint("/other", owner="b")
@@ -43,7 +42,6 @@ def test_each_event_has_a_status(endpoint, receiver):
     assert webhooks.events_of(made).filter(next_attempt_at=None).count() == 3
 
 
-@pytest.mark.slow
 @on_every_database
 def test_retry_now_ends_the_waits_of_one_endpoint(endpoint, receiver):
     made, _ = endpoint(), endpoint()

@@ -22,6 +22,8 @@ from tests.support.publishing import make_message, make_messages, outcomes
 from tests.support.redis_server import sentinel
 from tests.support.sqs import sqs
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["app_on", "publisher", "sentinel", "sqs"]
 
 EVENTS = Exchange("events", "topic")
@@ -103,7 +105,6 @@ def test_the_relay_expects_the_apps_name_in_the_certificate(rabbitmq_node, publi
         assert (publisher(APP=path).probe() == "") is is_trusted
 
 
-@pytest.mark.slow
 def test_nothing_is_published_to_a_master_that_sentinel_replaces(sentinel, publisher, app_on):
     path = app_on(sentinel.url, broker_transport_options={"master_name": "shop"})
     during, after = (publisher(APP=path, QUEUE=name) for name in ("during", "after"))
@@ -118,7 +119,6 @@ def test_nothing_is_published_to_a_master_that_sentinel_replaces(sentinel, publi
     assert sentinel.new.client.llen("after") == 1 + 5
 
 
-@pytest.mark.slow
 def test_a_batch_during_which_the_master_changes_is_sent_again(sentinel, publisher, app_on):
     made = publisher(APP=app_on(sentinel.url, broker_transport_options={"master_name": "shop"}))
 
@@ -134,7 +134,6 @@ def test_a_batch_during_which_the_master_changes_is_sent_again(sentinel, publish
     assert outcomes(receipts) == {Outcome.BROKER_DOWN: 1}
 
 
-@pytest.mark.slow
 def test_on_sqs_an_error_concerns_the_account_the_queue_or_the_message(sqs, publisher, app_on):
     name = f"{uuid4().hex}.fifo"
     url = sqs.client.create_queue(QueueName=name, Attributes={"FifoQueue": "true"})["QueueUrl"]

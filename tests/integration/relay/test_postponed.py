@@ -21,6 +21,8 @@ from tests.support.databases import on_every_database_and_mongodb, on_postgresql
 from tests.support.outages import database_away
 from tests.support.rows import enqueue_numbered
 
+pytestmark = pytest.mark.slow
+
 LOCAL = {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}}
 
 

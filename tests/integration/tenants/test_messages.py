@@ -35,6 +35,8 @@ from django_outbox.testing import Outbox, ScriptedPublisher
 from tests.support.messages import received
 from tests.support.tenants import HOOK, active, tenant
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def with_tenants(database, settings):

@@ -12,7 +12,7 @@ import pytest
 from django_outbox.brokers.rabbitmq.topology import WorkQueue
 from tests.integration.transports.on_rabbitmq import OnRabbitMQ
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
 class TestRabbitMQ(OnRabbitMQ):

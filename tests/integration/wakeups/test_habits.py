@@ -15,6 +15,8 @@ from django_outbox.models import Delivery
 from tests.support.databases import on_postgresql
 from tests.support.deliveries import book, booked, make_due, send, states
 
+pytestmark = pytest.mark.slow
+
 NAME = "Jeannette Doe"
 
 
