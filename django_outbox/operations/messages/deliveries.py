@@ -89,7 +89,7 @@ def left_out(verb: Verb, selection: Selection) -> Q:
     return Q(pk__in=[]) if selection.names_ids else ruled(verb, Delivery, Rule.IF_NAMED)
 
 
-def _recall_successes(rows: QuerySet[Delivery]) -> None:
+def recall_successes(rows: QuerySet[Delivery]) -> None:
     """Make the inboxes and these deliveries agree on what had succeeded before a replay.
 
     A forced replay has removed the inbox row. A replay to all consumers has deleted the delivery.
@@ -134,7 +134,7 @@ def change_deliveries(
                 list(locked.order_by("id").values_list("id"))
             note_changes(action.name, named())
             if action is DISCARD:
-                _recall_successes(rows)
+                recall_successes(rows)
                 note = note_for(reason)
                 changed = store.discard_replays(rows, note) + store.discard(rows, note)
             elif action is RESTORE:

@@ -47,6 +47,7 @@ from django_outbox.messages.routing import (
 from django_outbox.models import Delivery, OutboxMessageQuerySet
 from django_outbox.operations.audit_trail import FORCED, note_changes
 from django_outbox.operations.messages.changes import CHUNK, Messages, Progress, id_chunks
+from django_outbox.operations.messages.deliveries import recall_successes
 from django_outbox.operations.messages.forgotten import (
     Include,
     Skipped,
@@ -276,6 +277,10 @@ def _forget(consumer: Consumer, messages: Sequence[Message]) -> None:
     # Behind a broker, nothing else records the success, which a discard must restore.
     note_changes(FORCED, [(each, consumer.name) for each in handled])
     note_changes("replay", [(it.id, consumer.name) for it in received if it.id not in handled])
+    if has_deliveries(outbox_alias()):
+        # After a replay to all consumers, the new delivery does not know of the success either.
+        own = Delivery.objects.using(outbox_alias()).filter(destination__name=consumer.name)
+        recall_successes(own.filter(message_id__in=[it.id for it in messages], succeeded_at=None))
     forget(consumer, messages)
 
 

@@ -33,7 +33,10 @@ KNOWN = {
         "send fail revoke requeue",
         "send fail revoke requeue_by_id work",
     ],
-    Deliveries: ["send publish discard_with_reason restore replace"],
+    Deliveries: [
+        "send publish discard_with_reason restore replace",
+        "send work replay force discard",
+    ],
     Broker: [
         "send fail replay work wait_and_prune requeue_dead_letter",
         "send fail wait_and_prune requeue_dead_letter",
