@@ -47,7 +47,10 @@ def run_recovery(name):
     kind = FAULTS[name].process.split()[1] if name in FAULTS else ""
     path = Path(__file__).parent / "recovery" / "test_recovery.py"
     with redirect_stdout(sys.stderr):
-        status = pytest.main([str(path), "-x", "-m", "slow", "-k", kind], [Plugin()])
+        # To rewrite assertions, pytest would import the package itself, and so without the fault.
+        status = pytest.main(
+            [str(path), "--assert=plain", "-x", "-m", "slow", "-k", kind], [Plugin()]
+        )
     if failures and "disagree" in failures[0]:
         sys.stdout.write(f"in sequence {failures[1]}")
         return CAUGHT

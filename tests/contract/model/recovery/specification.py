@@ -272,8 +272,12 @@ class Delivered(Work):
     """An event for a consumer on the database transport."""
 
     is_in_inbox: bool = False
+    has_run: bool = False
+    was_sent_again: bool = False
+    """Whether that has happened since its last attempt. A discard may then count as one of untried work."""
 
     def attempt(self, behaviour):
+        self.has_run, self.was_sent_again = True, False
         if self.is_in_inbox:
             self.become(DONE)
         else:
@@ -292,12 +296,20 @@ class Delivered(Work):
 
     def replay(self, report, *, by_id=False):
         """The message is published again, which reaches the consumer unless an operator has kept it away."""
-        is_published = self.has_left_outbox and self.state not in (WITHDRAWN, PRUNED)
-        has_ended = self.state in (DONE, DEAD, DISCARDED) and self.was_attempted
-        if counted(report, must=has_ended, may=is_published) and has_ended:
-            self.start_again()
+        is_discarded = self.state == DISCARDED and self.has_run
+        must = self.state in (DONE, DEAD) or (is_discarded and not self.was_sent_again)
+        may = is_discarded or (self.state == WAITING and self.has_left_outbox)
+        if counted(report, must=must, may=may):
+            self.was_attempted = True  # A message that was published twice cannot be cancelled.
+            if self.state != WAITING:
+                self.start_again()
+
+    def start_again(self):
+        super().start_again()
+        self.was_sent_again = True
 
     def force(self, report):
+        self.was_attempted |= bool(report.count) and self.state != WAITING  # As after any replay.
         super().force(report)
         self.is_in_inbox &= not report.count
 
