@@ -28,6 +28,7 @@ from django_outbox.encryption.tenancy import detected
 from django_outbox.history.figures import RELAYS, TOTAL
 from django_outbox.idempotency.http import idempotent_request
 from django_outbox.models import (
+    AuditedMessage,
     AuditEntry,
     Delivery,
     ExternalCall,
@@ -310,7 +311,10 @@ def rotation():
     with ring(f"{NEW} {OLD.replace('primary', 'retired')}"):
         counts = json.loads(run("outbox_keys", "status", "--json"))["values"]["shop.note.text"]
         assert [each["kids"] for each in counts.values() if each["kids"]] == [{"a": 1}] * 2
-        with tenant("acme"), pytest.raises(StillInUse, match=r"shop\.note\.text 2"):
+        with (
+            tenant("acme"),
+            pytest.raises(StillInUse, match=r"shop\.note\.text 1 .*acme.*text 1 .*beta"),
+        ):
             keys.destroy("default", "a", lambda seconds: None)
         run("outbox_reencrypt")
         keys.destroy("default", "a", lambda seconds: None)
@@ -360,6 +364,8 @@ def unreachable_tenant():
     with tenant("beta"):
         process_once("other", received(), lambda message: None)
         ProcessedMessage.objects.update(processed_at=timezone.now() - timedelta(days=900))
+        # The requeue in an earlier scenario would keep its inbox row.
+        AuditedMessage.objects.update(changed_at=timezone.now() - timedelta(days=900))
     with pytest.raises(CommandError) as failure:
         run("outbox_prune")
     assert isinstance(failure.value.__cause__, OperationalError)
