@@ -63,6 +63,7 @@ from django_outbox.operations.messages.changes import (
     count_reasons,
     id_chunks,
 )
+from django_outbox.operations.messages.chords import chord_warnings
 from django_outbox.operations.messages.deliveries import (
     applies_to,
     change_deliveries,
@@ -492,6 +493,7 @@ def confirmation_page(
             with database_for(among.db).reading_many():
                 rows = _to_run_again(action, chosen, among)
                 overtaken += count_passed(rows)
+                warnings += chord_warnings(rows, max_chunks=2)
                 seen = seen.with_questions(action.action.verb, rows)
         with database_for(among.db).reading_many():
             warnings += warnings_about(action.action, messages, rows, max_chunks=2)
@@ -517,7 +519,7 @@ def confirmation_page(
         "overtaken": overtaken,
         "warnings": warnings,
         "failed_elsewhere": action.action in (REQUEUE, DISCARD)
-        and _has_failed_elsewhere(chosen, among),
+        and _count_failed_elsewhere(chosen, among),
         "from_task": _task_of_origin(request),
         "form": form or ReasonForm(),
         "back": _back(admin, request, chosen),
@@ -527,14 +529,14 @@ def confirmation_page(
     return admin.respond(request, "confirm.html", context)
 
 
-def _has_failed_elsewhere(chosen: Chosen, among: OutboxMessageQuerySet) -> bool:
+def _count_failed_elsewhere(chosen: Chosen, among: OutboxMessageQuerySet) -> int:
     if chosen.selection is None:
-        return bool(failures_among(among.filter(pk__in=chosen.ids)))
+        return sum(map(len, failures_among(among.filter(pk__in=chosen.ids)).values()))
     if chosen.selection.outcome is not Outcome.DEAD:
-        return False
+        return 0
     own = chosen.selection.messages(among).filter(is_message_of_letter())
     with database_for(among.db).reading_many():
-        return dead_letters().using(among.db).filter(~has_none(own)).exists()
+        return dead_letters().using(among.db).filter(~has_none(own)).count()
 
 
 def _not_replayed(

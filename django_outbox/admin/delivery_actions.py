@@ -50,6 +50,7 @@ from django_outbox.models import AuditEntry, Delivery
 from django_outbox.operations.audit import described
 from django_outbox.operations.bulk import SELECTION, Step
 from django_outbox.operations.messages.changes import CHUNK, DISCARD, REQUEUE, RESTORE, Action
+from django_outbox.operations.messages.chords import chord_warnings
 from django_outbox.operations.messages.deliveries import (
     applies_to,
     change_deliveries,
@@ -349,6 +350,7 @@ def _preview(
         "kind_label": KINDS[chosen.kind],
         "state_label": STATE_LABELS[chosen.state],
         "parts": [] if chosen.ids else list(chosen.filters.parts()),
+        "warnings": [] if action.is_dangerous else list(chord_warnings(rows, max_chunks=2)),
         "fault": fault,
         "overtaken": 0 if action.is_dangerous else count_passed(rows),
         "named": [(it, links.message(it.message_id), events.get(it.message_id)) for it in named],

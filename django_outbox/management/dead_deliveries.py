@@ -14,6 +14,7 @@ from django_outbox.models import Delivery, DeliveryStatus
 from django_outbox.operations.audit import entries
 from django_outbox.operations.audit_trail import changes_of
 from django_outbox.operations.messages.changes import Messages, id_chunks
+from django_outbox.operations.messages.chords import chord_warnings
 from django_outbox.operations.messages.deliveries import left_out
 from django_outbox.operations.messages.faults import FaultGroup, summarised
 from django_outbox.operations.messages.selection import Selection, every_message
@@ -57,6 +58,7 @@ def requeue_warnings(
         )
     if overtaken := count_passed(rows.exclude(left_out(verb, selection))):
         yield order_warning(overtaken)
+    yield from chord_warnings(rows.exclude(left_out(verb, selection)))
     asked = rows.filter(ruled(verb, Delivery, Rule.WARNS, Rule.IF_NAMED), WAS_INTERRUPTED.where)
     if interrupted := asked.exclude(left_out(verb, selection)).count():
         yield (

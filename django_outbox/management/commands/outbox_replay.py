@@ -116,7 +116,8 @@ class Command(ActionCommand):
         if options["new_consumer"] == DURABLE_CONSUMER and options["force"]:
             takes = self.takes(selection, options)
             overlap = overlap_among(selection.search(takes))
-            options = options | {"covered": overlap.covered}
+            options = options | {"left_out": overlap.covered + overlap.held}
+            takes = self.takes(selection, options)
             for line in (*replay_warnings(selection.search(takes)), *overlap.warnings()):
                 self.stdout.write(line)
         if replayable := replayable_to(options["new_consumer"], is_named=selection.names_ids):
@@ -149,8 +150,8 @@ class Command(ActionCommand):
         if not name:
             return takes
         takes &= replayable_to(name, is_named=selection.names_ids)
-        if covered := options.get("covered"):
-            takes &= ~Q(database_for(outbox_alias()).has_pk_in(covered))
+        if left_out := options.get("left_out"):
+            takes &= ~Q(database_for(outbox_alias()).has_pk_in(left_out))
         return takes & Q(kind__in=kinds_for(name, options["queue"], force=options["force"]))
 
     def apply(self, search: Search, progress: Progress, options: dict[str, Any]) -> Changed:

@@ -3,17 +3,36 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
+from django.db.models import Q
+
+from django_outbox.databases.base import chunks
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.messages import Message
 from django_outbox.messages.routing import Kind
+from django_outbox.models import Delivery, OutboxMessage, Status
 from django_outbox.operations.messages.changes import Messages, id_chunks
+from django_outbox.operations.messages.chords import chord_text
 from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.selection import every_message
+from django_outbox.recovery.stages import Stage, in_stage
 from django_outbox.startup.lazy import on_use
+
+#: The stages of a step that will run, or that a requeue or a restore can run.
+_UNFINISHED: Final = (
+    Stage.UNTRIED,
+    Stage.TRIED,
+    Stage.RUNNING,
+    Stage.DEAD,
+    Stage.INTERRUPTED,
+    Stage.DISCARDED,
+    Stage.DISCARDED_INTERRUPTED,
+)
+#: The most unfinished steps that a warning names.
+_NAMED: Final = 10
 
 
 class Overlap(NamedTuple):
@@ -25,6 +44,12 @@ class Overlap(NamedTuple):
     """How many of the other calls have later steps."""
     doubtful: int
     """How many of the other calls a selected call has made in a way that it may or may not repeat."""
+    held: list[int]
+    """The rows to leave out, because they would give an unfinished step a second row."""
+    unfinished: list[str]
+    """The task and the task id of each such step."""
+    with_chord: int
+    """How many of the replayed calls are in or before the header of a chord."""
 
     def warnings(self) -> Iterator[str]:
         """Yield what an operator should know before the replay."""
@@ -32,8 +57,17 @@ class Overlap(NamedTuple):
             yield (
                 f"Calls that also repeat the rest of their chain or their callbacks: {self.with_steps:,}."
                 " Those steps are not counted below. Withdrawn steps of a chain do not run."
-                " A step that is dead runs too, so discard its dead letter instead of requeueing it."
             )
+        if self.with_chord:
+            yield chord_text(self.with_chord)
+        if self.held:
+            yield (
+                "Calls that are left out, because a later step is unfinished and could run twice:"
+                f" {len(self.held):,}. First let these steps finish, requeue or restore them, or revoke them:"
+            )
+            yield from (f"  {each}" for each in self.unfinished[:_NAMED])
+            if more := self.unfinished[_NAMED:]:
+                yield f"  and {len(more):,} more"
         if self.covered:
             yield (
                 "Steps that are left out, because the replay of another selected call repeats"
@@ -55,16 +89,20 @@ class _Call(NamedTuple):
     parent_id: str
     """The task id of that call."""
     steps: frozenset[tuple[str, str]]
+    has_chord: bool
 
 
 def overlap_among(messages: Messages) -> Overlap:
-    """Read the selected calls, and return which of them the others will run again."""
+    """Read the selected calls, and return which of them would make a step run twice."""
     calls: dict[str, _Call] = {}
     for ids in id_chunks(messages):
         rows = every_message().filter(id__in=ids, kind=Kind.DURABLE_TASK)
         pks = dict(rows.values_list("message_id", "pk"))
         for part in in_parts(rows):
             calls |= {str(each.id): _read(pks[each.id], each) for each in part}
+    makers = _rows_of_steps(calls)
+    unfinished = _unfinished(list(makers))
+    held = [calls.pop(key).pk for key in {key for step in unfinished for key in makers[step]}]
     started = {step for each in calls.values() for step in each.steps if step[1]}
     covered, copies = set[int](), defaultdict[tuple[str, ...], list[int]](list)
     for call in calls.values():
@@ -78,13 +116,76 @@ def overlap_among(messages: Messages) -> Overlap:
     covered.update(pk for same in copies.values() for pk in sorted(same)[:-1])
     rest = [each for each in calls.values() if each.pk not in covered]
     return Overlap(
-        sorted(covered), sum(bool(it.steps) for it in rest), sum(it.made_by in calls for it in rest)
+        sorted(covered),
+        sum(bool(it.steps) for it in rest),
+        sum(it.made_by in calls for it in rest),
+        sorted(held),
+        sorted(set(unfinished.values())),
+        sum(it.has_chord for it in rest),
     )
+
+
+def _rows_of_steps(calls: Mapping[str, _Call]) -> dict[str, set[str]]:
+    """Map the message id of each stored later step to those of the calls that would start it again."""
+    stored = every_message().filter(kind=Kind.DURABLE_TASK).order_by()
+    found, by_id = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
+    for key, call in calls.items():
+        for _, task_id in call.steps:
+            by_id[task_id].add(key)
+    without_id = by_id.pop("", set())
+    for ids in chunks(list(by_id)):
+        # Pending and settled rows are in different indexes.
+        for part in (Q(status=Status.PENDING), ~Q(status=Status.PENDING)):
+            rows = stored.filter(part, correlation_id__in=ids)
+            for step, task_id in rows.values_list("message_id", "correlation_id"):
+                found[str(step)] |= by_id[task_id] - {str(step)}
+    # Find the steps without an id through the calls that have made them, one generation at a time.
+    makers = {step: own for step, keys in found.items() if (own := keys & without_id)}
+    for key in without_id:
+        makers.setdefault(key, set()).add(key)
+    # Their column has no index, so read only the rows behind the first call.
+    first = min((calls[key].pk for key in without_id), default=0)
+    while makers:
+        made: dict[str, set[str]] = {}
+        for ids in chunks(list(makers)):
+            rows = stored.filter(pk__gt=first, causation_id__in=ids)
+            for step, maker, task in rows.values_list(
+                "message_id", "causation_id", "payload__task"
+            ):
+                keys = {key for key in makers[maker] if (task, "") in calls[key].steps}
+                if new := keys - found[str(step)]:
+                    made[str(step)] = new
+                    found[str(step)] |= new
+        makers = made
+    return {step: keys for step, keys in found.items() if keys}
+
+
+def _unfinished(message_ids: list[str]) -> dict[str, str]:
+    """Return the task and the task id of each of these calls that can still run."""
+    found: dict[str, str] = {}
+    for ids in chunks(message_ids):
+        rows = every_message().filter(message_id__in=ids)
+        deliveries = Delivery.objects.using(rows.db).filter(message_id__in=ids)
+        # The outbox comes first, so that a call which gets its delivery meanwhile is not missed.
+        own = [
+            *rows.filter(in_stage(OutboxMessage, *_UNFINISHED)).values_list(
+                "message_id", flat=True
+            ),
+            *deliveries.filter(in_stage(Delivery, *_UNFINISHED)).values_list(
+                "message_id", flat=True
+            ),
+        ]
+        named = every_message().filter(message_id__in=own)
+        for key, task, task_id in named.values_list(
+            "message_id", "payload__task", "correlation_id"
+        ):
+            found[str(key)] = f"{task} {task_id}"
+    return found
 
 
 def _read(pk: int, message: Message) -> _Call:
     __traceback_hide__ = True
-    parent_id, steps = "", frozenset[tuple[str, str]]()
+    parent_id, steps, has_chord = "", frozenset[tuple[str, str]](), False
     # A worker reports a call that cannot be read.
     with suppress(EncryptionError, ImportError, LookupError, TypeError, ValueError):
         call = on_use("brokers.celery.calls.storing.stored_call")(message)
@@ -92,5 +193,8 @@ def _read(pk: int, message: Message) -> _Call:
         if body := call.json_body():
             canvas = on_use("brokers.celery.durable.steps.canvas_in")(body)
             steps = frozenset(on_use("brokers.celery.durable.steps.steps_in")(canvas))
+            has_chord = on_use("brokers.celery.durable.steps.leads_to_chord")(body)
     task = str(message.payload.get("task"))
-    return _Call(pk, task, message.correlation_id, message.causation_id, parent_id, steps)
+    return _Call(
+        pk, task, message.correlation_id, message.causation_id, parent_id, steps, has_chord
+    )

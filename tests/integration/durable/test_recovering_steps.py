@@ -5,14 +5,15 @@ from celery import chord, group
 
 from django_outbox.brokers.celery.durable import steps
 from django_outbox.contrib.celery import cancel_task
-from django_outbox.models import Delivery
+from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.relay.loop import Relay
+from tests.integration.admin.conftest import LIST, browse
 from tests.integration.durable.test_recovery import DISCARD, REPLAY, RESTORE, TASK, pay
 from tests.support.databases import on_every_database
 from tests.support.durable_shop import booked
 from tests.support.stored_calls import run, running
 
-__all__ = ["pay"]
+__all__ = ["browse", "pay"]
 pytestmark = [pytest.mark.slow, on_every_database]
 SHAPES = {
     "chain": lambda a, b, c: a | b | c,
@@ -39,6 +40,53 @@ def test_a_step_with_a_row_from_an_earlier_replay_is_repeated_once(durable, pay)
         run(*REPLAY, f"--correlation-id={each.id}")
         durable.later()
     assert booked() == [1, 2, 1, 2, 2]
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_a_replay_leaves_out_the_calls_before_an_unfinished_step(durable, pay, shape):
+    ship = durable.task("shop.ship")(lambda: None)
+    SHAPES[shape](pay.si(1), pay.si(2), ship.si().set(countdown=3600)).delay()
+    durable.work()
+    held = f"could run twice: {1 if shape == 'group' else 2}."
+    assert held in run(*REPLAY, "--dry-run")
+    run("outbox_discard", "--task=shop.ship", "--status=pending", "--reason=x")
+    said = run(*REPLAY)
+    assert held in said
+    assert "  shop.ship " in said
+    run("outbox_requeue", "--task=shop.ship", "--status=discarded")
+    durable.later(), durable.later()
+    assert booked().count(1) == 1
+    assert "could run twice" not in run(*REPLAY, "--dry-run")
+
+
+def test_a_replay_continues_a_chain_at_its_dead_step(durable, pay):
+    (pay.si(1) | pay.si(2).set(countdown=3600) | pay.si(3)).delay()
+    durable.work()
+    pay.is_down = True
+    durable.later()
+    pay.is_down = False
+    assert "could run twice: 1." in run(*REPLAY)
+    durable.later()
+    run("outbox_requeue", TASK)
+    durable.later()
+    assert booked() == [1, 2, 3]
+
+
+def test_recovery_warns_that_the_body_of_a_chord_may_not_run(durable, pay, browse):
+    pay.is_down = True
+    chord([pay.si(1)], pay.si(2)).delay()
+    (pay.si(3) | group(pay.si(4), pay.si(5)) | pay.si(6)).delay()
+    (pay.si(7) | pay.si(8)).delay()
+    durable.work()
+    warning = "header of a chord: at least 2."
+    for command in (REPLAY, ("outbox_requeue", TASK), ("outbox_dead_letters", "--requeue", TASK)):
+        assert warning in run(*command, "--dry-run")
+    of_task = {"kind": "task", "name": pay.name, "state": "dead", "everything": 1}
+    ticked = {"_selected_action": list(OutboxMessage.objects.values_list("pk", flat=True))}
+    for page, form in (("act", ticked), ("deliveries", of_task)):
+        assert warning in browse("view", "requeue").post(f"{LIST}{page}/requeue/", form).text
+    run("outbox_discard", TASK, "--reason=x")
+    assert warning in run(*RESTORE)
 
 
 def test_a_replay_warns_of_calls_that_a_selected_task_has_made(durable, pay):

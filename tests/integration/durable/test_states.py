@@ -214,7 +214,7 @@ def test_an_event_that_fails_at_a_webhook_endpoint_is_not_green(operator, status
     assert listed(operator) == {event: state}
     assert "only for some" not in operator.get(LIST).text
     asked = operator.post(f"{LIST}act/requeue/", {"_selected_action": event.pk})
-    assert asked.context["failed_elsewhere"] == 1
+    assert "Such failures in this selection: 1." in asked.text
 
 
 @pytest.mark.parametrize("cause", ["", "service_down", "unhandled"])

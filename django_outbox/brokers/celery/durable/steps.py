@@ -53,6 +53,13 @@ def canvas_in(body: Any) -> Any:
     return body if isinstance(body, Mapping) else body[2]
 
 
+def leads_to_chord(body: Any) -> bool:
+    """Return whether the call with this message body is in or before the header of a chord."""
+    __traceback_hide__ = True
+    canvas = canvas_in(body) or {}
+    return bool(canvas.get("chord")) or any(task == "celery.chord" for task, _ in steps_in(canvas))
+
+
 def fields_for(task: str, task_id: str, body: Any, revoked: Collection[str]) -> dict[str, Any]:
     """Return what a new call's payload says of steps. Its maker knows that these ids are ``revoked``."""
     __traceback_hide__ = True

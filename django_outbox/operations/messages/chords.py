@@ -1,0 +1,53 @@
+"""Warn that running a call again may not run the body of its chord, which keeps its id and its results."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+
+from django.db.models import QuerySet
+from django.utils.translation import gettext as _
+
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.messages import Message
+from django_outbox.messages.routing import DURABLE_TASKS
+from django_outbox.models import Delivery, DeliveryStatus
+from django_outbox.operations.messages.changes import id_chunks
+from django_outbox.operations.messages.loading import in_parts
+from django_outbox.operations.messages.selection import every_message
+from django_outbox.startup.lazy import on_use
+
+
+def chord_text(number: int) -> str:
+    """Return the warning about so many calls that lead to the body of a chord."""
+    text = _(
+        "Calls in or before the header of a chord: at least %d. If that chord has already failed or"
+        " finished, Celery may not run its body, even if these calls succeed. It may also use their"
+        " earlier results. Check the body afterwards. If it has not run, call it yourself or start a"
+        " new chord."
+    )
+    return text % number
+
+
+def chord_warnings(rows: QuerySet[Delivery], *, max_chunks: int | None = None) -> Iterator[str]:
+    """Yield the warning for a requeue or a restore. A web request limits its reading with ``max_chunks``."""
+    ended, number = (DeliveryStatus.DEAD, DeliveryStatus.DISCARDED), 0
+    calls = rows.filter(topic__startswith=f"{DURABLE_TASKS}.", status__in=ended)
+    for ids in islice(id_chunks(calls), max_chunks):
+        own = (
+            Delivery.objects.using(rows.db).filter(id__in=ids).values_list("message_id", flat=True)
+        )
+        for part in in_parts(every_message().filter(message_id__in=list(own))):
+            number += sum(map(_has_chord, part))
+    if number:
+        yield chord_text(number)
+
+
+def _has_chord(message: Message) -> bool:
+    __traceback_hide__ = True
+    # A worker reports a call that cannot be read.
+    with suppress(EncryptionError, ImportError, LookupError, TypeError, ValueError):
+        body = on_use("brokers.celery.calls.storing.stored_call")(message).json_body()
+        return bool(body and on_use("brokers.celery.durable.steps.leads_to_chord")(body))
+    return False
