@@ -8,7 +8,7 @@ from django_outbox.contrib.celery import cancel_task
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.relay.loop import Relay
 from tests.integration.admin.conftest import LIST, browse
-from tests.integration.durable.test_recovery import DISCARD, REPLAY, RESTORE, TASK, pay
+from tests.integration.durable.recovering import DISCARD, REPLAY, RESTORE, TASK, pay
 from tests.support.databases import on_every_database
 from tests.support.durable_shop import booked
 from tests.support.stored_calls import run, running

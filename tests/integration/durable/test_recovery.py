@@ -13,27 +13,13 @@ from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.operations.stopping import stop
 from django_outbox.relay.loop import Relay
 from tests.integration.admin.conftest import LIST, browse, hidden, to_the_end
+from tests.integration.durable.recovering import DISCARD, REPLAY, RESTORE, TASK, pay
 from tests.support.databases import on_every_database
-from tests.support.durable_shop import book, booked, outcomes
+from tests.support.durable_shop import booked, outcomes
 from tests.support.stored_calls import run
 
-__all__ = ["browse"]
+__all__ = ["browse", "pay"]
 pytestmark = [pytest.mark.slow, on_every_database]
-TASK = "--task=shop.pay"
-DISCARD = ("outbox_discard", TASK, "--status=pending", "--status=dead", "--reason=OPS-31")
-RESTORE = ("outbox_requeue", TASK, "--status=discarded")
-REPLAY = ("outbox_replay", TASK, "--consumer=celery-tasks", "--force")
-
-
-@pytest.fixture
-def pay(durable):
-    @durable.task("shop.pay", is_down=False)
-    def pay(amount):
-        if pay.is_down:
-            raise ConnectionError
-        book(amount)
-
-    return pay
 
 
 @pytest.fixture(params=["outbox", "delivery"])
