@@ -36,11 +36,20 @@ def in_project(database, monkeypatch):
         yield
 
 
+IN_FULL_RUN = [pytest.mark.thorough, pytest.mark.other_database]
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(900)
+@on_databases("mysql", "sqlite")
+def test_every_fifth_sequence_holds_on_the_other_databases():
+    for number in range(0, SEQUENCES, 5):
+        run_sequence(SEED, number, Counter())
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@on_databases(
-    "postgresql", *(pytest.param(it, marks=pytest.mark.thorough) for it in ("mysql", "sqlite"))
-)
+@on_databases("postgresql", *(pytest.param(it, marks=IN_FULL_RUN) for it in ("mysql", "sqlite")))
 def test_the_features_keep_their_promises_together():
     seen, only = Counter(), os.environ.get("TEST_SEQUENCE")
     for number in [int(only)] if only else range(SEQUENCES):
