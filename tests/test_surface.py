@@ -264,9 +264,11 @@ def offered() -> set[str]:
     return surface()
 
 
-def test_everything_that_was_released_is_still_offered(offered: set[str]) -> None:
+def test_everything_that_was_released_is_still_offered(offered: set[str], settings) -> None:
     released = {line for line in recorded() if not line.startswith("required ")}
-    assert released - offered == set()
+    # The option --database offers only the aliases whose servers answer.
+    absent = tuple(f" database={it}" for it in {"postgresql", "mysql"} - settings.DATABASES.keys())
+    assert {line for line in released - offered if not line.endswith(absent)} == set()
 
 
 def test_no_released_call_needs_another_argument(offered: set[str]) -> None:

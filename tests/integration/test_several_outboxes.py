@@ -36,6 +36,7 @@ from django_outbox.tenants import TENANT_HEADER
 from django_outbox.testing import Outbox
 from django_outbox.webhooks.outgoing import capture, publisher
 from tests.support.celery_apps import no_app_stays  # noqa: F401 - a fixture
+from tests.support.databases import needs_postgresql
 from tests.support.deliveries import SETTINGS
 from tests.support.tables import empty_tables
 from tests.support.tasks import default_task_backend, task
@@ -44,6 +45,7 @@ from tests.support.tenants import OwnTables, active, tenant
 OTHER = "sqlite"
 pytestmark = [
     pytest.mark.slow,
+    needs_postgresql,
     pytest.mark.django_db(databases=["default", OTHER]),
     pytest.mark.usefixtures("_has_two_databases"),
 ]

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support import services
+
 #: Every SQL database. MongoDB has the outbox's own tables, but not the models of most tests.
 EVERY_DATABASE = ["postgresql", "mysql", "sqlite"]
 WITH_MONGODB = [*EVERY_DATABASE, "mongodb"]
@@ -25,3 +27,8 @@ on_postgresql = on_databases("postgresql")
 on_mysql = on_databases("mysql")
 on_sqlite = on_databases("sqlite")
 on_mongodb = on_databases("mongodb")
+#: For a test that does not choose its database, and cannot run if SQLite has to be the default one.
+needs_postgresql = pytest.mark.skipif(
+    not (services.IN_CI or services.answers(services.POSTGRESQL_URL)),
+    reason="PostgreSQL does not answer",
+)

@@ -29,7 +29,7 @@ from tests.integration.admin.conftest import (
     to_the_end,
 )
 from tests.support import services
-from tests.support.databases import on_every_database
+from tests.support.databases import needs_postgresql, on_every_database
 from tests.support.threads import Worker, wait_for
 
 
@@ -260,6 +260,7 @@ def test_a_person_is_found_by_a_value_that_gets_nowhere(browse, person, caplog):
     assert not any(part in everything for part in (TAX_ID, "987 654", NAME))
 
 
+@needs_postgresql
 def test_a_search_that_the_database_breaks_off_repeats_the_value_nowhere(browse, caplog):
     client = browse("view")
     client.raise_request_exception = False

@@ -18,6 +18,7 @@ from django_outbox.producer import uuid7
 from django_outbox.webhooks.outgoing.admin import EndpointAdmin
 from django_outbox.webhooks.outgoing.models import Endpoint
 from tests.integration.admin.conftest import LIST
+from tests.support.databases import needs_postgresql
 from tests.support.tables import empty_tables
 from tests.support.tenants import OWN_TABLES, active
 from tests.support.webhooks import LOOPBACK, event_types
@@ -25,7 +26,11 @@ from tests.support.webhooks import LOOPBACK, event_types
 OTHER = "sqlite"
 THERE = f"{LIST}in/{OTHER}/"
 ENDPOINTS = "/admin/django_outbox_webhooks/endpoint/"
-pytestmark = [pytest.mark.slow, pytest.mark.django_db(databases=["default", OTHER])]
+pytestmark = [
+    pytest.mark.slow,
+    needs_postgresql,
+    pytest.mark.django_db(databases=["default", OTHER]),
+]
 
 
 class ByTenant:

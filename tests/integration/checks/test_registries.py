@@ -5,6 +5,7 @@ import pytest
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.event_types import event_type
+from tests.support.databases import needs_postgresql
 from tests.support.registries import forget_event_type
 
 LOCAL = {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}}
@@ -137,6 +138,7 @@ def test_a_topology_that_cannot_be_made_is_reported(consumers, outbox_settings, 
     assert "'cliams'" in message.msg
 
 
+@needs_postgresql
 def test_a_publisher_that_debezium_does_not_reach_is_reported(outbox_settings, run_checks):
     outbox_settings(PUBLISHERS=LOCAL, ROUTES=[("#", {"published_by": "debezium"})])
     (message,) = run_checks()

@@ -17,7 +17,7 @@ from django_outbox.consumers.policy import Ack, Failure, GiveUp, Postpone, Retry
 from django_outbox.exceptions import PostponeMessage, RejectMessage
 from django_outbox.models import ProcessedMessage
 from django_outbox.signals import consumer_failed
-from tests.support.databases import on_every_database, on_postgresql_and_mysql
+from tests.support.databases import needs_postgresql, on_every_database, on_postgresql_and_mysql
 from tests.support.messages import received
 from tests.support.outages import database_away
 from tests.testapp.models import Balance, LedgerEntry
@@ -255,6 +255,7 @@ def test_a_connection_lost_in_a_handler_counts_no_attempt_even_if_the_database_i
     assert deliver(Consumer(name="ledger", handler=book), received()) == Ack(Processed.HANDLED)
 
 
+@needs_postgresql
 def test_a_lost_connection_to_another_database_never_counts_an_attempt(database):
     def handle(message: Message) -> None:
         book(message)

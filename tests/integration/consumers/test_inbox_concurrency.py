@@ -18,7 +18,7 @@ from django_outbox.consumers.effect import apply_once
 from django_outbox.consumers.policy import Ack, Postpone
 from django_outbox.exceptions import EffectUndone, MessageInProgress
 from django_outbox.models import AggregateCursor, ProcessedMessage
-from tests.support.databases import on_every_database, on_postgresql_and_mysql
+from tests.support.databases import needs_postgresql, on_every_database, on_postgresql_and_mysql
 from tests.support.messages import received
 from tests.support.threads import PATIENCE, Worker, wait_for
 from tests.support.waiting import wait_for_a_waiting_connection
@@ -150,6 +150,7 @@ def test_other_workers_postpone_the_message_of_a_frozen_handler_and_handle_the_r
     assert set(seen) == {before}
 
 
+@needs_postgresql
 def test_the_next_message_of_a_frozen_handlers_aggregate_raises_message_in_progress(
     database, monkeypatch
 ):

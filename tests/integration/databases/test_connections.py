@@ -18,7 +18,7 @@ from django_outbox.messages.batches import Published
 from tests.support.aliases import set_up
 from tests.support.children import Child
 from tests.support.consumer_children import handle_with_an_endless_query
-from tests.support.databases import on_every_database, on_postgresql, on_sqlite
+from tests.support.databases import needs_postgresql, on_every_database, on_postgresql, on_sqlite
 from tests.support.rows import LIMITS, new_message, write
 from tests.support.threads import elsewhere, wait_until
 
@@ -35,6 +35,7 @@ def pooled() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("server_side_binding", [False, True])
+@needs_postgresql
 def test_every_statement_of_a_relay_can_be_prepared(
     database: Database, server_side_binding: bool
 ) -> None:
@@ -62,6 +63,7 @@ def test_without_autocommit_nothing_is_claimed_rather_than_published_for_ever(
     assert batch.claimed[0].attempts == 1
 
 
+@needs_postgresql
 def test_a_pool_gets_nothing_of_what_a_listener_has_set(database: Database) -> None:
     with pooled():
         listener = database.listener()
@@ -77,6 +79,7 @@ def test_a_pool_gets_nothing_of_what_a_listener_has_set(database: Database) -> N
             assert cursor.fetchone() == (0,)
 
 
+@needs_postgresql
 def test_a_pool_does_not_keep_the_lock_of_work_that_broke_off(database: Database) -> None:
     def break_off() -> None:
         with transaction.atomic(), database.one_at_a_time("prune") as mine:
@@ -92,6 +95,7 @@ def test_a_pool_does_not_keep_the_lock_of_work_that_broke_off(database: Database
         assert mine
 
 
+@needs_postgresql
 def test_a_pool_that_has_no_connection_to_give_is_a_database_that_is_away(
     database: Database,
 ) -> None:
@@ -119,6 +123,7 @@ def tenant(database: Database) -> Iterator[None]:
         cursor.execute("DROP SCHEMA tenant CASCADE")
 
 
+@needs_postgresql
 def test_who_prunes_for_one_tenant_keeps_nobody_from_pruning_for_another(
     database: Database, tenant: None
 ) -> None:
@@ -130,6 +135,7 @@ def test_who_prunes_for_one_tenant_keeps_nobody_from_pruning_for_another(
             assert other
 
 
+@needs_postgresql
 def test_a_relay_listens_to_the_outbox_of_its_tenant(database: Database, tenant: None) -> None:
     with connection.cursor() as cursor:
         cursor.execute("SET search_path = tenant")

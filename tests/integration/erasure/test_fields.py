@@ -30,7 +30,12 @@ from tests.encryptionapp.models import Customer
 from tests.integration.encryption.conftest import entry, put_stored, stored
 from tests.integration.erasure.conftest import NURSE_VALUES, destroy_key, nurse, patient
 from tests.integration.erasure.models import Nurse, Patient, Visit
-from tests.support.databases import on_every_database, on_mysql, on_postgresql_and_mysql
+from tests.support.databases import (
+    needs_postgresql,
+    on_every_database,
+    on_mysql,
+    on_postgresql_and_mysql,
+)
 from tests.support.plans import queries
 
 pytestmark = pytest.mark.usefixtures("clinic")
@@ -144,6 +149,7 @@ def test_a_value_without_a_person_is_refused():
     assert Nurse.objects.values_list("text", "boolean", "json").get() == ("", False, {"a": [1]})
 
 
+@needs_postgresql
 def test_a_database_without_the_keys_is_refused(database):
     other = "sqlite" if connection.vendor != "sqlite" else "postgresql"
     with pytest.raises(EncryptionSettingsError):

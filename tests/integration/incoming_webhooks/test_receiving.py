@@ -30,7 +30,7 @@ from django_outbox.webhooks.incoming import IncomingWebhook, webhook_view
 from django_outbox.webhooks.incoming.testing import post_webhook
 from django_outbox.webhooks.models import ReceivedWebhook
 from tests.integration.incoming_webhooks.conftest import SENDERS
-from tests.support.databases import on_every_database, on_postgresql
+from tests.support.databases import needs_postgresql, on_every_database, on_postgresql
 from tests.support.ports import free_port
 from tests.support.rows import rewind
 from tests.support.tenants import HOOK, active, tenant
@@ -68,6 +68,7 @@ def test_each_senders_event_is_handled_once(client, handled, caplog):
     assert locmem.outbox == []
 
 
+@needs_postgresql
 def test_a_webhook_whose_row_id_is_taken_is_no_duplicate(client):
     post_webhook(client, "/stripe/", "a", event_id="1")
     rewind(ReceivedWebhook)

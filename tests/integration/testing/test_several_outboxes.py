@@ -10,12 +10,13 @@ from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.models import ProcessedMessage
 from django_outbox.testing import Outbox
+from tests.support.databases import needs_postgresql
 from tests.support.deliveries import SETTINGS, book, booked
 from tests.support.tables import empty_tables
 from tests.testapp.models import LedgerEntry
 
 OTHER = "sqlite"
-pytestmark = pytest.mark.django_db(databases=["default", OTHER])
+pytestmark = [needs_postgresql, pytest.mark.django_db(databases=["default", OTHER])]
 FAULTS = [
     {},
     {"twice": True},

@@ -17,7 +17,7 @@ from django_outbox.exceptions import NotInTransaction
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers import locmem
 from django_outbox.testing import OutboxTestMixin
-from tests.support.databases import on_every_database
+from tests.support.databases import needs_postgresql, on_every_database
 from tests.testapp.models import Invoice, LedgerEntry
 
 
@@ -94,6 +94,7 @@ def test_the_mixin_works_in_both_classes_of_django(case, database):
     assert OutboxMessage.objects.count() == 0
 
 
+@needs_postgresql
 def test_the_fixture_works_inside_of_the_transaction_of_a_test(outbox):
     assert connection.in_atomic_block
     issue()
