@@ -1,0 +1,1 @@
+"""The threads that do a process's background work, and keep it apart from forks."""
