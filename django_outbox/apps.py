@@ -88,7 +88,7 @@ def _mail_routes() -> dict[Route, PublisherConfig]:
 def _wake_on_commit(*, setting: str = "OUTBOX", **kwargs: object) -> None:
     """Make commits wake Celery's workers if the settings name a Celery app. Other projects pay nothing."""
     if setting == "OUTBOX":
-        receiver = on_use("passes.on_commit.wake_on_commit")
+        receiver = on_use("celery_workers.passes.on_commit.wake_on_commit")
         (message_enqueued.connect if celery_app_path() else message_enqueued.disconnect)(receiver)
 
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 #: The minute in which this process last had the backlogs measured for the charts.
 _measured_in = 0
-_STRATEGIES = "django_outbox.brokers.celery.wakeups.strategies"
+_STRATEGIES = "django_outbox.celery_workers.strategies"
 
 
 def _plain_function(**options: Any) -> Callable[[Any], Any]:
@@ -37,7 +37,7 @@ except ModuleNotFoundError as error:
         shared_task = _plain_function
 else:
     import django_outbox.brokers.celery.events.queues  # noqa: F401 - keeps expired calls out of the dead letters
-    from django_outbox.brokers.celery.wakeups.own_task import OwnTask
+    from django_outbox.celery_workers.own_task import OwnTask
 
 
 _PERIODIC: dict[str, Any] = {"base": OwnTask, "Strategy": f"{_STRATEGIES}:periodic_strategy"}
@@ -65,7 +65,7 @@ def relay(max_seconds: float = 50.0) -> dict[str, Any]:
     global _measured_in
     earlier, _measured_in = _measured_in, int(time() // 60)
     if celery_app_path():
-        from django_outbox.passes.running import tick
+        from django_outbox.celery_workers.passes.running import tick
 
         return asdict(tick(max_seconds, measures=earlier != _measured_in))
 
@@ -89,7 +89,7 @@ _WAKE_UP_OPTIONS: dict[str, Any] = {
 @shared_task(name="django_outbox.tasks.wake_up", **_WAKE_UP_OPTIONS)
 def wake_up(self: Any, **wake_up: Any) -> None:
     """Work briefly on the job that the wake-up names, such as the deliveries of one consumer."""
-    from django_outbox.passes.running import receive
+    from django_outbox.celery_workers.passes.running import receive
 
     receive(self, wake_up)
 
@@ -109,11 +109,11 @@ def prune(max_seconds: float = 300.0) -> dict[str, Any]:
     from django_outbox.relay.periodic import in_each_listed
 
     if _is_periodic_pruning():
-        from django_outbox.passes.pruning import prune_and_continue
+        from django_outbox.celery_workers.passes.pruning import prune_and_continue
 
         return prune_and_continue(current_task, max_seconds)
     if celery_app_path():
-        from django_outbox.passes.running import prune_outboxes
+        from django_outbox.celery_workers.passes.running import prune_outboxes
 
         return prune_outboxes(max_seconds)
     reports = in_each_listed("prune", lambda seconds: prune_now(max_seconds=seconds), max_seconds)

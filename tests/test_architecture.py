@@ -28,8 +28,8 @@ DOCS = ROOT / "docs"
 #: Who may import a broker's library; everybody else reaches it through these.
 OWNERS = {
     "pika": {"brokers.rabbitmq"},
-    "celery": {"brokers.celery", "tasks"},
-    "kombu": {"brokers.celery"},
+    "celery": {"brokers.celery", "celery_workers", "tasks"},
+    "kombu": {"brokers.celery", "celery_workers"},
     "confluent_kafka": {"brokers.kafka"},
     "psycopg": {"databases.postgresql", "databases.compat"},
     "prometheus_client": {"contrib.prometheus"},

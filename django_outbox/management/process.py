@@ -137,7 +137,11 @@ def refuse_unpublished(relays: Iterable[Relay]) -> None:
 
 def celery_wakers(alias: str) -> list[Runner]:
     """Return a list with the runner that wakes Celery's workers, or an empty list if none is needed."""
-    return on_use("passes.from_command.consumer_wakers")(alias) if celery_app_path() else []
+    return (
+        on_use("celery_workers.passes.from_command.consumer_wakers")(alias)
+        if celery_app_path()
+        else []
+    )
 
 
 def recording_history(aliases: Sequence[str]) -> AbstractContextManager[None]:

@@ -7,7 +7,8 @@ from celery.backends.cache import _DUMMY_CLIENT_CACHE
 from celery.worker import state
 
 from django_outbox.brokers.celery.calls import bypass
-from django_outbox.brokers.celery.durable import claiming, matching, transactions
+from django_outbox.brokers.celery.durable import matching, transactions
+from django_outbox.celery_workers.durable import claiming
 from django_outbox.conf import outbox_settings, with_durable_route
 from django_outbox.databases.bookkeeping import share_connections
 from django_outbox.databases.clock import DatabaseNow
@@ -88,7 +89,9 @@ def durable(shop, settings, monkeypatch):
     for name in ("_called_late", "_rolled_back"):
         monkeypatch.setattr(transactions, name, set())
     # After two slow searches on a busy machine, the tick in later() would leave its search out.
-    monkeypatch.setattr("django_outbox.passes.answering._SHORTEST_SPACING", float("inf"))
+    monkeypatch.setattr(
+        "django_outbox.celery_workers.passes.answering._SHORTEST_SPACING", float("inf")
+    )
     _DUMMY_CLIENT_CACHE.clear()
     monkeypatch.setattr("celery._state._tls.current_app", shop.app, raising=False)
     claiming.pauses_of.cache_clear()

@@ -11,8 +11,8 @@ from celery.exceptions import TaskRevokedError
 from celery.worker import state
 
 from django_outbox.brokers.celery.durable.consumer import CONSUMER
+from django_outbox.celery_workers.main_process import MainProcess
 from django_outbox.deliveries.destinations import store_consumers
-from django_outbox.passes.main_process import MainProcess
 
 
 class Consumer:

@@ -59,7 +59,7 @@ if "CHILD_BROKER" in os.environ:
     )
     add_periodic_tasks(app)
     if "CHILD_PRUNE_SLICE" in os.environ:
-        from django_outbox.passes import pruning
+        from django_outbox.celery_workers.passes import pruning
 
         pruning.CALL_SECONDS = float(os.environ["CHILD_PRUNE_SLICE"])
     if os.environ.get("CHILD_WEBHOOKS"):

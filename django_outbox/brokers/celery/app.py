@@ -109,10 +109,14 @@ def send_heartbeats() -> None:
 
 def _add_heartbeat_steps(sender: Any, **kwargs: Any) -> None:
     if apps.ready and apps.is_installed("django_outbox") and _has_messages_in_broker(sender.app):
-        sender.app.steps["worker"].add("django_outbox.brokers.celery.heartbeat:SendsHeartbeats")
-        sender.app.steps["consumer"].add("django_outbox.brokers.celery.heartbeat:ReportsConnection")
         sender.app.steps["worker"].add(
-            "django_outbox.brokers.celery.events.dead_letters:MovesDeadLetters"
+            "django_outbox.celery_workers.heartbeats.heartbeat:SendsHeartbeats"
+        )
+        sender.app.steps["consumer"].add(
+            "django_outbox.celery_workers.heartbeats.heartbeat:ReportsConnection"
+        )
+        sender.app.steps["worker"].add(
+            "django_outbox.celery_workers.events.dead_letters:MovesDeadLetters"
         )
 
 

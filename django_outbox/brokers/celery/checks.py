@@ -163,7 +163,7 @@ def check_dead_letters(**kwargs: Any) -> Iterator[CheckMessage]:
     from celery import current_app
 
     from django_outbox.brokers.celery.events.queues import is_on_rabbitmq
-    from django_outbox.brokers.celery.events.worker import queues_of_tasks
+    from django_outbox.celery_workers.events.worker import queues_of_tasks
 
     if not is_on_rabbitmq(current_app):
         return

@@ -114,7 +114,7 @@ def _on_beat_start(sender: Any, **kwargs: Any) -> None:
 
 @signals.worker_init.connect
 def _on_worker_start(sender: Any, **kwargs: Any) -> None:
-    on_use("brokers.celery.shutdown.recognise_shutdowns")(sender)
+    on_use("celery_workers.shutdown.recognise_shutdowns")(sender)
     on_use("brokers.celery.early_calls.watch_calls")()
 
 

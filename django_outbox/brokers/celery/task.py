@@ -68,7 +68,7 @@ _SAFE_OPTIONS = {
     "acks_on_failure_or_timeout": (False, "a message that fails would be acknowledged"),
     "retry_on_worker_lost": (False, "a message that crashes its process would be retried forever"),
 }
-_LOSE_NO_MESSAGE = "django_outbox.brokers.celery.events.worker:LoseNoMessage"
+_LOSE_NO_MESSAGE = "django_outbox.celery_workers.events.worker:LoseNoMessage"
 
 
 class _NoRetriesLeft(RejectMessage, MaxRetriesExceededError):
@@ -104,7 +104,7 @@ class ConsumerMixin:
     time_limit: Any
 
     # Given as an import path, so that only workers import the class.
-    Request: ClassVar[Any] = "django_outbox.brokers.celery.events.worker:ConsumerRequest"
+    Request: ClassVar[Any] = "django_outbox.celery_workers.events.worker:ConsumerRequest"
     #: A dead-lettered message ends with this exception, which Celery logs without a traceback.
     throws = (RejectMessage,)
     acks_late = True

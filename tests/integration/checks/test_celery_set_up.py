@@ -9,8 +9,8 @@ from celery import Celery, Task, signals
 from django.core import checks
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.wakeups import periodic
 from django_outbox.brokers.celery.wakeups.routes import queue_names
+from django_outbox.celery_workers import periodic
 from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings
 from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.event_types import event_type

@@ -13,8 +13,9 @@ from django.db import connection, transaction
 from django.db.models import F
 
 from django_outbox import enqueue
-from django_outbox.brokers.celery.durable import claiming, recovery, sending
+from django_outbox.brokers.celery.durable import sending
 from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, LARGEST_COPY, MARKER
+from django_outbox.celery_workers.durable import claiming, recovery
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.outboxes import Outbox
 from django_outbox.models import Delivery, OutboxMessage, RelayProcess, WakeUpCount
@@ -270,7 +271,7 @@ def test_the_keeper_leaves_other_publishers_to_the_pool(durable, outbox_settings
 
 
 def test_workers_prune_only_if_beat_has_not(durable, monkeypatch):
-    monkeypatch.setattr("django_outbox.passes.main_process.periodic_apps", {durable.app})
+    monkeypatch.setattr("django_outbox.celery_workers.main_process.periodic_apps", {durable.app})
     durable.worker.main.note_pruning(), durable.worker.run_jobs()
     durable.worker.main._prune()
     assert durable.shop.take() == []

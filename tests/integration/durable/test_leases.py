@@ -8,10 +8,8 @@ from uuid import uuid4
 import pytest
 from django.db import InterfaceError
 
-from django_outbox.brokers.celery import keeper
-from django_outbox.brokers.celery.durable import (
-    stopping,
-)
+from django_outbox.celery_workers import keeper
+from django_outbox.celery_workers.durable import stopping
 from django_outbox.databases.bookkeeping import share_connections
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow

@@ -7,14 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.durable import (
-    claiming,
-    offering,
-    reception,
-    recovery,
-    sending,
-)
+from django_outbox.brokers.celery.durable import sending
 from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, LARGEST_COPY, MARKER, outbox_in
+from django_outbox.celery_workers.durable import claiming, offering, reception, recovery
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.deliveries import lifecycle
 from django_outbox.deliveries.vendors import store_for

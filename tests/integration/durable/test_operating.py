@@ -12,7 +12,7 @@ from django.db import connection, connections
 from django.db.models import F
 from django.test.utils import CaptureQueriesContext
 
-from django_outbox.brokers.celery.wakeups import presence
+from django_outbox.celery_workers.heartbeats import presence
 from django_outbox.conf import celery_app_path
 from django_outbox.consumers.registry import consumer
 from django_outbox.databases.clock import DatabaseNow

@@ -11,13 +11,8 @@ from django.db import IntegrityError, InterfaceError, ProgrammingError, connecti
 from kombu.exceptions import OperationalError
 
 from django_outbox.brokers.celery.calls.storing import NewCall
-from django_outbox.brokers.celery.durable import (
-    attempt,
-    claiming,
-    failures,
-    settling,
-)
 from django_outbox.brokers.celery.durable.envelopes import ENVELOPE
+from django_outbox.celery_workers.durable import attempt, claiming, failures, settling
 from django_outbox.consumers import guard
 from django_outbox.consumers.options import MAX_ATTEMPTS
 from django_outbox.deliveries.limits import Limiter

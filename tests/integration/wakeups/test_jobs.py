@@ -12,8 +12,10 @@ from django.db import transaction
 from django.db.models import F
 
 from django_outbox import Event
-from django_outbox.brokers.celery.wakeups import sender, turns
+from django_outbox.brokers.celery.wakeups import sender
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work
+from django_outbox.celery_workers import turns
+from django_outbox.celery_workers.passes.running import SLICE, slice_for
 from django_outbox.consumers import consumer
 from django_outbox.contrib.celery import send_through_outbox
 from django_outbox.django_tasks import task_options
@@ -21,7 +23,6 @@ from django_outbox.django_tasks.running import register_consumer
 from django_outbox.models import Destination, OutboxMessage, RelayProcess, WakeUpCount
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
-from django_outbox.passes.running import SLICE, slice_for
 from django_outbox.relay.loop import Relay
 from django_outbox.schedules import registry, schedule
 from django_outbox.tenants import current_tenant

@@ -6,7 +6,7 @@ from celery import Celery, Task, signals
 from django_outbox import observers
 from django_outbox.brokers.celery import state
 from django_outbox.brokers.celery.names import PRUNE_TASK, RELAY_TASK, WAKE_UP_TASK
-from django_outbox.brokers.celery.wakeups import own_task, periodic
+from django_outbox.celery_workers import own_task, periodic
 from django_outbox.consumers.celery import ConsumerTask
 from tests.support.deliveries import book
 from tests.support.small_project import small_project
@@ -111,9 +111,9 @@ def test_a_worker_warns_once_about_the_wake_ups_of_another_project(
 
 @pytest.mark.slow
 def test_a_worker_imports_the_passes_before_its_pool_forks(tmp_path, no_forks):
-    code = "import sys, django_outbox.passes.main_process; print(*sys.modules)"
+    code = "import sys, django_outbox.celery_workers.main_process; print(*sys.modules)"
     with small_project(tmp_path, "sqlite", "django_outbox") as project:
-        assert "django_outbox.passes.running" in project.run(code).split()
+        assert "django_outbox.celery_workers.passes.running" in project.run(code).split()
 
 
 def test_the_worker_of_a_second_app_names_its_tasks_that_get_no_events(shop, caplog):

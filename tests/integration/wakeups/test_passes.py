@@ -7,11 +7,11 @@ from django.core.management import call_command
 from django.db import connection, transaction
 
 from django_outbox import Event, enqueue, enqueue_many
+from django_outbox.celery_workers.passes import consuming, publishing, running
 from django_outbox.consumers import consumer
 from django_outbox.deliveries.dispatch import Claimer
 from django_outbox.exceptions import PostponeConsumer
 from django_outbox.models import Delivery, OutboxMessage
-from django_outbox.passes import consuming, publishing, running
 from django_outbox.pauses import state
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.relay.loop import Relay

@@ -13,6 +13,7 @@ from django.db.models import F
 from django_outbox import Event, enqueue_many
 from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, WakeUp, Work
 from django_outbox.brokers.celery.wakeups.pacing import Pacing
+from django_outbox.celery_workers.passes import answering, consuming, finding, publishing, running
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers import consumer
 from django_outbox.databases import database_for, mysql
@@ -21,7 +22,6 @@ from django_outbox.deliveries import lanes
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.routing import EVERY_TOPIC
 from django_outbox.models import Delivery, Destination, OutboxMessage, Quota
-from django_outbox.passes import answering, consuming, finding, publishing, running
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.relay.loop import Relay, limits_of
 from django_outbox.relay.overtaking import overtaking

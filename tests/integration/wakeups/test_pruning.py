@@ -12,9 +12,9 @@ from django.db.models.functions import Now
 from django_outbox import Event, enqueue_many
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.names import PRUNE_TASK
+from django_outbox.celery_workers.passes import pruning
 from django_outbox.databases.outboxes import Outbox
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.passes import pruning
 from tests.support.threads import elsewhere, wait_until
 from tests.support.woken import woken
 from tests.support.workers import workers

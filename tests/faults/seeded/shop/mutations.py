@@ -5,8 +5,8 @@ Each function patches the package in every process of a schedule that names it i
 
 import itertools
 
-from django_outbox.brokers.celery.durable import attempt, settling
-from django_outbox.brokers.celery.durable.atomic import TaskTransaction
+from django_outbox.celery_workers.durable import attempt, settling
+from django_outbox.celery_workers.durable.atomic import TaskTransaction
 from django_outbox.databases import database_for
 from django_outbox.deliveries import fan_out
 from django_outbox.deliveries.source import DatabaseSource

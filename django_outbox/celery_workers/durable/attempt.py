@@ -18,12 +18,10 @@ from django.db import Error as DatabaseError
 from kombu.exceptions import EncodeError
 
 from django_outbox.brokers.celery.calls.storing import stored_call
-from django_outbox.brokers.celery.durable import compat, failures, request, rows
-from django_outbox.brokers.celery.durable.atomic import TaskTransaction, encoded_result
+from django_outbox.brokers.celery.durable import compat, rows
 from django_outbox.brokers.celery.durable.consumer import task_named_in
 from django_outbox.brokers.celery.durable.envelopes import outbox_in
 from django_outbox.brokers.celery.durable.installing import intercept_calls
-from django_outbox.brokers.celery.durable.outcomes import Ending, Facts, Outcome, outcome_of
 from django_outbox.brokers.celery.durable.run import (
     Run,
     Unfinished,
@@ -32,15 +30,18 @@ from django_outbox.brokers.celery.durable.run import (
     surround,
 )
 from django_outbox.brokers.celery.durable.session import ending_transactions
-from django_outbox.brokers.celery.durable.settling import (
+from django_outbox.brokers.celery.durable.steps import REVOKED_STEPS, withdrawn_steps
+from django_outbox.brokers.celery.project import project_app
+from django_outbox.causes import Cause
+from django_outbox.celery_workers.durable import failures, request
+from django_outbox.celery_workers.durable.atomic import TaskTransaction, encoded_result
+from django_outbox.celery_workers.durable.outcomes import Ending, Facts, Outcome, outcome_of
+from django_outbox.celery_workers.durable.settling import (
     Ended,
     is_recorded,
     may_pass,
     store_outcome,
 )
-from django_outbox.brokers.celery.durable.steps import REVOKED_STEPS, withdrawn_steps
-from django_outbox.brokers.celery.project import project_app
-from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.attempt import Attempt, Timing, decide
 from django_outbox.consumers.effect import caused_by

@@ -1,4 +1,4 @@
-"""The work of Celery's workers in a project that sets ``OUTBOX["CELERY"]["APP"]``.
+"""Run the relay, the consumers and pruning in short passes, and decide when a pass is needed.
 
 ::
 
@@ -11,6 +11,6 @@ message that names a job, and a *route* is its queue, priority and time limits. 
 *pass*, which ends when nothing is due or its *slice* of time is over, usually after half a second.
 
 A wake-up carries *hints* about where its work is, and a process remembers where it has left off. So only
-the tick searches, which a worker's main process does (main_process.py).
+the tick searches, which a worker's main process does (searching.py).
 Everything that must not be lost stays in the database.
 """

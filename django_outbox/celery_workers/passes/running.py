@@ -16,7 +16,6 @@ from typing import Any, Final
 from django.db import Error as DatabaseError
 from django.db import connections
 
-from django_outbox.brokers.celery.keeper import log_unavailable
 from django_outbox.brokers.celery.state import (
     count_repeats,
     is_from_broker,
@@ -25,7 +24,10 @@ from django_outbox.brokers.celery.state import (
 )
 from django_outbox.brokers.celery.wakeups.jobs import LONG_SLICE, Job, WakeUp, Work
 from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups
-from django_outbox.brokers.celery.wakeups.turns import note_arrival
+from django_outbox.celery_workers.keeper import log_unavailable
+from django_outbox.celery_workers.passes.answering import Passes
+from django_outbox.celery_workers.passes.consuming import Budget
+from django_outbox.celery_workers.turns import note_arrival
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.errors import is_transient, is_unmigrated
@@ -37,8 +39,6 @@ from django_outbox.history.recorder import recording, recording_in
 from django_outbox.observers import untraced
 from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.operations.prune import prune
-from django_outbox.passes.answering import Passes
-from django_outbox.passes.consuming import Budget
 from django_outbox.relay.settle import Totals
 from django_outbox.runtime.ticker import Ticker
 from django_outbox.runtime.visiting import take_turns

@@ -12,11 +12,11 @@ from django.db import Error as DatabaseError
 from django.db import IntegrityError
 
 from django_outbox.brokers.celery.durable.consumer import CONSUMER
-from django_outbox.brokers.celery.durable.outcomes import Outcome
 from django_outbox.brokers.celery.durable.rows import CallRow
 from django_outbox.brokers.celery.durable.run import NextCall
 from django_outbox.brokers.celery.durable.waking import offer_retry
 from django_outbox.causes import Cause
+from django_outbox.celery_workers.durable.outcomes import Outcome
 from django_outbox.consumers.effect import report_unrecorded
 from django_outbox.consumers.inbox import InboxTable, inbox_name, inbox_row
 from django_outbox.consumers.options import MAX_ATTEMPTS

@@ -19,17 +19,19 @@ from zlib import crc32
 from django.db import connections
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.durable.attempt import PATIENCE
 from django_outbox.brokers.celery.durable.compat import pool_name
 from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, MARKER, Envelope
-from django_outbox.brokers.celery.durable.reception import Reception
-from django_outbox.brokers.celery.keeper import Keeper
 from django_outbox.brokers.celery.names import PRUNE_INTERVAL, PRUNE_TASK
 from django_outbox.brokers.celery.state import periodic_apps
 from django_outbox.brokers.celery.wakeups.jobs import WakeUp, Work
 from django_outbox.brokers.celery.wakeups.routes import destination_of
-from django_outbox.brokers.celery.wakeups.turns import take_turn
 from django_outbox.causes import Cause
+from django_outbox.celery_workers.durable.attempt import PATIENCE
+from django_outbox.celery_workers.durable.reception import Reception
+from django_outbox.celery_workers.keeper import Keeper
+from django_outbox.celery_workers.passes.pruning import send_prune_task
+from django_outbox.celery_workers.passes.searching import Search
+from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import main_alias
@@ -39,8 +41,6 @@ from django_outbox.encryption.tenancy import configured
 from django_outbox.history.recorder import Recorder
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.monitoring.measuring import measure
-from django_outbox.passes.pruning import send_prune_task
-from django_outbox.passes.searching import Search
 from django_outbox.tenants import claiming
 
 #: The most connections of the main process to each database: in the prefork pool, and in the others.

@@ -9,6 +9,7 @@ from django.db import connections
 
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work
+from django_outbox.celery_workers.passes.waking import Waker
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import serving
 from django_outbox.databases.clock import as_microseconds, read_clock
@@ -18,7 +19,6 @@ from django_outbox.deliveries.lanes import LATE_COMMIT, LaneFinder
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import OutboxMessage
-from django_outbox.passes.waking import Waker
 from django_outbox.runtime.stop import StopFlag
 from django_outbox.tenants import claiming, current_tenant, sharing_tenant
 

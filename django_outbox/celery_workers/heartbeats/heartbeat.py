@@ -19,12 +19,12 @@ from celery import bootsteps, signals, states
 from celery.exceptions import Retry
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.datagrams import DATAGRAM_BYTES, datagram_pair
 from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
-from django_outbox.brokers.celery.reading import Reading
 from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.brokers.rabbitmq.topology import Binding, topology
 from django_outbox.causes import Cause
+from django_outbox.celery_workers.heartbeats.datagrams import DATAGRAM_BYTES, datagram_pair
+from django_outbox.celery_workers.heartbeats.reading import Reading
 from django_outbox.conf import celery_app_path
 from django_outbox.consumers.activity import Activity, Attempted, Report, attempted
 from django_outbox.consumers.heartbeat import heartbeat

@@ -10,12 +10,12 @@ from typing import Any, Final, NamedTuple
 from django.db import connections
 
 from django_outbox.brokers.celery.durable import consumer as durable
-from django_outbox.brokers.celery.durable.offering import Offering
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, WakeUp, Work, has_rate_limit
 from django_outbox.brokers.celery.wakeups.routes import WakeUpRoute, route_of
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
-from django_outbox.brokers.celery.wakeups.turns import take_turn
+from django_outbox.celery_workers.durable.offering import Offering
+from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, with_reactions
 from django_outbox.databases.features import uses_sql

@@ -91,6 +91,6 @@ def _add_worker_steps(sender: Any, **kwargs: Any) -> None:
     # A second app with another broker gets no wake-ups, so its worker must not be listed for any job.
     if sender.app.conf.broker_url == project_app().conf.broker_url:
         steps = sender.app.steps
-        steps["worker"].add("django_outbox.brokers.celery.wakeups.presence:ReportsJobs")
-        steps["worker"].add("django_outbox.brokers.celery.wakeups.steps:KeepsWork")
-        steps["consumer"].add("django_outbox.brokers.celery.wakeups.steps:FindsWork")
+        steps["worker"].add("django_outbox.celery_workers.heartbeats.presence:ReportsJobs")
+        steps["worker"].add("django_outbox.celery_workers.steps:KeepsWork")
+        steps["consumer"].add("django_outbox.celery_workers.steps:FindsWork")

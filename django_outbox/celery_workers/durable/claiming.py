@@ -14,12 +14,12 @@ from uuid import UUID
 from django.db import Error as DatabaseError
 from django.db.models import Q
 
-from django_outbox.brokers.celery.durable.attempt import DurableAttempt
 from django_outbox.brokers.celery.durable.consumer import CONSUMER
 from django_outbox.brokers.celery.durable.envelopes import digest_of
-from django_outbox.brokers.celery.durable.outcomes import Outcome
-from django_outbox.brokers.celery.durable.settling import DISCARDING, Ended
 from django_outbox.causes import Cause
+from django_outbox.celery_workers.durable.attempt import DurableAttempt
+from django_outbox.celery_workers.durable.outcomes import Outcome
+from django_outbox.celery_workers.durable.settling import DISCARDING, Ended
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.options import AttemptOptions
 from django_outbox.consumers.policy import Failed

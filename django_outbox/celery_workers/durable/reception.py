@@ -19,10 +19,10 @@ from django_outbox.brokers.celery.compat import connection_errors
 from django_outbox.brokers.celery.durable import compat
 from django_outbox.brokers.celery.durable.consumer import task_named_in
 from django_outbox.brokers.celery.durable.envelopes import Envelope
-from django_outbox.brokers.celery.durable.held import HeldCall
-from django_outbox.brokers.celery.durable.recovery import Recovery
-from django_outbox.brokers.celery.durable.request import CallMessage
-from django_outbox.brokers.celery.keeper import Keeper
+from django_outbox.celery_workers.durable.held import HeldCall
+from django_outbox.celery_workers.durable.recovery import Recovery
+from django_outbox.celery_workers.durable.request import CallMessage
+from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.base import chunks
 from django_outbox.databases.clock import DatabaseNow

@@ -9,8 +9,8 @@ from typing import Any, Final
 from celery.exceptions import InvalidTaskError, Reject, Retry
 from kombu.exceptions import EncodeError, SerializationError, SerializerNotInstalled
 
-from django_outbox.brokers.celery.durable.outcomes import Fault
 from django_outbox.causes import Cause
+from django_outbox.celery_workers.durable.outcomes import Fault
 from django_outbox.consumers.failures import report_of
 from django_outbox.consumers.inbox import failure_of
 from django_outbox.consumers.policy import Failed, Failure

@@ -16,18 +16,19 @@ from uuid import UUID, uuid4
 from billiard.einfo import ExceptionInfo
 from celery.exceptions import TimeLimitExceeded
 
-from django_outbox.brokers.celery.durable import claiming, compat, failures
-from django_outbox.brokers.celery.durable.attempt import DurableAttempt
-from django_outbox.brokers.celery.durable.claiming import NotYet, Offer
+from django_outbox.brokers.celery.durable import compat
 from django_outbox.brokers.celery.durable.envelopes import Envelope, digest_of
-from django_outbox.brokers.celery.durable.executing import Report, log_error, run_offer
-from django_outbox.brokers.celery.durable.outcomes import Outcome
-from django_outbox.brokers.celery.durable.recovery import Recovery
-from django_outbox.brokers.celery.durable.request import announce, error_in, reporting
 from django_outbox.brokers.celery.durable.revoking import is_without_signal, revoke_call
-from django_outbox.brokers.celery.durable.settling import DISCARDING, Ended, may_pass
-from django_outbox.brokers.celery.keeper import Keeper
 from django_outbox.causes import Cause
+from django_outbox.celery_workers.durable import claiming, failures
+from django_outbox.celery_workers.durable.attempt import DurableAttempt
+from django_outbox.celery_workers.durable.claiming import NotYet, Offer
+from django_outbox.celery_workers.durable.executing import Report, log_error, run_offer
+from django_outbox.celery_workers.durable.outcomes import Outcome
+from django_outbox.celery_workers.durable.recovery import Recovery
+from django_outbox.celery_workers.durable.request import announce, error_in, reporting
+from django_outbox.celery_workers.durable.settling import DISCARDING, Ended, may_pass
+from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.consumers.policy import UNKNOWN_CAUSES, Failed
 from django_outbox.databases.outboxes import Outbox
 from django_outbox.deliveries.lifecycle import ClaimedDelivery

@@ -14,12 +14,14 @@ from django.db import connections
 
 from django_outbox.brokers.celery.state import is_from_pool
 from django_outbox.brokers.celery.wakeups.jobs import LONG_SLICE, Job, WakeUp, has_rate_limit
-from django_outbox.brokers.celery.wakeups.presence import (
+from django_outbox.brokers.celery.wakeups.sender import wake_in_background
+from django_outbox.celery_workers.heartbeats.presence import (
     report_attempts,
     report_lease,
     report_running,
 )
-from django_outbox.brokers.celery.wakeups.sender import wake_in_background
+from django_outbox.celery_workers.passes.finding import NamedLanes
+from django_outbox.celery_workers.passes.waking import Waker
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases.keeping import borrowed_connection
 from django_outbox.databases.outboxes import Outbox
@@ -28,8 +30,6 @@ from django_outbox.deliveries.limits import is_limited
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.store import Lane, LaneKey
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.passes.finding import NamedLanes
-from django_outbox.passes.waking import Waker
 from django_outbox.runtime.threads import start_thread
 from django_outbox.tenants import claiming
 from django_outbox.transports import Worker

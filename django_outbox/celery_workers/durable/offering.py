@@ -16,7 +16,7 @@ from django_outbox.brokers.celery.durable.consumer import options_of_task
 from django_outbox.brokers.celery.durable.envelopes import LARGEST_COPY, Envelope
 from django_outbox.brokers.celery.durable.sending import is_behind, send_envelope
 from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.wakeups.turns import take_turn
+from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import (
     DatabaseNow,

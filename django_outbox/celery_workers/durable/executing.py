@@ -12,16 +12,16 @@ from typing import Any, Final, NamedTuple
 from django.db import Error as DatabaseError
 
 from django_outbox.brokers.celery.compat import is_pool_process
-from django_outbox.brokers.celery.durable import claiming
-from django_outbox.brokers.celery.durable.attempt import DurableAttempt
-from django_outbox.brokers.celery.durable.claiming import BRIEFLY, NotYet, Offer
 from django_outbox.brokers.celery.durable.consumer import options_of_task
-from django_outbox.brokers.celery.durable.outcomes import Outcome
-from django_outbox.brokers.celery.durable.settling import Ended, may_pass
-from django_outbox.brokers.celery.durable.stopping import watched
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.state import count_repeats, is_worker_or_beat
 from django_outbox.causes import Cause
+from django_outbox.celery_workers.durable import claiming
+from django_outbox.celery_workers.durable.attempt import DurableAttempt
+from django_outbox.celery_workers.durable.claiming import BRIEFLY, NotYet, Offer
+from django_outbox.celery_workers.durable.outcomes import Outcome
+from django_outbox.celery_workers.durable.settling import Ended, may_pass
+from django_outbox.celery_workers.durable.stopping import watched
 from django_outbox.consumers.policy import Failed
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.vendors import store_for

@@ -13,8 +13,8 @@ from kombu.exceptions import EncodeError
 from django_outbox.brokers.celery.durable import rows
 from django_outbox.brokers.celery.durable.consumer import CONSUMER
 from django_outbox.brokers.celery.durable.run import Run, in_transaction
-from django_outbox.brokers.celery.durable.settling import record
 from django_outbox.brokers.celery.state import is_worker_or_beat
+from django_outbox.celery_workers.durable.settling import record
 from django_outbox.consumers.commit import effect_transaction
 from django_outbox.context import uncommitted_consumer
 from django_outbox.databases import Database, set_to

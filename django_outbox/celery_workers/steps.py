@@ -15,7 +15,7 @@ class KeepsWork(bootsteps.StartStopStep):
     def include(self, worker: Any) -> bool:
         """Go before all other steps, so that the leases are renewed until the pool has stopped."""
         # This also imports everything that the pool's processes need, before they are forked.
-        worker.outbox_main = on_use("passes.main_process.MainProcess")(worker)
+        worker.outbox_main = on_use("celery_workers.main_process.MainProcess")(worker)
         worker.outbox_main.share_connections()
         worker.steps.insert(0, self)
         return True

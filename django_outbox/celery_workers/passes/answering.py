@@ -25,6 +25,9 @@ from django_outbox.brokers.celery.wakeups.jobs import (
     Work,
 )
 from django_outbox.brokers.celery.wakeups.sender import continue_in_background, wake_in_background
+from django_outbox.celery_workers.passes.consuming import Budget, RouteWorker, Share
+from django_outbox.celery_workers.passes.publishing import Publishing
+from django_outbox.celery_workers.passes.waking import Waker, hints_for, lanes_in
 from django_outbox.conf import outbox_settings, with_durable_route
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases import database_for
@@ -33,9 +36,6 @@ from django_outbox.deliveries.lanes import SurveySpacing
 from django_outbox.deliveries.runners import runner_named
 from django_outbox.deliveries.store import Lane
 from django_outbox.history.recorder import Recorder
-from django_outbox.passes.consuming import Budget, RouteWorker, Share
-from django_outbox.passes.publishing import Publishing
-from django_outbox.passes.waking import Waker, hints_for, lanes_in
 from django_outbox.relay.health import TaskHeartbeat, WakeUpHeartbeat
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals

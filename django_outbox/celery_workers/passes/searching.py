@@ -14,9 +14,11 @@ from typing import Final
 
 from django.db import connections
 
-from django_outbox.brokers.celery.durable.reception import Reception
 from django_outbox.brokers.celery.wakeups.jobs import SCHEDULES, Hints, Job, Work
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
+from django_outbox.celery_workers.durable.reception import Reception
+from django_outbox.celery_workers.passes.publishing import Publishing
+from django_outbox.celery_workers.passes.waking import Waker, lanes_in
 from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings, with_durable_route
 from django_outbox.databases import database_for
 from django_outbox.databases.features import uses_sql
@@ -27,8 +29,6 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.history.recorder import Recorder, recording_in
 from django_outbox.messages.routing import EVERY_TOPIC, Kind, Routes
 from django_outbox.models import DestinationKind, OutboxMessage
-from django_outbox.passes.publishing import Publishing
-from django_outbox.passes.waking import Waker, lanes_in
 from django_outbox.relay.health import TaskHeartbeat, WakeUpHeartbeat
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals

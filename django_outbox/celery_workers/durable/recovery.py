@@ -18,12 +18,12 @@ from django.db.models import Q, QuerySet
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.connecting import connection_with_timeout, limit_amqp_waits
-from django_outbox.brokers.celery.durable.offering import MAY_START, Offering
 from django_outbox.brokers.celery.durable.sending import send_marker
-from django_outbox.brokers.celery.keeper import Keeper
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.sender import close_quietly
-from django_outbox.brokers.celery.wakeups.turns import take_turn
+from django_outbox.celery_workers.durable.offering import MAY_START, Offering
+from django_outbox.celery_workers.keeper import Keeper
+from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import DatabaseNow, as_aware, as_microseconds, read_clock
 from django_outbox.databases.outboxes import Outbox

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 from django.db import connections
 from django.db.models import Q
 
-from django_outbox.brokers.celery.durable.claiming import Offer
+from django_outbox.celery_workers.durable.claiming import Offer
 from django_outbox.conf import outbox_settings
 from django_outbox.context import start_detached
 from django_outbox.databases.bookkeeping import bookkeeping

@@ -20,12 +20,12 @@ from django.db import Error as DatabaseError
 from django.db import connections
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.datagrams import DATAGRAM_BYTES, datagram_pair
 from django_outbox.brokers.celery.durable.compat import pool_name
 from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of
-from django_outbox.brokers.celery.wakeups.prefetching import passing_on_prefetched
 from django_outbox.brokers.celery.wakeups.routes import queue_of, route_of
+from django_outbox.celery_workers.heartbeats.datagrams import DATAGRAM_BYTES, datagram_pair
+from django_outbox.celery_workers.prefetching import passing_on_prefetched
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import RELAY_READER, SENDER, Activity, Report
 from django_outbox.consumers.heartbeat import heartbeat

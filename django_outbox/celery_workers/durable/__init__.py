@@ -1,0 +1,1 @@
+"""Offer, receive, claim, run and settle the stored calls of durable tasks."""

@@ -1,0 +1,1 @@
+"""Report the state of a worker to the dashboard."""
