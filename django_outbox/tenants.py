@@ -27,14 +27,14 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.context import fitted
 from django_outbox.encryption.scanning.locations import has_table, is_configured
-from django_outbox.encryption.tenancy import (
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.messages import Message
+from django_outbox.orm.tenancy import (
     DjangoTenants,
     Tenants,
     UnknownTenant,
     configured,
 )
-from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.messages import Message
 
 if TYPE_CHECKING:
     from django.db.models import Model

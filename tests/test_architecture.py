@@ -48,6 +48,7 @@ VENDOR_SPECIFIC = {
     # These parts must not import ``databases``.
     "encryption.databases",
     "migrating.databases",
+    "orm.databases",
 }
 
 _CONTRACTS = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"][
@@ -121,7 +122,7 @@ def test_encryption_can_be_used_alone() -> None:
         for name, path in modules().items()
         if belongs_to(name, {"encryption"})
         for imported in imported_from_here(path)
-        if not belongs_to(imported, {"encryption", "migrating", "libraries"})
+        if not belongs_to(imported, {"encryption", "orm", "migrating", "libraries"})
     }
     assert strangers == set()
 

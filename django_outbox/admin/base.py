@@ -25,8 +25,8 @@ from django_outbox.admin.paginator import CappedPaginator
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import alias_for, outbox_alias
 from django_outbox.databases.connecting import outside_transactions
-from django_outbox.encryption.tenancy import confined_tenant
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
+from django_outbox.orm.tenancy import confined_tenant
 from django_outbox.startup.lazy import on_use
 
 Row = TypeVar("Row", bound=Model)

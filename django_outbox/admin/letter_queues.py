@@ -38,7 +38,6 @@ from django_outbox.admin.story import failures_of_letters
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
 from django_outbox.encryption.masking import MASK
-from django_outbox.encryption.tenancy import confined_tenant
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
 from django_outbox.messages import Message
 from django_outbox.models import AuditEntry
@@ -57,6 +56,7 @@ from django_outbox.operations.dead_letters.inboxes import forgotten_text
 from django_outbox.operations.dead_letters.queues import ON_BROKER
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.orm.tenancy import confined_tenant
 from django_outbox.transports.dead_letters import Decision
 
 #: The actions by permission name. Dead letters use the same permissions and texts as outbox messages.

@@ -18,7 +18,6 @@ from django_outbox.admin.lists import query_string
 from django_outbox.conf import celery_app_path
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import outbox_alias
-from django_outbox.encryption.tenancy import confined_tenant
 from django_outbox.history.figures import ANY_TASK, UNKNOWN, Series
 from django_outbox.history.table import last_minute
 from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER, overlap
@@ -44,6 +43,7 @@ from django_outbox.operations.monitoring.tallies import (
     Tallies,
     with_all_calls,
 )
+from django_outbox.orm.tenancy import confined_tenant
 
 OUTBOX: Final = "outbox"
 _LETTERS: Final = "dead_letters"

@@ -32,11 +32,11 @@ from django_outbox.databases.event_loops import hiding_event_loop
 from django_outbox.databases.outboxes import Outbox
 from django_outbox.deliveries.source import warn_of_lease
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.encryption.tenancy import UnknownTenant
 from django_outbox.logs import class_name, raised_at
 from django_outbox.logs.safety import get_logger
 from django_outbox.models import Delivery
 from django_outbox.observers import untraced
+from django_outbox.orm.tenancy import UnknownTenant
 from django_outbox.runtime.agenda import Agenda, AgendaJob
 
 logger = get_logger("django_outbox.contrib.celery")

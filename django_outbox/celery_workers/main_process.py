@@ -37,10 +37,10 @@ from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import main_alias
 from django_outbox.databases.bookkeeping import bookkeeping, share_connections
 from django_outbox.databases.outboxes import Outbox, all_outboxes
-from django_outbox.encryption.tenancy import configured
 from django_outbox.history.recorder import Recorder
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.monitoring.measuring import measure
+from django_outbox.orm.tenancy import configured
 from django_outbox.tenants import claiming
 
 #: The most connections of the main process to each database: in the prefork pool, and in the others.

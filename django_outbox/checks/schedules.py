@@ -12,10 +12,10 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, router
 
 from django_outbox.conf import outbox_settings, task_backends
-from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, RefusedMessage
 from django_outbox.messages.routing import EVENT_KINDS
 from django_outbox.models import Schedule
+from django_outbox.orm.tenancy import configured
 from django_outbox.producer.validation import topic_of
 from django_outbox.schedules.occurrences import as_event, is_built
 from django_outbox.schedules.registry import DeclaredSchedule, all_schedules, mistakes

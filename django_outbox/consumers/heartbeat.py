@@ -24,11 +24,11 @@ from django_outbox.databases import outbox_alias
 from django_outbox.databases.bookkeeping import bookkeeping_in_worker
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import own_connection
-from django_outbox.encryption.tenancy import configured
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import storable_text
 from django_outbox.models import ConsumerProcess
+from django_outbox.orm.tenancy import configured
 from django_outbox.runtime.ticker import Ticker
 from django_outbox.tenants import current_tenant
 

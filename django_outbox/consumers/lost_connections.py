@@ -27,7 +27,6 @@ from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.connecting import own_connection
 from django_outbox.databases.errors import idled_out, is_disk_full, lost_connection, names_its_cause
 from django_outbox.databases.interrupting import idle_transaction_timeout
-from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import (
     PostponeMessage,
     RejectMessage,
@@ -36,6 +35,7 @@ from django_outbox.exceptions import (
 )
 from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage
+from django_outbox.orm.tenancy import configured
 from django_outbox.tenants import current_tenant
 
 #: How many times the database connection may be lost for one message before that message is

@@ -23,7 +23,7 @@ from django_outbox.databases import (
     set_to,
 )
 from django_outbox.encryption.scanning.locations import is_configured
-from django_outbox.encryption.tenancy import Tenants, configured
+from django_outbox.orm.tenancy import Tenants, configured
 from django_outbox.tenants import current_tenant
 
 

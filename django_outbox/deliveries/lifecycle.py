@@ -67,11 +67,11 @@ from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.parking import is_parked, shifted
 from django_outbox.deliveries.table import DeliveryTable, NewDelivery, Statement
-from django_outbox.encryption.transactions import on_commit
 from django_outbox.logs.text import storable_text
 from django_outbox.messages import Message
 from django_outbox.messages.routing import TopicSelection, pattern_regex
 from django_outbox.models import Delivery, DeliveryStatus, Outage, OutboxMessage, Quota, Status
+from django_outbox.orm.transactions import on_commit
 from django_outbox.pauses.state import is_movable, lock_matching, locked_ids, locked_pauses
 from django_outbox.recovery.marks import remove_notes
 from django_outbox.recovery.rules import Verb, may

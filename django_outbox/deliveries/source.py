@@ -35,12 +35,12 @@ from django_outbox.deliveries.limits import Limiter
 from django_outbox.deliveries.outages import Services
 from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.deliveries.table import Statement
-from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import HandlerStopped, MalformedMessage
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.models import DeliveryStatus, DestinationKind
+from django_outbox.orm.tenancy import configured
 from django_outbox.runtime.board import Flag
 from django_outbox.runtime.limits import Call, process, running_in
 from django_outbox.runtime.threads import start_thread

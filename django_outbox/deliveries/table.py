@@ -17,8 +17,8 @@ from django.db.backends.utils import CursorWrapper
 from django_outbox.databases import Database
 from django_outbox.databases.base import WorkListener
 from django_outbox.databases.claims import MESSAGE_COLUMNS
-from django_outbox.encryption.inserting import on_conflict
 from django_outbox.models import Delivery, Destination, Quota
+from django_outbox.orm.inserting import on_conflict
 
 
 class NewDelivery(NamedTuple):

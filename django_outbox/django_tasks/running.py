@@ -65,7 +65,6 @@ from django_outbox.encryption.exceptions import (
     is_about_erased,
     provider_outage,
 )
-from django_outbox.encryption.inserting import unless_stored
 from django_outbox.encryption.jwe import is_wrapper
 from django_outbox.exceptions import (
     MessageInProgress,
@@ -78,6 +77,7 @@ from django_outbox.logs.error_details import error_traceback
 from django_outbox.messages import Message
 from django_outbox.messages.routing import DJANGO_TASKS
 from django_outbox.models import OutboxMessage, TaskRun
+from django_outbox.orm.inserting import unless_stored
 from django_outbox.producer.packed import refuse_unstorable
 from django_outbox.producer.validation import json_text
 from django_outbox.signals import notify

@@ -36,11 +36,6 @@ def has_pg_catalog(connection: Any) -> bool:
     return bool(connection.vendor == "postgresql")
 
 
-def uses_mysql_syntax(connection: Any) -> bool:
-    """Return whether backslashes escape in strings, and an ``UPDATE`` has ``JOIN`` instead of ``FROM``."""
-    return bool(connection.vendor == "mysql")
-
-
 def ignores_case(connection: Any) -> bool:
     """Return whether the default collation treats "ali", "ALI" and "ali " as equal."""
     return bool(connection.vendor == "mysql")
@@ -77,18 +72,6 @@ def text_after(connection: Any, value: str, prefix: str, length: int) -> str:
     """Return the SQL for the ``length`` characters after ``prefix``. It contains ``value`` twice."""
     sql = _TEXT_AFTER[connection.vendor]
     return sql.format(value=value, prefix=prefix, skip=len(prefix), length=length)
-
-
-def begin(connection: Any) -> None:
-    """Open the transaction that a project expects after ``set_autocommit(False)``. This may connect.
-
-    SQLite's driver opens it only before the first write. A savepoint that came earlier would be a
-    transaction of its own, and releasing it would commit.
-    """
-    if connection.vendor == "sqlite":
-        with connection.cursor() as cursor:
-            if not connection.connection.in_transaction:
-                cursor.execute("BEGIN")
 
 
 def lock_before_altering(connection: Any, table: str) -> None:

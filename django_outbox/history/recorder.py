@@ -26,7 +26,6 @@ from django_outbox.databases import database_for, outbox_alias, serving, set_to
 from django_outbox.databases.bookkeeping import bookkeeping_in_worker
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.connecting import own_connection
-from django_outbox.encryption.tenancy import configured
 from django_outbox.history.figures import TOTAL, UNKNOWN, Figures, Series
 from django_outbox.history.running_times import RunningTimes
 from django_outbox.history.table import HOUR, MOST_SERIES, SETTLING, Batch, MinuteRows
@@ -35,6 +34,7 @@ from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable
 from django_outbox.messages import Message
 from django_outbox.messages.routing import DJANGO_TASKS, DURABLE_TASKS
+from django_outbox.orm.tenancy import configured
 from django_outbox.runtime.ticker import Ticker
 from django_outbox.tenants import claiming, current_tenant
 

@@ -21,7 +21,6 @@ from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption.scanning.locations import has_table, is_configured
-from django_outbox.encryption.tenancy import configured
 from django_outbox.messages import Message, event_identity
 from django_outbox.models import (
     AuditedMessage,
@@ -32,6 +31,7 @@ from django_outbox.models import (
     StoredDeadLetter,
 )
 from django_outbox.operations.audit_trail import REQUEUES
+from django_outbox.orm.tenancy import configured
 from django_outbox.tenants import current_tenant
 
 

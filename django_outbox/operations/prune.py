@@ -38,7 +38,6 @@ from django_outbox.encryption.scanning.locations import (
     is_configured,
     table_identity,
 )
-from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.batches import first_within
 from django_outbox.messages.routing import TASK_CONSUMERS, pattern_regex
@@ -62,6 +61,7 @@ from django_outbox.operations.archive import ArchiveInUse, configured_archive
 from django_outbox.operations.inbox_retention import outboxes_of_inbox, unneeded_among
 from django_outbox.operations.messages.task_names import patterns_of_task
 from django_outbox.operations.walking import Walk, read_in_order
+from django_outbox.orm.tenancy import UnknownTenant, configured
 from django_outbox.signals import send_messages_pruned
 from django_outbox.startup.lazy import on_use
 from django_outbox.tenants import current_tenant

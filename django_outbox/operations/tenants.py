@@ -23,7 +23,6 @@ from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption.scanning.locations import has_table
-from django_outbox.encryption.tenancy import DjangoTenants, detected
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import (
     AggregateCursor,
@@ -37,6 +36,7 @@ from django_outbox.models import (
     Status,
 )
 from django_outbox.operations.audit import audited
+from django_outbox.orm.tenancy import DjangoTenants, detected
 from django_outbox.tenants import (
     TENANT_HEADER,
     TenantRefused,

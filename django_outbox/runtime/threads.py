@@ -19,8 +19,8 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import without_pools
 from django_outbox.databases.errors import is_transient
 from django_outbox.databases.event_loops import hiding_event_loop
-from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.observers import untraced
+from django_outbox.orm.tenancy import UnknownTenant, configured
 from django_outbox.runtime.stop import StopFlag
 
 _WORKER: Final = "outbox worker"

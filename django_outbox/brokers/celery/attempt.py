@@ -37,10 +37,10 @@ from django_outbox.consumers.policy import (
     RetryLater,
 )
 from django_outbox.databases.features import uses_sql
-from django_outbox.encryption.transactions import is_managed_by_hand
 from django_outbox.exceptions import PostponeMessage, RejectMessage, RetryMessage, TimeLimitExceeded
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
+from django_outbox.orm.transactions import is_managed_by_hand
 from django_outbox.tenants import UnknownTenant, in_tenant_of, unscoped
 
 #: How long a delivery waits after ``Reject(requeue=True)``.

@@ -36,11 +36,11 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.errors import is_transient
 from django_outbox.deliveries.fan_out import OFFERED
 from django_outbox.deliveries.source import LeasedDelivery
-from django_outbox.encryption.transactions import on_commit
 from django_outbox.exceptions import MessageInProgress
 from django_outbox.messages import Message
 from django_outbox.messages.routing import niceness_of
 from django_outbox.models import Delivery, DeliveryStatus
+from django_outbox.orm.transactions import on_commit
 from django_outbox.recovery.marks import is_revoked
 
 #: A call that has failed for one of these causes is discarded, and is no dead letter.

@@ -33,11 +33,11 @@ from django_outbox.consumers.registry import all_consumers, with_reactions
 from django_outbox.databases.connecting import without_pools
 from django_outbox.databases.outboxes import Outbox, all_outboxes
 from django_outbox.deliveries.runners import needed_runners
-from django_outbox.encryption.tenancy import UnknownTenant
 from django_outbox.libraries.guards import needs, skip
 from django_outbox.libraries.names import WORKER_REPORTS
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import DURABLE_CONSUMER
+from django_outbox.orm.tenancy import UnknownTenant
 from django_outbox.runtime.ticker import Ticker
 
 logger = get_logger("django_outbox.contrib.celery")

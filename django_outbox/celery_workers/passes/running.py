@@ -34,11 +34,11 @@ from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.event_loops import hiding_event_loop, uses_greenlets
 from django_outbox.databases.keeping import borrowed_connection, close_kept_connections
 from django_outbox.databases.outboxes import Outbox, all_outboxes, listed_aliases
-from django_outbox.encryption.tenancy import UnknownTenant
 from django_outbox.history.recorder import recording, recording_in
 from django_outbox.observers import untraced
 from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.operations.prune import prune
+from django_outbox.orm.tenancy import UnknownTenant
 from django_outbox.relay.settle import Totals
 from django_outbox.runtime.ticker import Ticker
 from django_outbox.runtime.visiting import take_turns

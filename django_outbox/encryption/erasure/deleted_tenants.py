@@ -48,7 +48,7 @@ from django_outbox.encryption.subjects.keys import (
     key_rows,
     keys_alias,
 )
-from django_outbox.encryption.tenancy import UnknownTenant
+from django_outbox.orm.tenancy import UnknownTenant
 
 
 def is_retired_name(stored: str, name: str) -> bool:

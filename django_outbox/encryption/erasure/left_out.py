@@ -16,7 +16,7 @@ from django_outbox.encryption.scanning.locations import (
 from django_outbox.encryption.shards import keys_alias, shard_aliases
 from django_outbox.encryption.subjects import Subject
 from django_outbox.encryption.subjects.keys import key_rows
-from django_outbox.encryption.tenancy import detected
+from django_outbox.orm.tenancy import detected
 
 ADVICE = 'List all shards in OUTBOX["DATABASES"], and run this command again.'
 

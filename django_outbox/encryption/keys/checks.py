@@ -22,7 +22,7 @@ from django_outbox.encryption.keys.report import undecryptable
 from django_outbox.encryption.scanning import locations, survey
 from django_outbox.encryption.scanning.locations import Location
 from django_outbox.encryption.schema_errors import is_missing_column
-from django_outbox.encryption.tenancy import configured
+from django_outbox.orm.tenancy import configured
 
 
 def check_values(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:

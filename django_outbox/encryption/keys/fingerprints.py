@@ -21,13 +21,13 @@ from django_outbox.encryption import compat, conf
 from django_outbox.encryption.crypto import open_stored, seal
 from django_outbox.encryption.databases import fresh_read_clause
 from django_outbox.encryption.exceptions import EncryptionError, KeyDestroyed, WrongKey
-from django_outbox.encryption.inserting import insert_missing
 from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState, blind_tag
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.encryption.scanning.locations import has_table, home_of
 from django_outbox.encryption.schema_errors import is_missing_table
-from django_outbox.encryption.tenancy import detected
-from django_outbox.encryption.transactions import on_commit
+from django_outbox.orm.inserting import insert_missing
+from django_outbox.orm.tenancy import detected
+from django_outbox.orm.transactions import on_commit
 
 _Use = tuple[str, str | None, str, str, str]
 

@@ -16,7 +16,7 @@ from django.db.models import Model, QuerySet
 
 from django_outbox.encryption.databases import has_pg_catalog, server_is_replica, uses_sql
 from django_outbox.encryption.schema_errors import is_missing_table
-from django_outbox.encryption.tenancy import detected
+from django_outbox.orm.tenancy import detected
 
 
 @dataclass(frozen=True, slots=True)

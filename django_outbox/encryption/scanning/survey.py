@@ -15,7 +15,7 @@ from django.db.models import Model
 
 from django_outbox.encryption.scanning import locations
 from django_outbox.encryption.scanning.locations import Location
-from django_outbox.encryption.tenancy import detected
+from django_outbox.orm.tenancy import detected
 
 
 class Locatable(Protocol):

@@ -25,7 +25,7 @@ from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.columns import subject_fields
 from django_outbox.encryption.subjects.ids import subject_column
 from django_outbox.encryption.subjects.owners import unique_groups
-from django_outbox.encryption.tenancy import detected
+from django_outbox.orm.tenancy import detected
 
 _AGAIN = "Run: manage.py outbox_erase --again"
 _RECIPE = 'See "Add a UUID to an existing table" in the guide "Erase a person".'

@@ -45,7 +45,7 @@ from django_outbox.encryption.subjects.keys import (
     rows_by_id,
     secret_of,
 )
-from django_outbox.encryption.tenancy import detected
+from django_outbox.orm.tenancy import detected
 
 #: The name in ``Erasure.not_reached`` for the keys of other persons that encrypted erased values.
 OTHER_KEYS = gettext_noop("other keys")

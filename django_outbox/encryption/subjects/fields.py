@@ -32,7 +32,7 @@ from django_outbox.encryption.subjects import Erased, Subject, owners
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.ids import subject_column
 from django_outbox.encryption.subjects.owners import needs_key
-from django_outbox.encryption.tenancy import detected
+from django_outbox.orm.tenancy import detected
 
 
 def subject_named(field: Any, identifier: Any) -> Subject | None:

@@ -31,7 +31,6 @@ from django_outbox.encryption.exceptions import (
     SubjectErased,
     UnknownKey,
 )
-from django_outbox.encryption.inserting import insert_missing
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.encryption.keys.keyrings import KEY_BYTES, Key, Keyring
 from django_outbox.encryption.models import SubjectKey
@@ -40,7 +39,8 @@ from django_outbox.encryption.scanning.locations import all_rows, database_ident
 from django_outbox.encryption.shards import in_shard, shard_aliases
 from django_outbox.encryption.shards import keys_alias as keys_alias
 from django_outbox.encryption.subjects import Subject
-from django_outbox.encryption.tenancy import detected
+from django_outbox.orm.inserting import insert_missing
+from django_outbox.orm.tenancy import detected
 
 WRAPPING_CONTEXT = "django_outbox_encryption.subjectkey.wrapped"
 #: The step that is missing if a restored backup has persons' keys that cannot be decrypted.

@@ -13,10 +13,10 @@ from typing import Any
 
 from django.db.models import QuerySet
 
-from django_outbox.encryption.inserting import insert_missing
 from django_outbox.encryption.models import KeyMove, SubjectKey
 from django_outbox.encryption.scanning.locations import all_rows, has_table, home_of
 from django_outbox.encryption.subjects.keys import in_chunks, key_rows
+from django_outbox.orm.inserting import insert_missing
 
 
 def record(label: str, pairs: Collection[tuple[str, str]], using: str) -> None:

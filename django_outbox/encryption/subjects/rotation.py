@@ -23,7 +23,6 @@ from django_outbox.encryption import conf, crypto
 from django_outbox.encryption.erasure import addresses, journal
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.guards.queries import label_of
-from django_outbox.encryption.inserting import insert_missing
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.keyrings import Keyring, KeyState
 from django_outbox.encryption.masking import VerifiedValue
@@ -52,6 +51,7 @@ from django_outbox.encryption.subjects.columns import (
 )
 from django_outbox.encryption.subjects.ids import subject_column
 from django_outbox.encryption.subjects.keys import family_of, key_rows
+from django_outbox.orm.inserting import insert_missing
 
 _RESTORED = "was erased. Run outbox_erase --again."
 

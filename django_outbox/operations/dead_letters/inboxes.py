@@ -22,7 +22,6 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import NO_CONSUMER, failures_of
 from django_outbox.consumers.inbox import remember
 from django_outbox.consumers.registry import Consumer, consumers_for, is_registered
-from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import Message
 from django_outbox.models import FailureOutcome, StoredDeadLetter
@@ -34,6 +33,7 @@ from django_outbox.operations.receivers import (
     queues_of,
     task_consumers,
 )
+from django_outbox.orm.tenancy import configured
 from django_outbox.tenants import tenant_of
 from django_outbox.transports.dead_letters import DeadLetter
 

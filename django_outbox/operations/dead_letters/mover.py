@@ -29,7 +29,6 @@ from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.databases.connecting import own_connection
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.scanning.locations import has_table
-from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
 from django_outbox.idempotency.sealing import verify_key
 from django_outbox.logs import class_name, message_count_text
@@ -50,6 +49,7 @@ from django_outbox.operations.dead_letters.queues import (
 )
 from django_outbox.operations.dead_letters.table import end_handled
 from django_outbox.operations.inbox_retention import is_old, returnable_letters
+from django_outbox.orm.tenancy import UnknownTenant, configured
 from django_outbox.publishers.registry import all_brokers
 from django_outbox.runtime.threads import start_thread
 from django_outbox.tenants import TENANT_HEADER, tenant_of

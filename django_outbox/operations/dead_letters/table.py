@@ -22,7 +22,6 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, read_clock
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.scanning.locations import has_table
-from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.operations.audit_trail import forced_among, note_changes
@@ -47,6 +46,7 @@ from django_outbox.operations.dead_letters.queues import (
 )
 from django_outbox.operations.inbox_retention import Memory
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.orm.tenancy import configured
 from django_outbox.tenants import TenantRefused, bound_to_outbox, current_tenant, refuse_misplaced
 from django_outbox.transports.dead_letters import (
     DeadLetter,

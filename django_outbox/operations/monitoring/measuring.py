@@ -17,7 +17,6 @@ from django_outbox.databases.bounded import ScalarQuery
 from django_outbox.databases.clock import as_moment
 from django_outbox.databases.features import uses_sql
 from django_outbox.deliveries.lifecycle import State
-from django_outbox.encryption.tenancy import confined_tenant
 from django_outbox.history.figures import ANY_TASK, IDLE, RELAYS, TOTAL, UNKNOWN, Figures, Series
 from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage
@@ -34,6 +33,7 @@ from django_outbox.operations.monitoring.stats import stats_of_due
 from django_outbox.operations.monitoring.status import with_flow
 from django_outbox.operations.monitoring.tallies import TASK, count_deliveries
 from django_outbox.operations.receivers import broker_queues
+from django_outbox.orm.tenancy import confined_tenant
 
 #: Up to this many due messages, blocked deliveries and pending deliveries are few enough to read each.
 _PROBED: Final = 1_000

@@ -13,9 +13,9 @@ from django_outbox.encryption.scanning.locations import (
     is_configured,
     is_replica,
 )
-from django_outbox.encryption.tenancy import configured
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.diagnoses import Diagnosis, Level
+from django_outbox.orm.tenancy import configured
 from django_outbox.runtime.visiting import read_each
 from django_outbox.tenants import current_tenant
 

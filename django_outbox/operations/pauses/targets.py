@@ -16,7 +16,6 @@ from django_outbox.deliveries.destinations import (
     has_deliveries,
     stored_consumers,
 )
-from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, PauseRefused
 from django_outbox.messages.routing import (
     Kind,
@@ -29,6 +28,7 @@ from django_outbox.messages.routing import (
 from django_outbox.models import Delivery, Pause, PauseKind
 from django_outbox.operations.monitoring.flow import consumer_processes
 from django_outbox.operations.receivers import broker_queues, is_local, task_consumers
+from django_outbox.orm.tenancy import configured
 from django_outbox.publishers.registry import own_transports
 from django_outbox.tenants import current_tenant
 

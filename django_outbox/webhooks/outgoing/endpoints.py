@@ -27,8 +27,6 @@ from django_outbox.databases.lifecycle import create_published
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.masking import opened_values
-from django_outbox.encryption.tenancy import configured, confined_tenant
-from django_outbox.encryption.transactions import joined, on_commit
 from django_outbox.messages import Message
 from django_outbox.models import (
     Delivery,
@@ -37,6 +35,8 @@ from django_outbox.models import (
     Destination,
     OutboxMessage,
 )
+from django_outbox.orm.tenancy import configured, confined_tenant
+from django_outbox.orm.transactions import joined, on_commit
 from django_outbox.producer import uuid7
 from django_outbox.recovery.stages import Stage, in_stage
 from django_outbox.tenants import TENANT_HEADER, current_tenant

@@ -25,7 +25,7 @@ from django_outbox.databases import compat, database_for, outbox_alias
 from django_outbox.databases.connecting import may_have_ended
 from django_outbox.databases.event_loops import hiding_event_loop
 from django_outbox.databases.features import uses_sql
-from django_outbox.encryption.tenancy import same_tenant
+from django_outbox.orm.tenancy import same_tenant
 
 T = TypeVar("T")
 

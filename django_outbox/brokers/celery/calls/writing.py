@@ -22,8 +22,8 @@ from django_outbox.databases.bookkeeping import are_shared, bookkeeping
 from django_outbox.databases.errors import is_transient, lost_connection
 from django_outbox.databases.features import has_one_writer
 from django_outbox.encryption.compat import is_in_test_case
-from django_outbox.encryption.tenancy import UnknownTenant, same_tenant
 from django_outbox.exceptions import MessageInProgress
+from django_outbox.orm.tenancy import UnknownTenant, same_tenant
 
 #: The seconds for which a write beside the caller's transaction waits for a lock. The caller may hold it.
 LOCK_TIMEOUT: Final = 2

@@ -10,8 +10,8 @@ from typing import Any
 from django.db import connections
 
 from django_outbox.databases import Database, compat
-from django_outbox.encryption.transactions import on_commit
 from django_outbox.exceptions import CallNotCommitted
+from django_outbox.orm.transactions import on_commit
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,12 +37,12 @@ from django_outbox.databases import Database, database_for, outbox_alias, set_to
 from django_outbox.databases.clock import as_utc, read_clock
 from django_outbox.databases.outboxes import Outbox
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.encryption.tenancy import UnknownTenant
 from django_outbox.exceptions import MessageInProgress
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import Kind
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
+from django_outbox.orm.tenancy import UnknownTenant
 from django_outbox.producer.withdrawing import withdraw
 from django_outbox.recovery.marks import REVOKE_LIFTED, REVOKED
 from django_outbox.recovery.rules import Verb, may

@@ -38,9 +38,9 @@ from django_outbox.databases import Database, database_for, outbox_alias, set_to
 from django_outbox.databases.event_loops import hiding_event_loop, uses_greenlets
 from django_outbox.databases.joining import is_handlers_thread, join
 from django_outbox.deliveries.fan_out import OFFERED
-from django_outbox.encryption.transactions import on_commit
 from django_outbox.exceptions import CallNotStored, MessageTooLarge
 from django_outbox.messages.routing import Kind
+from django_outbox.orm.transactions import on_commit
 
 
 @dataclass(frozen=True, slots=True)

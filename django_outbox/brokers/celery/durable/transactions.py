@@ -9,9 +9,9 @@ from django_outbox.brokers.celery.state import is_for_commit
 from django_outbox.context import current_context, uncommitted_consumer
 from django_outbox.databases import Database, compat
 from django_outbox.encryption.compat import is_in_test_case, on_commit_first
-from django_outbox.encryption.transactions import on_commit
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import DURABLE_CONSUMER
+from django_outbox.orm.transactions import on_commit
 from django_outbox.producer.placement import runs_commit_hooks
 
 logger = get_logger("django_outbox.contrib.celery")

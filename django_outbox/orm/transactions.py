@@ -1,7 +1,4 @@
-"""Take part in a project's transaction, even one that began with ``set_autocommit(False)``.
-
-The outbox uses this module too. It is here because the encryption app cannot import ``databases``.
-"""
+"""Take part in a project's transaction, even one that began with ``set_autocommit(False)``."""
 
 from __future__ import annotations
 
@@ -11,7 +8,7 @@ from typing import Any
 
 from django.db import connections, transaction
 
-from django_outbox.encryption.databases import begin
+from django_outbox.orm.databases import begin
 
 
 def is_managed_by_hand(connection: Any) -> bool:

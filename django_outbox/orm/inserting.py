@@ -12,8 +12,8 @@ from typing import Any, Final
 from django.db import IntegrityError, connections
 from django.db.models import Model, QuerySet, UniqueConstraint
 
-from django_outbox.encryption.databases import uses_mysql_syntax
 from django_outbox.libraries import compat
+from django_outbox.orm.databases import uses_mysql_syntax
 
 _ROWS: Final = 1000
 # MySQL cannot name the key that it means, and has no function that raises an error. So the assignment

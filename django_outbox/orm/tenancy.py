@@ -1,7 +1,6 @@
 """The ``Tenants`` interface for multi-tenant projects, and its adapter for django-tenants.
 
-The interface is defined here because the key commands need it and this app can be used without the
-outbox. Projects import it from ``django_outbox.tenants``.
+Projects import the interface from ``django_outbox.tenants``.
 """
 
 from __future__ import annotations

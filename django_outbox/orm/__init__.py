@@ -1,0 +1,1 @@
+"""Additions to Django's ORM that both the outbox and the encryption app need."""
