@@ -79,7 +79,7 @@ from django_outbox.operations.messages.forgotten import (
     skipped_among,
 )
 from django_outbox.operations.messages.outcomes import (
-    Outcome,
+    MessageOutcome,
     dead_letters,
     deciding_deliveries,
     has_delivery,
@@ -109,7 +109,7 @@ class MessageAction:
     effect: Promise
     done: Promise
     """The success message, with a placeholder for the number of changed messages."""
-    offered_on: frozenset[Outcome]
+    offered_on: frozenset[MessageOutcome]
     """The states for which a message's page and the list offer the action."""
     is_dangerous: bool = False
     """Whether the action keeps work from being done, so that its buttons are red."""
@@ -132,7 +132,7 @@ class MessageAction:
     def is_offered_on(self, state: str | None) -> bool:
         """Return whether the action is offered for messages with this state or outcome."""
         is_possible = self.action is not RESTORE or has_outcomes()
-        return is_possible and state is not None and Outcome(str(state)) in self.offered_on
+        return is_possible and state is not None and MessageOutcome(str(state)) in self.offered_on
 
     def takes_delivery(self, selection: Selection | None) -> Q:
         """Return a filter for the deliveries of the chosen messages that the action can change."""
@@ -147,7 +147,7 @@ class MessageAction:
         self, messages: OutboxMessageQuerySet, selection: Selection | None = None
     ) -> QuerySet[Delivery]:
         """Return the deliveries that the action changes for at most one chunk of messages."""
-        ticked = Outcome.DISCARDED if self.action is RESTORE else None
+        ticked = MessageOutcome.DISCARDED if self.action is RESTORE else None
         rows = deciding_deliveries(messages, selection.outcome if selection else ticked)
         return rows.filter(self.takes_delivery(selection))
 
@@ -203,7 +203,7 @@ ACTIONS = {
                 " messages will fail again."
             ),
             ngettext_lazy("%d message requeued.", "%d messages requeued."),
-            frozenset({Outcome.DEAD, Outcome.RETRYING}),
+            frozenset({MessageOutcome.DEAD, MessageOutcome.RETRYING}),
         ),
         MessageAction(
             DISCARD,
@@ -215,7 +215,7 @@ ACTIONS = {
                 " messages cannot be requeued later. The reason is stored with each message."
             ),
             ngettext_lazy("%d message discarded.", "%d messages discarded."),
-            frozenset({Outcome.DEAD, Outcome.WAITING, *Outcome.WAITING.parts}),
+            frozenset({MessageOutcome.DEAD, MessageOutcome.WAITING, *MessageOutcome.WAITING.parts}),
             is_dangerous=True,
         ),
         MessageAction(
@@ -223,7 +223,7 @@ ACTIONS = {
             gettext_lazy("Restore"),
             RESTORING,
             ngettext_lazy("%d message restored.", "%d messages restored."),
-            frozenset({Outcome.DISCARDED}),
+            frozenset({MessageOutcome.DISCARDED}),
         ),
         MessageAction(
             REPLAY,
@@ -237,7 +237,7 @@ ACTIONS = {
                 " are skipped."
             ),
             ngettext_lazy("%d message replayed.", "%d messages replayed."),
-            frozenset({Outcome.PUBLISHED, Outcome.HANDLED}),
+            frozenset({MessageOutcome.PUBLISHED, MessageOutcome.HANDLED}),
         ),
     )
 }
@@ -532,7 +532,7 @@ def confirmation_page(
 def _count_failed_elsewhere(chosen: Chosen, among: OutboxMessageQuerySet) -> int:
     if chosen.selection is None:
         return sum(map(len, failures_among(among.filter(pk__in=chosen.ids)).values()))
-    if chosen.selection.outcome is not Outcome.DEAD:
+    if chosen.selection.outcome is not MessageOutcome.DEAD:
         return 0
     own = chosen.selection.messages(among).filter(is_message_of_letter())
     with database_for(among.db).reading_many():

@@ -22,14 +22,14 @@ def note_outcomes(messages: Iterable[OutboxMessage]) -> None:
     """Look up what has happened to these messages since they were published, for the functions below."""
     from django_outbox.deliveries.destinations import has_deliveries
     from django_outbox.operations.messages.failed import failures_among
-    from django_outbox.operations.messages.outcomes import Outcome, outcomes_of
+    from django_outbox.operations.messages.outcomes import MessageOutcome, outcomes_of
     from django_outbox.operations.messages.story import Progress
 
     published: list[Any] = [each for each in messages if each.status == Status.PUBLISHED]
     ids, alias = [each.message_id for each in published], outbox_alias()
     delivered = outcomes_of(ids, alias) if ids and has_deliveries(alias) else {}
     on_brokers = failures_among(published)
-    succeeded = (Outcome.HANDLED, Outcome.PUBLISHED)
+    succeeded = (MessageOutcome.HANDLED, MessageOutcome.PUBLISHED)
     for message in published:
         own, failed = delivered.get(message.message_id, []), on_brokers.get(message.message_id, [])
         unfinished = [each for each in own if each.outcome not in succeeded]
@@ -40,8 +40,11 @@ def note_outcomes(messages: Iterable[OutboxMessage]) -> None:
         elif own:
             outcome, cause = own[0].outcome, own[0].cause
             message.delivery_attempts = own[0].attempts
-            has_reason = outcome is Outcome.DISCARDED and cause in (Cause.STOPPED, Cause.EXPIRED)
-            if outcome is Outcome.HANDLED and cause == Cause.EXPECTED:
+            has_reason = outcome is MessageOutcome.DISCARDED and cause in (
+                Cause.STOPPED,
+                Cause.EXPIRED,
+            )
+            if outcome is MessageOutcome.HANDLED and cause == Cause.EXPECTED:
                 has_reason = True
                 message.errors.append((own[0].name, own[0].error))
             message.outcome = Progress(cause) if has_reason else outcome

@@ -30,7 +30,7 @@ from django_outbox.operations.messages.delivery_lists import (
     blockers_of,
 )
 from django_outbox.operations.messages.faults import Fault, fault_groups, having_fault, with_fault
-from django_outbox.operations.messages.outcomes import Outcome, has_delivery, has_outcomes
+from django_outbox.operations.messages.outcomes import MessageOutcome, has_delivery, has_outcomes
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.messages.story import running_time
@@ -232,7 +232,7 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
         + [_line_of_call(links, each, state) for each in rest[: PER_PAGE - len(found)]],
         # A list with rows of both tables is changed through its messages.
         "message_filters": "" if calls is None else _filters(step, WITH_OUTBOX[state].value),
-        "backlog_filters": _filters(step, Outcome.WAITING)
+        "backlog_filters": _filters(step, MessageOutcome.WAITING)
         if _has_backlog(step) and admin.may(request, "discard")
         else "",
         "previous_page": number - 1,
@@ -280,7 +280,7 @@ def _calls_of(step: Step) -> Selection:
 
 
 def _filters(step: Step, outcome: str) -> str:
-    return query_string(replace(_calls_of(step), outcome=Outcome(outcome)))
+    return query_string(replace(_calls_of(step), outcome=MessageOutcome(outcome)))
 
 
 def _has_backlog(step: Step) -> bool:

@@ -26,7 +26,7 @@ from django_outbox.messages.routing import form_problem, pattern_regex
 from django_outbox.models import OutboxMessageQuerySet
 from django_outbox.operations.dead_letters.queues import uses_table
 from django_outbox.operations.dead_letters.table import end_handled
-from django_outbox.operations.messages.outcomes import Outcome, dead_letters, has_outcomes
+from django_outbox.operations.messages.outcomes import MessageOutcome, dead_letters, has_outcomes
 from django_outbox.operations.messages.selection import YEARS, FoundMessages, Selection
 from django_outbox.operations.messages.states import MessageState, with_state
 from django_outbox.operations.monitoring.figures import COUNTED
@@ -73,7 +73,7 @@ def _row_field() -> forms.IntegerField:
 class FilterForm(forms.Form):
     """The filters in the message list's query string. Times are in the current time zone."""
 
-    state = forms.ChoiceField(required=False, choices=[("", ""), *Outcome.choices])
+    state = forms.ChoiceField(required=False, choices=[("", ""), *MessageOutcome.choices])
     outbox = forms.BooleanField(required=False)
     """Whether ``state`` and ``error`` apply only to the outbox row, and not to its deliveries."""
     undo = forms.BooleanField(required=False)
@@ -126,7 +126,7 @@ class FilterForm(forms.Form):
             return None
         return Selection(
             state=MessageState(state) if state and not follows else None,
-            outcome=Outcome(state) if state and follows else None,
+            outcome=MessageOutcome(state) if state and follows else None,
             with_delivery_errors=follows and bool(clean["error"]),
             is_for_undo=bool(clean["undo"]),
             task=clean["task"],
@@ -353,9 +353,9 @@ class MessageList(ChangeList):
     @property
     def tabs(self) -> list[dict[str, Any]]:
         """Return a tab for each message state. The tabs' links keep the other filters."""
-        states: list[Any] = [None, *(Outcome if has_outcomes() else MessageState)]
-        if has_outcomes() and self.selection.shown_state != Outcome.OTHER_KIND:
-            states.remove(Outcome.OTHER_KIND)  # The dashboard links to these rare messages.
+        states: list[Any] = [None, *(MessageOutcome if has_outcomes() else MessageState)]
+        if has_outcomes() and self.selection.shown_state != MessageOutcome.OTHER_KIND:
+            states.remove(MessageOutcome.OTHER_KIND)  # The dashboard links to these rare messages.
         return [
             {
                 "label": _("all") if state is None else state.label,

@@ -40,7 +40,7 @@ from django_outbox.operations.audit import entries as audit_entries
 from django_outbox.operations.audit_trail import ATTEMPTED, FORCED, changes_of
 from django_outbox.operations.messages.causation import cause_of, caused_by
 from django_outbox.operations.messages.changes import RESTORE
-from django_outbox.operations.messages.outcomes import Outcome
+from django_outbox.operations.messages.outcomes import MessageOutcome
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import (
     MessageState,
@@ -260,7 +260,10 @@ def _headline(message: OutboxMessage, story: Story) -> tuple[SafeString, StrOrPr
                 top = badge(message) if is_open else badge_of(each.progress)
                 return top, _outcome_of_task(message, each)
     shown = shown_state(message)
-    if isinstance(shown, Outcome) and shown not in (Outcome.HANDLED, Outcome.PUBLISHED):
+    if isinstance(shown, MessageOutcome) and shown not in (
+        MessageOutcome.HANDLED,
+        MessageOutcome.PUBLISHED,
+    ):
         return badge(message), shown.meaning
     reached = {each.progress for each in story.receivers}
     if any(row.status == DeadLetterStatus.DEAD for _queue, row in story.dead_letters):
@@ -268,7 +271,7 @@ def _headline(message: OutboxMessage, story: Story) -> tuple[SafeString, StrOrPr
     for progress in (Progress.DEAD, Progress.RETRYING, Progress.BLOCKED):
         if progress in reached:
             return badge_of(progress), _("The message has left the outbox, but is not finished.")
-    return badge(message), shown.meaning if isinstance(shown, Outcome) else state.meaning
+    return badge(message), shown.meaning if isinstance(shown, MessageOutcome) else state.meaning
 
 
 def _outcome_of_task(message: OutboxMessage, runner: Receiver) -> StrOrPromise:

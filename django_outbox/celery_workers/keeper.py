@@ -29,7 +29,7 @@ from django_outbox.databases.bookkeeping import bookkeeping
 from django_outbox.databases.connecting import without_pools
 from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.event_loops import hiding_event_loop
-from django_outbox.databases.outboxes import Outbox
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.source import warn_of_lease
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.logs import class_name, raised_at
@@ -70,7 +70,9 @@ class Keeper:
         self._for_main_loop = deque[Callable[[], object]]()
         self._bell: tuple[socket.socket, socket.socket] | None = None
 
-    def do(self, outbox: Outbox, job: AgendaJob, after: float = 0.0, key: Hashable = None) -> None:
+    def do(
+        self, outbox: OutboxTable, job: AgendaJob, after: float = 0.0, key: Hashable = None
+    ) -> None:
         """Run the job in the outbox after this many seconds, and again until its database is available.
 
         ``key`` is as for ``Agenda.add()``.
@@ -78,7 +80,7 @@ class Keeper:
         work = partial(self._serve, outbox, job, is_urgent=False)
         self.plan("keeper", outbox.database, work, after, key and (outbox, key))
 
-    def tend(self, outbox: Outbox, job: AgendaJob, after: float, key: Hashable) -> None:
+    def tend(self, outbox: OutboxTable, job: AgendaJob, after: float, key: Hashable) -> None:
         """Do the same as ``do()`` for a quick job that must be punctual."""
         work = partial(self._serve, outbox, job, is_urgent=True)
         self.plan("leases", outbox.database, work, after, (outbox, key))
@@ -92,7 +94,7 @@ class Keeper:
                 self._agendas[thread, alias] = Agenda(f"outbox {thread}")
         self._agendas[thread, alias].add(partial(self._guarded, alias, job), after, key)
 
-    def _serve(self, outbox: Outbox, job: AgendaJob, *, is_urgent: bool) -> float | None:
+    def _serve(self, outbox: OutboxTable, job: AgendaJob, *, is_urgent: bool) -> float | None:
         if not is_urgent and monotonic() < self.failed_at[outbox.database] + _AGAIN / 2:
             return _AGAIN  # One job is enough to find out whether the database is back.
         with bookkeeping(outbox.database, is_urgent=is_urgent), outbox.served():
@@ -170,7 +172,7 @@ class Keeper:
 
 @dataclass(slots=True)
 class _Lease:
-    outbox: Outbox
+    outbox: OutboxTable
     consumer: str
     message_id: UUID | None
     ids: Collection[int]
@@ -188,7 +190,7 @@ class Leases:
 
     def keep(
         self,
-        outbox: Outbox,
+        outbox: OutboxTable,
         token: UUID,
         consumer: str,
         *,
@@ -209,7 +211,7 @@ class Leases:
         # This also keeps a connection open, which a full server would refuse later.
         return min(outbox_settings().lease.total_seconds() / 12, 5.0)
 
-    def _renew(self, outbox: Outbox) -> float | None:
+    def _renew(self, outbox: OutboxTable) -> float | None:
         now, lease = monotonic(), outbox_settings().lease
         own = {token: each for token, each in self._kept.copy().items() if each.outbox == outbox}
         due = [

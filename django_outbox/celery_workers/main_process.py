@@ -30,13 +30,13 @@ from django_outbox.celery_workers.durable.attempt import PATIENCE
 from django_outbox.celery_workers.durable.reception import Reception
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.celery_workers.passes.pruning import send_prune_task
-from django_outbox.celery_workers.passes.searching import Search
+from django_outbox.celery_workers.passes.searching import DueWorkSearch
 from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import main_alias
 from django_outbox.databases.bookkeeping import bookkeeping, share_connections
-from django_outbox.databases.outboxes import Outbox, all_outboxes
+from django_outbox.databases.outboxes import OutboxTable, all_outboxes
 from django_outbox.history.recorder import Recorder
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.monitoring.measuring import measure
@@ -58,9 +58,9 @@ class MainProcess:
         self._worker = worker
         self.keeper = Keeper(pool_name(worker), self._count)
         self.reception = Reception(self.keeper)
-        self._searches: dict[Outbox, Search] = {}
-        self._recorders: dict[Outbox, Recorder] = {}
-        self._measured: dict[Outbox, int] = {}
+        self._searches: dict[OutboxTable, DueWorkSearch] = {}
+        self._recorders: dict[OutboxTable, Recorder] = {}
+        self._measured: dict[OutboxTable, int] = {}
         """The minute in which this worker last had each outbox measured for the charts."""
         self._searched_at = -inf
 
@@ -97,7 +97,9 @@ class MainProcess:
             self.search_now(is_from_beat=False)
         elif kwargs.get("name") != DURABLE_CONSUMER:
             return False
-        elif (outbox := Outbox(kwargs["database"], kwargs["tenant"])).database not in connections:
+        elif (
+            outbox := OutboxTable(kwargs["database"], kwargs["tenant"])
+        ).database not in connections:
             pass  # Another project has sent it.
         elif ENVELOPE in kwargs:
             self.reception.receive(outbox, Envelope.read(kwargs[ENVELOPE]), ack, callbacks)
@@ -127,7 +129,7 @@ class MainProcess:
             )
 
         self.keeper.leases.keep(
-            Outbox(*outbox), UUID(token), consumer, ids=ids, is_needed=is_needed
+            OutboxTable(*outbox), UUID(token), consumer, ids=ids, is_needed=is_needed
         )
 
     # Searching.
@@ -151,7 +153,7 @@ class MainProcess:
             self.keeper.do(own[0], job, key=("turn", interval, is_from_beat))
 
     def _search_in_turn(
-        self, outboxes: list[Outbox], interval: timedelta, is_from_beat: bool
+        self, outboxes: list[OutboxTable], interval: timedelta, is_from_beat: bool
     ) -> None:
         """Search the outboxes of one database, unless another worker has done so within the interval."""
         with claiming():
@@ -162,7 +164,7 @@ class MainProcess:
                 each, partial(self._search, each, is_from_beat), key=("search", is_from_beat)
             )
 
-    def _search(self, outbox: Outbox, is_from_beat: bool) -> None:
+    def _search(self, outbox: OutboxTable, is_from_beat: bool) -> None:
         self._search_of(outbox).run(is_from_beat=is_from_beat)
         if outbox.tenant is None and self._measured.get(outbox) != (minute := int(time() // 60)):
             self._measured[outbox] = minute
@@ -173,17 +175,19 @@ class MainProcess:
         """The name of the search. A worker searches only for the consumers that its code has."""
         return f"search {crc32(' '.join(sorted(each.name for each in all_consumers())).encode())}"
 
-    def _outboxes(self) -> dict[str, list[Outbox]]:
+    def _outboxes(self) -> dict[str, list[OutboxTable]]:
         with bookkeeping(main_alias()) if configured() else nullcontext():
             outboxes = sorted(all_outboxes(), key=lambda each: each.tenant or "")
-        by_database = defaultdict[str, list[Outbox]](list)
+        by_database = defaultdict[str, list[OutboxTable]](list)
         for each in outboxes:
             by_database[each.database].append(each)
         return by_database
 
-    def _search_of(self, outbox: Outbox) -> Search:
+    def _search_of(self, outbox: OutboxTable) -> DueWorkSearch:
         if outbox not in self._searches:
-            self._searches[outbox] = Search(self.reception, outbox, self._recorder_of(outbox))
+            self._searches[outbox] = DueWorkSearch(
+                self.reception, outbox, self._recorder_of(outbox)
+            )
         return self._searches[outbox]
 
     def _plan(self, job: Callable[[], None], after: float) -> None:
@@ -212,7 +216,12 @@ class MainProcess:
     # The dashboard.
 
     def _count(
-        self, outbox: Outbox, task: str, cause: Cause | None, reason: str, seconds: float | None
+        self,
+        outbox: OutboxTable,
+        task: str,
+        cause: Cause | None,
+        reason: str,
+        seconds: float | None,
     ) -> None:
         if activity := self._worker.outbox_jobs.activities.get(outbox):
             activity.count("", DURABLE_CONSUMER, cause, reason)
@@ -222,7 +231,7 @@ class MainProcess:
         if seconds is not None:
             recorder.add_running_time(DURABLE_CONSUMER, task, seconds)
 
-    def _recorder_of(self, outbox: Outbox) -> Recorder:
+    def _recorder_of(self, outbox: OutboxTable) -> Recorder:
         found = self._recorders.get(outbox)
         return found or self._recorders.setdefault(
             outbox, Recorder(outbox.database, tenant=outbox.tenant)

@@ -54,7 +54,7 @@ class Unfinished:
     """A message that has failed or was postponed, and will be tried again.
 
     A broker cannot list such messages, so the worker that made the attempt reports them. The times
-    are in seconds. In a ``Report`` they count from the heartbeat, so past times are negative.
+    are in seconds. In a ``ActivityReport`` they count from the heartbeat, so past times are negative.
     """
 
     id: str
@@ -84,7 +84,7 @@ class Subscriber(Protocol):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Report:
+class ActivityReport:
     """The statistics that one worker reports for one consumer on one queue.
 
     They are stored as JSON in ``ConsumerProcess.reports``. All durations are in seconds.
@@ -142,8 +142,8 @@ class Report:
     """Whether a Celery worker has stopped reading the queue, as after ``cancel_consumer``."""
 
     @classmethod
-    def from_json(cls, stored: Mapping[str, Any]) -> Report:
-        """Build a ``Report`` from its stored JSON, ignoring any keys that a newer release has
+    def from_json(cls, stored: Mapping[str, Any]) -> ActivityReport:
+        """Build a ``ActivityReport`` from its stored JSON, ignoring any keys that a newer release has
         added.
         """
         known = _fields_of(cls, stored)
@@ -328,17 +328,17 @@ class Activity:
             with self._lock:
                 counters.unfinished.pop(str(message_id), None)
 
-    def reports(self) -> list[Report]:
-        """Return the current statistics, as one ``Report`` for each pair of queue and consumer.
+    def reports(self) -> list[ActivityReport]:
+        """Return the current statistics, as one ``ActivityReport`` for each pair of queue and consumer.
 
-        Each call resets the measurement of how long messages waited (``Report.wait``).
+        Each call resets the measurement of how long messages waited (``ActivityReport.wait``).
         """
         now = monotonic()
         with self._lock:
             self._reported_at = now
             return [self._report(key, each, now) for key, each in self._counters.items()]
 
-    def reports_on(self, consumers: Iterable[str]) -> list[Report]:
+    def reports_on(self, consumers: Iterable[str]) -> list[ActivityReport]:
         """Return the statistics of only these consumers, whose messages are stored in the database."""
         keys = [("", name) for name in consumers]
         with self._lock:
@@ -354,7 +354,7 @@ class Activity:
         if self.succeeded_at.get(key, -inf) > (counters.last_result_at or -inf):
             counters.streak = 0
 
-    def _report(self, key: tuple[str, str], counters: _Counters, now: float) -> Report:
+    def _report(self, key: tuple[str, str], counters: _Counters, now: float) -> ActivityReport:
         self._end_streak_after_success(key, counters)
         history, running = counters.history, self._running
         while len(history) > 1 and history[1][0] <= now - WINDOW:
@@ -376,7 +376,7 @@ class Activity:
         if call:
             call.waited_for_since = (call.waited_for_since or now) if prefetched else None
         bindings = subscriber.bindings if subscriber and not key[1] else {}
-        return Report(
+        return ActivityReport(
             transport=self.transport,
             queue=key[0],
             consumer=key[1],

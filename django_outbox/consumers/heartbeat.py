@@ -19,7 +19,7 @@ from typing import Any, Final
 from django.db import connections
 
 import django_outbox
-from django_outbox.consumers.activity import SENDER, Activity, Report
+from django_outbox.consumers.activity import SENDER, Activity, ActivityReport
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.bookkeeping import bookkeeping_in_worker
 from django_outbox.databases.clock import DatabaseNow
@@ -81,7 +81,7 @@ class _Heartbeat:
         suffix = f":{os.getpid()}"
         self._name = socket.gethostname()[: 100 - len(suffix)] + suffix
         self._activities: tuple[Activity, ...] = ()
-        self._ended: dict[Activity, list[Report]] = {}
+        self._ended: dict[Activity, list[ActivityReport]] = {}
         """The last reports of this process's workers that have ended."""
         self._succeeded_at: dict[tuple[str, str], float] = {}
         self._has_begun = False
@@ -160,5 +160,5 @@ class _Heartbeat:
         self._has_begun = True
 
 
-def _as_json(report: Report) -> dict[str, Any]:
+def _as_json(report: ActivityReport) -> dict[str, Any]:
     return asdict(replace(report, error=storable_text(report.error)))

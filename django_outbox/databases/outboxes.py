@@ -27,7 +27,7 @@ from django_outbox.orm.tenancy import Tenants, configured
 from django_outbox.tenants import current_tenant
 
 
-class Outbox(NamedTuple):
+class OutboxTable(NamedTuple):
     """One outbox table."""
 
     database: str
@@ -91,7 +91,7 @@ def serving_message(message_id: UUID) -> AbstractContextManager[object]:
     return nullcontext()
 
 
-def all_outboxes() -> list[Outbox]:
+def all_outboxes() -> list[OutboxTable]:
     """Return the project's outboxes, and then that of each tenant that has its own.
 
     The tenants come in a random order, so that all get their turn if the time is not enough for all.
@@ -105,7 +105,7 @@ def all_outboxes() -> list[Outbox]:
     found = (_own_outbox(hook, name) for name in random.sample(names, len(names)))
     own = [each for each in found if each]
     owned = {each.database for each in own} - {routed}
-    return [*(Outbox(alias) for alias in aliases if alias not in owned), *own]
+    return [*(OutboxTable(alias) for alias in aliases if alias not in owned), *own]
 
 
 def other_owner(alias: str) -> str | None:
@@ -115,18 +115,18 @@ def other_owner(alias: str) -> str | None:
         return None
     with set_to(chosen, None):
         active = current_tenant()
-        if active is not None and _own_outbox(hook, active) == Outbox(alias, active):
+        if active is not None and _own_outbox(hook, active) == OutboxTable(alias, active):
             return None
         with hook.activate(None):
             if routed_alias() == alias:
                 return None
         names = [str(each) for each in hook.names()]
-        owners = [name for name in names if _own_outbox(hook, name) == Outbox(alias, name)]
+        owners = [name for name in names if _own_outbox(hook, name) == OutboxTable(alias, name)]
     return owners[0] if len(owners) == 1 else None
 
 
 @cache  # Activating a tenant may take queries, and a tenant's outbox does not move.
-def _own_outbox(hook: Tenants, tenant: str) -> Outbox | None:
+def _own_outbox(hook: Tenants, tenant: str) -> OutboxTable | None:
     with hook.activate(tenant):
         is_shared = hook.is_shared(apps.get_model("django_outbox", "OutboxMessage"))
-        return None if is_shared else Outbox(outbox_alias(), tenant)
+        return None if is_shared else OutboxTable(outbox_alias(), tenant)

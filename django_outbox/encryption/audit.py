@@ -21,7 +21,7 @@ action_starting = Signal()
 
 
 @dataclass(slots=True)
-class Report:
+class AuditReport:
     """The audit record of an operator's action, whose counts the action fills in as it runs."""
 
     action: str
@@ -34,16 +34,18 @@ class Report:
 @contextmanager
 def audited(
     action: str, selection: str, request: HttpRequest | None = None, *, dry_run: bool = False
-) -> Iterator[Report]:
-    """Run the block as an audited action, and yield a ``Report`` in which it sets its counts.
+) -> Iterator[AuditReport]:
+    """Run the block as an audited action, and yield a ``AuditReport`` in which it sets its counts.
 
     This sends the signal ``action_starting``, except in a dry run. ``action`` is a name such as
     ``"keys.destroy"``, and ``selection`` describes what the action applies to. ``request`` is the
     admin request, or None for a management command.
     """
-    report = Report(action, selection)
+    report = AuditReport(action, selection)
     with ExitStack() as stack:
-        answers = [] if dry_run else action_starting.send(Report, report=report, request=request)
+        answers = (
+            [] if dry_run else action_starting.send(AuditReport, report=report, request=request)
+        )
         for _receiver, manager in answers:
             stack.enter_context(cast("AbstractContextManager[object]", manager))
         yield report

@@ -30,7 +30,7 @@ from django_outbox.models import AuditEntry, Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.messages.changes import Action, Changed, Progress
 from django_outbox.operations.messages.forgotten import discarded_text, forgotten_text
-from django_outbox.operations.messages.search import Search
+from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import YEARS, Selection
 
 
@@ -383,7 +383,7 @@ class ActionCommand(OutboxCommand):
         """Return the query condition for the messages that the command changes or a dry run counts."""
         return self.action.takes_from(selection)
 
-    def apply(self, search: Search, progress: Progress, options: dict[str, Any]) -> Changed:
+    def apply(self, search: MessageSearch, progress: Progress, options: dict[str, Any]) -> Changed:
         """Apply the action to the messages that the search finds."""
         return self.action.apply(search, reason=options.get("reason", ""), progress=progress)
 
@@ -409,7 +409,9 @@ class ActionCommand(OutboxCommand):
         if discarded:
             self.stdout.write(f"{verb} {discarded_text(discarded)}")
 
-    def _preview(self, selection: Selection, search: Search, options: dict[str, Any]) -> None:
+    def _preview(
+        self, selection: Selection, search: MessageSearch, options: dict[str, Any]
+    ) -> None:
         found: Counter[MessageGroup] = Counter()
         in_flight = forgotten = discarded = 0
         for batch in search.batches():

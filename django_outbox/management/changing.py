@@ -46,7 +46,7 @@ from django_outbox.operations.messages.deliveries import (
     operable_destinations,
     option_value,
 )
-from django_outbox.operations.messages.search import Search
+from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.states import count_overtaken
 from django_outbox.operations.messages.task_names import (
@@ -187,7 +187,7 @@ class ChangingCommand(ActionCommand):
 
     def _in_outbox(
         self, selection: Selection, destination: Destination, options: dict[str, Any]
-    ) -> Search | None:
+    ) -> MessageSearch | None:
         """Return a search for the selected calls without a delivery, or None unless tasks are selected."""
         if options["consumer"] and not destination.runs_tasks:
             return None
@@ -195,7 +195,7 @@ class ChangingCommand(ActionCommand):
         return selection.search(self.action.takes, own, is_tried=self.action.is_for_tried)
 
     def _preview_deliveries(
-        self, selected: SelectedDeliveries, calls: Search | None, which: str
+        self, selected: SelectedDeliveries, calls: MessageSearch | None, which: str
     ) -> None:
         groups = Counter[MessageGroup]()
         rows = selected.changeable().values_list("status", "topic", "last_error").order_by()
@@ -241,7 +241,7 @@ class ChangingCommand(ActionCommand):
                 f" them. Run outbox_dead_letters --{self.action.name} with the same filters."
             )
 
-    def _mention_calls(self, calls: Search) -> None:
+    def _mention_calls(self, calls: MessageSearch) -> None:
         if number := sum(len(batch.matches) for batch in calls.batches()):
             self.stdout.write(
                 f"Calls in the outbox that also match: {number:,}. This command does not change them."
@@ -294,7 +294,7 @@ def _names_delivered_calls(selection: Selection) -> bool:
 
 
 def _nouns(
-    selection: Selection, destinations: Sequence[Destination], calls: Search | None
+    selection: Selection, destinations: Sequence[Destination], calls: MessageSearch | None
 ) -> tuple[str, str]:
     """Return what the output calls one and several of the selected rows."""
     if calls is None:

@@ -139,7 +139,7 @@ class ConsumerProcess(models.Model):
     problem = UnicodeTextField(_("problem"), blank=True, default="", db_default="")
     handled = models.BigIntegerField(_("handled"), default=0, db_default=0)
     failed = models.BigIntegerField(_("failed attempts"), default=0, db_default=0)
-    # One object for each queue and consumer, with the fields of consumers.activity.Report.
+    # One object for each queue and consumer, with the fields of consumers.activity.ActivityReport.
     reports = models.JSONField(_("consumes"), default=list, blank=True)
 
     objects = ConsumerProcessQuerySet.as_manager()

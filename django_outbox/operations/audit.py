@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from django.http import HttpRequest
     from django_stubs_ext import StrOrPromise
 
-    from django_outbox.encryption.audit import Report
+    from django_outbox.encryption.audit import AuditReport
     from django_outbox.operations.messages.selection import Selection
 
 logger = get_logger(__name__)
@@ -288,7 +288,9 @@ def expired(alias: str) -> QuerySet[AuditEntry] | None:
 
 
 @contextmanager
-def record_report(report: Report, request: HttpRequest | None, **kwargs: Any) -> Iterator[None]:
+def record_report(
+    report: AuditReport, request: HttpRequest | None, **kwargs: Any
+) -> Iterator[None]:
     """Add an action of the encryption app to the audit log. This receives ``action_starting``."""
     by = None if request is None else Actor.of_request(request)
     with audited(report.action, report.selection, by=by) as entry:

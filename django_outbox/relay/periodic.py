@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from django_outbox.databases.outboxes import Outbox, listed_aliases
+from django_outbox.databases.outboxes import OutboxTable, listed_aliases
 from django_outbox.runtime.visiting import PATIENCE, take_turns
 
 T = TypeVar("T")
@@ -18,9 +18,9 @@ def in_each_listed(purpose: str, work: Callable[[float], T], max_seconds: float)
         return [work(max_seconds)]
     share = max_seconds / len(aliases)
 
-    def visit(outbox: Outbox) -> None:
+    def visit(outbox: OutboxTable) -> None:
         with outbox.served():
             results.append(work(share))
 
-    take_turns(purpose, [Outbox(alias) for alias in aliases], visit, share + PATIENCE)
+    take_turns(purpose, [OutboxTable(alias) for alias in aliases], visit, share + PATIENCE)
     return list(results)

@@ -14,7 +14,7 @@ from django.db import OperationalError, connections
 
 from django_outbox.databases import database_for, serving
 from django_outbox.databases.connecting import temporary_connection
-from django_outbox.databases.outboxes import Outbox
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.runtime.threads import start_thread
 
 T = TypeVar("T")
@@ -59,7 +59,10 @@ def read_each(
 
 
 def take_turns(
-    purpose: str, outboxes: Sequence[Outbox], work: Callable[[Outbox], object], patience: float
+    purpose: str,
+    outboxes: Sequence[OutboxTable],
+    work: Callable[[OutboxTable], object],
+    patience: float,
 ) -> None:
     """Call ``work`` for one outbox after the other, for a periodic task.
 
@@ -67,7 +70,7 @@ def take_turns(
     left running, and later calls with the same ``purpose`` skip its database until it has ended. The
     first exception is raised after all databases have had their turn.
     """
-    by_database = defaultdict[str, list[Outbox]](list)
+    by_database = defaultdict[str, list[OutboxTable]](list)
     for each in outboxes:
         by_database[each.database].append(each)
     errors: list[Exception] = []

@@ -12,7 +12,7 @@ import pytest
 from django.test import RequestFactory
 from django.utils import timezone
 
-from django_outbox.consumers.activity import Report
+from django_outbox.consumers.activity import ActivityReport
 from django_outbox.contrib.health.views import HealthView
 from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.models import ConsumerProcess, Delivery, Destination, RelayProcess
@@ -36,7 +36,7 @@ def deliver(name: str = "ledger", number: int = 1, **fields: Any) -> None:
 
 
 def process(name: str = "host:1", row: Any = None, **report: Any) -> None:
-    reports = [asdict(Report(**{"transport": "database", "consumer": "ledger", **report}))]
+    reports = [asdict(ActivityReport(**{"transport": "database", "consumer": "ledger", **report}))]
     ConsumerProcess.objects.create(
         name=name, reports=reports, **{"is_connected": True, **(row or {})}
     )

@@ -96,7 +96,7 @@ def _ping(channel: Any, done: Callable[[Any], None]) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Search:
+class NodeSearch:
     """The result of looking for a working node."""
 
     found: NodeCheck | None
@@ -109,7 +109,7 @@ class Search:
 
 def find_node(
     options: ConnectionOptions, name: str, *, head_start: float, patience: float, timeout: float
-) -> Search:
+) -> NodeSearch:
     """Check the nodes in the order of their addresses, until one passes.
 
     :param head_start: The seconds after which the next node is checked too. An earlier node can
@@ -130,7 +130,7 @@ def find_node(
             next_starts = now + head_start
         sleep(_POLL)
     others = {number: each for number, each in enumerate(checks) if each is not found}
-    search = Search(
+    search = NodeSearch(
         found,
         {number: each.problem for number, each in others.items()},
         frozenset(number for number, each in others.items() if each.opened_at < inf),
@@ -209,7 +209,7 @@ class ClusterConnection(Connection):
             check.close()
 
 
-def _search(options: ConnectionOptions, name: str) -> Search:
+def _search(options: ConnectionOptions, name: str) -> NodeSearch:
     """Look for a working node, and leave half of ``STACK_TIMEOUT`` for connecting to it."""
     timeout = options.connect_timeout / 2
     head_start = timeout / len(options.addresses)

@@ -35,7 +35,7 @@ from django_outbox.brokers.celery.project import project_app
 from django_outbox.causes import Cause
 from django_outbox.celery_workers.durable import failures, request
 from django_outbox.celery_workers.durable.atomic import TaskTransaction, encoded_result
-from django_outbox.celery_workers.durable.outcomes import Ending, Facts, Outcome, outcome_of
+from django_outbox.celery_workers.durable.outcomes import Ending, Facts, RunOutcome, outcome_of
 from django_outbox.celery_workers.durable.settling import (
     Ended,
     is_recorded,
@@ -118,14 +118,14 @@ class DurableAttempt(Attempt):
             with request.reporting(plain):
                 if self.traced:
                     plain.on_success(self.traced)
-                elif ended.outcome is Outcome.FAILED:
+                elif ended.outcome is RunOutcome.FAILED:
                     request.announce(plain, ended.cause, has_run=self.lease.delivery.may_have_run)
         return ended.disposition
 
     def _run_request(self, plain: Any) -> Ended:
         __traceback_hide__ = True
         if compat.has_expired(plain):
-            return Ended(Outcome.FAILED, failures.EXPIRED)
+            return Ended(RunOutcome.FAILED, failures.EXPIRED)
         return self.run(compat.pool_arguments(plain))
 
     # Before the run.
@@ -141,12 +141,12 @@ class DurableAttempt(Attempt):
                 failures.TIMED_OUT if self.lease.store.overdue([delivery]) else failures.INTERRUPTED
             )
         if delivery.was_attempted and self._is_finished():
-            return Ended(Outcome.SUCCEEDED, Processed.DUPLICATE, is_recorded=True)
+            return Ended(RunOutcome.SUCCEEDED, Processed.DUPLICATE, is_recorded=True)
         is_revoked = (
             marks.is_revoked(payload, delivery.requeues) and not self._transaction.is_committed
         )
         if is_revoked or delivery.is_stopped:
-            return Ended(Outcome.FAILED, failures.REVOKED)
+            return Ended(RunOutcome.FAILED, failures.REVOKED)
         if rows.has_old_retries(payload, delivery.failures):
             with self._database.atomic():
                 rows.CallRow(self._database, self.message.id).reset_retries()
@@ -161,21 +161,21 @@ class DurableAttempt(Attempt):
         if failed.cause in UNKNOWN_CAUSES:
             disposition = wait_for_new_code(failed, self.lease.unknown_for, timedelta.max, policy)
         if isinstance(disposition, Postpone):
-            return Ended(Outcome.WAIT, failed, disposition.delay)
-        outcome = Outcome.CUT_SHORT if isinstance(disposition, RetryLater) else Outcome.FAILED
+            return Ended(RunOutcome.WAIT, failed, disposition.delay)
+        outcome = RunOutcome.CUT_SHORT if isinstance(disposition, RetryLater) else RunOutcome.FAILED
         return Ended(outcome, failed, self._backoff)
 
     def lost(self, why: Failed) -> Ended:
         """Return how the attempt ends whose process has ended, or was ended."""
         if self._is_finished():
-            return Ended(Outcome.SUCCEEDED, Processed.DUPLICATE, is_recorded=True)
+            return Ended(RunOutcome.SUCCEEDED, Processed.DUPLICATE, is_recorded=True)
         if why is failures.REVOKED or self.lease.delivery.is_stopped:
-            return Ended(Outcome.FAILED, failures.REVOKED)
+            return Ended(RunOutcome.FAILED, failures.REVOKED)
         is_allowed = self._transaction.is_committed or _may_repeat(self.task, why)
         outcome = outcome_of(
             Facts(Ending.LOST, may_repeat=is_allowed, has_attempts=self._has_attempts)
         )
-        if is_allowed and outcome is Outcome.FAILED:
+        if is_allowed and outcome is RunOutcome.FAILED:
             why = replace(why, reason=f"{why.reason}, attempt {self._runs} of {self._runs}")
         return Ended(outcome, why, self._backoff)
 
@@ -300,7 +300,7 @@ class DurableAttempt(Attempt):
 
     # The outcome.
 
-    def _outcome(self, run: Run) -> Outcome:
+    def _outcome(self, run: Run) -> RunOutcome:
         ending = Ending.POSTPONED if self._wait else _ending_of(run)
         fault = failures.fault_of(run.fault)
         return outcome_of(
@@ -308,13 +308,13 @@ class DurableAttempt(Attempt):
         )
 
     def _runs_again(self, run: Run) -> bool:
-        return self._outcome(run) not in (Outcome.SUCCEEDED, Outcome.FAILED)
+        return self._outcome(run) not in (RunOutcome.SUCCEEDED, RunOutcome.FAILED)
 
     def _ended(self, run: Run) -> Ended:
         """Describe the outcome of the run, with everything that must be stored for it."""
         __traceback_hide__ = True
         outcome, error, transaction = self._outcome(run), run.error or run.fault, self._transaction
-        if outcome is Outcome.SUCCEEDED or error is None:
+        if outcome is RunOutcome.SUCCEEDED or error is None:
             has_value = transaction.is_committed and transaction.has_value
             thrown = None if isinstance(run.error, Ignore | Retry) else run.error
             return Ended(
@@ -325,11 +325,11 @@ class DurableAttempt(Attempt):
                 has_progress=has_value or bool(self.message.payload.get(rows.STEPS)),
                 expected="" if thrown is None else class_name(thrown),
             )
-        if outcome is Outcome.WAIT:
+        if outcome is RunOutcome.WAIT:
             failed = self._wait or self._unavailable(error)
             return Ended(outcome, failed, failed.delay or self._backoff, calls=run.held)
         failed = failures.failure_in_task(cause := failures.cause_of(error), self._database.alias)
-        if outcome is Outcome.RETRY:
+        if outcome is RunOutcome.RETRY:
             now = datetime.now(UTC)
             delay = (run.retry.call.due_at or now) - now if run.retry else failed.delay
             failed = failures.POLLS if isinstance(cause, Retry) else failed
@@ -340,7 +340,7 @@ class DurableAttempt(Attempt):
             return self._after_returning(run, outcome, failed)
         return Ended(outcome, failed, self._backoff, calls=run.held)
 
-    def _after_returning(self, run: Run, outcome: Outcome, failed: Failed) -> Ended:
+    def _after_returning(self, run: Run, outcome: RunOutcome, failed: Failed) -> Ended:
         """Describe a run whose function has succeeded. If possible, the next run only continues it."""
         __traceback_hide__ = True
         returned, is_committed = None, self._transaction.is_committed
@@ -350,7 +350,7 @@ class DurableAttempt(Attempt):
         if returned or is_committed:
             reason += ", so only its remaining steps are repeated"
         else:
-            outcome, reason = Outcome.FAILED, f"{reason}, so a requeue repeats its effects"
+            outcome, reason = RunOutcome.FAILED, f"{reason}, so a requeue repeats its effects"
         failed, steps = replace(failed, reason=reason), [*run.steps, *run.earlier_steps]
         return Ended(outcome, failed, self._backoff, None, run.take_calls(), steps, returned)
 

@@ -18,7 +18,7 @@ from django_outbox.brokers.celery.durable.consumer import CONSUMER
 from django_outbox.brokers.celery.durable.envelopes import digest_of
 from django_outbox.causes import Cause
 from django_outbox.celery_workers.durable.attempt import DurableAttempt
-from django_outbox.celery_workers.durable.outcomes import Outcome
+from django_outbox.celery_workers.durable.outcomes import RunOutcome
 from django_outbox.celery_workers.durable.settling import DISCARDING, Ended
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.options import AttemptOptions
@@ -26,7 +26,7 @@ from django_outbox.consumers.policy import Failed
 from django_outbox.databases.bookkeeping import bookkeeping
 from django_outbox.databases.claims import LEASED_BY_LENGTH, Lease
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.outboxes import Outbox
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
@@ -51,7 +51,7 @@ BRIEFLY: Final = timedelta(seconds=0.5)
 class Offer(NamedTuple):
     """An envelope that a worker has received."""
 
-    outbox: Outbox
+    outbox: OutboxTable
     message_id: UUID
     queue: str
     niceness: int
@@ -78,7 +78,7 @@ class NotYet(Exception):
 
 
 @lru_cache(maxsize=1024)
-def pauses_of(outbox: Outbox) -> PauseWatch:
+def pauses_of(outbox: OutboxTable) -> PauseWatch:
     """Return this process's cache of the outbox's pauses."""
     return PauseWatch(outbox.database)
 
@@ -174,7 +174,7 @@ def settle(attempt: DurableAttempt, ended: Ended) -> bool:
     with suppress(DatabaseError):  # Places and probes are counted again anyway.
         leased.services.settled(leased.delivery, has_failed=isinstance(result, Failed))
         leased.limiter.finish()
-    is_dead = applies and ended.outcome is Outcome.FAILED and ended.cause not in DISCARDING
+    is_dead = applies and ended.outcome is RunOutcome.FAILED and ended.cause not in DISCARDING
     if is_dead and isinstance(result, Failed):
         log_dead_letter(str(attempt.message.id), DURABLE_CONSUMER, result.reason)
     return applies

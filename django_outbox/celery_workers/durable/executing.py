@@ -19,7 +19,7 @@ from django_outbox.causes import Cause
 from django_outbox.celery_workers.durable import claiming
 from django_outbox.celery_workers.durable.attempt import DurableAttempt
 from django_outbox.celery_workers.durable.claiming import BRIEFLY, NotYet, Offer
-from django_outbox.celery_workers.durable.outcomes import Outcome
+from django_outbox.celery_workers.durable.outcomes import RunOutcome
 from django_outbox.celery_workers.durable.settling import Ended, may_pass
 from django_outbox.celery_workers.durable.stopping import watched
 from django_outbox.consumers.policy import Failed
@@ -36,10 +36,10 @@ logger = get_logger("django_outbox.contrib.celery")
 _SOFT_LIMIT: Final = getattr(signal, "SIGUSR1", None)
 
 
-class Report(NamedTuple):
+class PoolReport(NamedTuple):
     """What the pool tells the worker's main process."""
 
-    outcome: Outcome | None = None
+    outcome: RunOutcome | None = None
     """It is None if the offer was refused, or if the outcome does not apply."""
     cause: Cause | None = None
     reason: str = ""
@@ -55,13 +55,13 @@ class Report(NamedTuple):
     """Whether this call or another one may now need an envelope."""
 
     @classmethod
-    def of(cls, ended: Ended) -> Report:
+    def of(cls, ended: Ended) -> PoolReport:
         """Return the report of a stored outcome."""
         reason = ended.result.reason if isinstance(ended.result, Failed) else ""
         return cls(ended.outcome, ended.cause, reason)
 
 
-def run_offer(offer: Offer, *arguments: Any) -> Report:
+def run_offer(offer: Offer, *arguments: Any) -> PoolReport:
     """Run the call with the arguments that Celery has given to its pool, if the row allows that.
 
     An exception that ends the process is not caught. Only the main process knows its reason.
@@ -75,9 +75,9 @@ def run_offer(offer: Offer, *arguments: Any) -> Report:
             attempt = _claim_patiently(offer, name)
     except Exception as error:
         log_error("claimed", name, error)
-        return Report(may_be_leased=True)
-    if isinstance(attempt, Report) or alarms:  # The task would otherwise have no soft limit.
-        return attempt if isinstance(attempt, Report) else Report(may_be_leased=True)
+        return PoolReport(may_be_leased=True)
+    if isinstance(attempt, PoolReport) or alarms:  # The task would otherwise have no soft limit.
+        return attempt if isinstance(attempt, PoolReport) else PoolReport(may_be_leased=True)
     began = monotonic()
     try:
         with watched(offer):
@@ -85,10 +85,10 @@ def run_offer(offer: Offer, *arguments: Any) -> Report:
     except Exception as error:
         log_error("settled", name, error)
         has_run = attempt.lease.delivery.must_not_repeat
-        return Report(seconds=monotonic() - began if has_run else None, may_be_leased=True)
+        return PoolReport(seconds=monotonic() - began if has_run else None, may_be_leased=True)
 
 
-def _claim_patiently(offer: Offer, name: str) -> DurableAttempt | Report:
+def _claim_patiently(offer: Offer, name: str) -> DurableAttempt | PoolReport:
     """Return the started attempt, or why there is none. The time limits are running, so wait only briefly."""
     began, is_in_doubt = monotonic(), False
     while True:
@@ -104,21 +104,21 @@ def _claim_patiently(offer: Offer, name: str) -> DurableAttempt | Report:
                 raise
             is_in_doubt = True
         if is_last:
-            return Report(may_be_leased=True)
+            return PoolReport(may_be_leased=True)
         sleep(min(max(monotonic() - began, 0.01), 0.2))
 
 
-def _claim(offer: Offer, name: str) -> DurableAttempt | Report:
+def _claim(offer: Offer, name: str) -> DurableAttempt | PoolReport:
     options = options_of_task(project_app().tasks.get(name))
     attempt = claiming.claim(offer, starts=claiming.may_start_with_claim(offer, options))
     if attempt is None:
-        return Report()
+        return PoolReport()
     if ended := attempt.review():
-        return Report.of(ended) if claiming.settle(attempt, ended) else Report()
-    return attempt if claiming.start(offer, attempt) else Report()
+        return PoolReport.of(ended) if claiming.settle(attempt, ended) else PoolReport()
+    return attempt if claiming.start(offer, attempt) else PoolReport()
 
 
-def _run(offer: Offer, attempt: DurableAttempt, arguments: Any) -> Report:
+def _run(offer: Offer, attempt: DurableAttempt, arguments: Any) -> PoolReport:
     __traceback_hide__ = True
     attempt.lease.limiter.wait()
     began, delivery = monotonic(), attempt.lease.delivery
@@ -129,22 +129,22 @@ def _run(offer: Offer, attempt: DurableAttempt, arguments: Any) -> Report:
         report = _settle(offer, attempt, ended)
     options = options_of_task(attempt.task)
     is_tied = delivery.ordering_key is not None or bool(options.limits or options.outage_on)
-    concerns_others = is_tied or ended.outcome not in (Outcome.SUCCEEDED, Outcome.FAILED)
+    concerns_others = is_tied or ended.outcome not in (RunOutcome.SUCCEEDED, RunOutcome.FAILED)
     return report._replace(seconds=seconds, traced=attempt.traced, concerns_others=concerns_others)
 
 
-def _settle(offer: Offer, attempt: DurableAttempt, ended: Ended) -> Report:
+def _settle(offer: Offer, attempt: DurableAttempt, ended: Ended) -> PoolReport:
     """Store the outcome, or else leave it to the keeper, which can wait without a time limit."""
     __traceback_hide__ = True
     try:
         with offer.bookkeeping():
-            return Report.of(ended) if claiming.settle(attempt, ended) else Report()
+            return PoolReport.of(ended) if claiming.settle(attempt, ended) else PoolReport()
     except Exception as error:
         if not may_pass(error):
             raise
     if isinstance(ended.result, Failed):  # These classes may be impossible to pickle.
         ended = replace(ended, result=replace(ended.result, exception=None, refused_because=None))
-    return Report.of(ended)._replace(unsettled=(attempt.lease.delivery, attempt.message, ended))
+    return PoolReport.of(ended)._replace(unsettled=(attempt.lease.delivery, attempt.message, ended))
 
 
 @contextmanager

@@ -23,14 +23,14 @@ from django_outbox.causes import Cause
 from django_outbox.celery_workers.durable import claiming, failures
 from django_outbox.celery_workers.durable.attempt import DurableAttempt
 from django_outbox.celery_workers.durable.claiming import NotYet, Offer
-from django_outbox.celery_workers.durable.executing import Report, log_error, run_offer
-from django_outbox.celery_workers.durable.outcomes import Outcome
+from django_outbox.celery_workers.durable.executing import PoolReport, log_error, run_offer
+from django_outbox.celery_workers.durable.outcomes import RunOutcome
 from django_outbox.celery_workers.durable.recovery import Recovery
 from django_outbox.celery_workers.durable.request import announce, error_in, reporting
 from django_outbox.celery_workers.durable.settling import DISCARDING, Ended, may_pass
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.consumers.policy import UNKNOWN_CAUSES, Failed
-from django_outbox.databases.outboxes import Outbox
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.deliveries.vendors import store_for
@@ -53,7 +53,7 @@ class Holder(Protocol):
 
     def remove(self, held: HeldCall) -> None: ...
 
-    def recovery(self, outbox: Outbox) -> Recovery: ...
+    def recovery(self, outbox: OutboxTable) -> Recovery: ...
 
 
 class HeldCall:
@@ -65,7 +65,7 @@ class HeldCall:
     _is_acknowledged = _is_terminated = _has_ended = False
 
     def __init__(
-        self, reception: Holder, outbox: Outbox, envelope: Envelope, ack: Callable[[], Any]
+        self, reception: Holder, outbox: OutboxTable, envelope: Envelope, ack: Callable[[], Any]
     ) -> None:
         self._reception, self._keeper, self._ack = reception, reception.keeper, ack
         self.envelope, lane = envelope, (envelope.queue, envelope.niceness)
@@ -107,7 +107,7 @@ class HeldCall:
 
     def on_revoked(self, *, has_expired: bool) -> None:
         """Discard a call that Celery refuses to start."""
-        ended = Ended(Outcome.FAILED, failures.EXPIRED if has_expired else failures.REVOKED)
+        ended = Ended(RunOutcome.FAILED, failures.EXPIRED if has_expired else failures.REVOKED)
         self._end_in_keeper(lambda attempt: attempt.review() or ended)
 
     def refuse(self, error: Exception) -> None:
@@ -134,7 +134,7 @@ class HeldCall:
 
     def _on_result(self, report: Any) -> None:
         if not isinstance(
-            report, Report
+            report, PoolReport
         ):  # A thread has raised SystemExit, or a greenlet was killed.
             self._on_error(report if isinstance(report, ExceptionInfo) else None)
         elif report.unsettled:
@@ -148,7 +148,7 @@ class HeldCall:
             self._do(self._give_back)
         else:
             self._keeper.leases.drop(self.offer.token)
-            if self._is_terminated and report.outcome not in (None, Outcome.SUCCEEDED):
+            if self._is_terminated and report.outcome not in (None, RunOutcome.SUCCEEDED):
                 self._do(self._discard_revoked)
             self._report(report)
 
@@ -212,7 +212,7 @@ class HeldCall:
         elif (ended := decide(attempt)) is None:
             claiming.release(self.offer, attempt.lease.delivery)
         elif claiming.settle(attempt, ended):
-            self._keeper.in_main_loop(partial(self._report, Report.of(ended)))
+            self._keeper.in_main_loop(partial(self._report, PoolReport.of(ended)))
         return None
 
     def _store_for_pool(
@@ -237,7 +237,7 @@ class HeldCall:
         claiming.withdraw(self.offer)
         self._follow()
 
-    def _report(self, report: Report) -> None:
+    def _report(self, report: PoolReport) -> None:
         """Tell Celery and the dashboard how the call has ended, and offer the calls that waited for that."""
         request, cause = self.request, report.cause
         if request is not None:
@@ -252,10 +252,10 @@ class HeldCall:
         if report.concerns_others:
             self._do(self._follow)
 
-    def _tell_celery(self, request: Any, report: Report) -> None:
+    def _tell_celery(self, request: Any, report: PoolReport) -> None:
         if not report.traced and report.cause and report.cause not in DISCARDING:
             details, extra = (request.name, request.id, report.reason), {"task": request.name}
-            if report.outcome is Outcome.FAILED:
+            if report.outcome is RunOutcome.FAILED:
                 logger.error(
                     "Task %s[%s] failed: %s", *details, extra={"event": "task_cut_short", **extra}
                 )
@@ -267,12 +267,12 @@ class HeldCall:
                 )
         if report.traced:
             request.on_success(report.traced)
-        elif report.outcome is Outcome.FAILED and report.cause is Cause.TIMED_OUT:
+        elif report.outcome is RunOutcome.FAILED and report.cause is Cause.TIMED_OUT:
             if self._einfo is not None:
                 request.on_failure(self._einfo)
             if self._timeout is not None:
                 request.on_timeout(False, self._timeout)
-        elif report.outcome is Outcome.FAILED:
+        elif report.outcome is RunOutcome.FAILED:
             announce(request, report.cause, has_run=report.seconds is not None, einfo=self._einfo)
 
     def _follow(self) -> None:

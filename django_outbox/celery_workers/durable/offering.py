@@ -26,7 +26,7 @@ from django_outbox.databases.clock import (
     as_parameter,
     read_clock,
 )
-from django_outbox.databases.outboxes import Outbox
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.limits import EARLY, RECOUNT, limits_of, offset_of, taken_places
 from django_outbox.deliveries.store import Lane
@@ -43,9 +43,9 @@ _SOON: Final = 0.1
 
 
 class Offering:
-    """Offers the calls of one outbox. Any thread may use it, inside ``Outbox.served()``."""
+    """Offers the calls of one outbox. Any thread may use it, inside ``OutboxTable.served()``."""
 
-    def __init__(self, outbox: Outbox, pauses: PauseWatch) -> None:
+    def __init__(self, outbox: OutboxTable, pauses: PauseWatch) -> None:
         self._outbox, self._pauses, self._store = outbox, pauses, store_for(outbox.database)
 
     def pending_in(self, lane: Lane) -> QuerySet[Delivery]:

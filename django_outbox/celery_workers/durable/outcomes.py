@@ -34,7 +34,7 @@ class Fault(Enum):
     """The return value cannot be serialized."""
 
 
-class Outcome(Enum):
+class RunOutcome(Enum):
     """What happens to the call."""
 
     SUCCEEDED = auto()
@@ -60,32 +60,36 @@ class Facts(NamedTuple):
     has_attempts: bool = True
 
 
-def outcome_of(facts: Facts) -> Outcome:
+def outcome_of(facts: Facts) -> RunOutcome:
     """Return the outcome of a run. Once the function has raised, no fault changes it."""
     match facts.ending:
         case Ending.NOT_BEGUN | Ending.RETURNED:
             return _after_fault(facts)
         case Ending.EXCUSED:
-            return Outcome.SUCCEEDED
+            return RunOutcome.SUCCEEDED
         case Ending.RETRIED:
-            return Outcome.RETRY
+            return RunOutcome.RETRY
         case Ending.POSTPONED:
-            return Outcome.WAIT
+            return RunOutcome.WAIT
         case Ending.RAISED:
-            return Outcome.FAILED
+            return RunOutcome.FAILED
         case Ending.LOST:
-            return Outcome.CUT_SHORT if facts.may_repeat and facts.has_attempts else Outcome.FAILED
+            return (
+                RunOutcome.CUT_SHORT
+                if facts.may_repeat and facts.has_attempts
+                else RunOutcome.FAILED
+            )
         case _ as never:
             assert_never(never)
 
 
-def _after_fault(facts: Facts) -> Outcome:
+def _after_fault(facts: Facts) -> RunOutcome:
     is_passing = facts.fault is Fault.PASSING
     if facts.fault is Fault.NONE:  # Celery itself skips a function whose result it already has.
-        return Outcome.SUCCEEDED
+        return RunOutcome.SUCCEEDED
     if facts.ending is Ending.NOT_BEGUN:
-        return Outcome.WAIT if is_passing else Outcome.FAILED
+        return RunOutcome.WAIT if is_passing else RunOutcome.FAILED
     if facts.owes_steps:
-        return Outcome.CUT_SHORT if is_passing and facts.has_attempts else Outcome.FAILED
+        return RunOutcome.CUT_SHORT if is_passing and facts.has_attempts else RunOutcome.FAILED
     # Only a hook or the stored result is missing, and a dead letter would invite a second run.
-    return Outcome.FAILED if facts.fault is Fault.UNENCODABLE else Outcome.SUCCEEDED
+    return RunOutcome.FAILED if facts.fault is Fault.UNENCODABLE else RunOutcome.SUCCEEDED

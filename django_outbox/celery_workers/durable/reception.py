@@ -26,7 +26,7 @@ from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.base import chunks
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.outboxes import Outbox
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import UnknownTask
 from django_outbox.models import Delivery, OutboxMessage
@@ -40,16 +40,16 @@ class Reception:
         self._lock = threading.RLock()
         self._held: dict[UUID, list[HeldCall]] = {}
         self._strategies: dict[str, Callable[..., Any]] = {}
-        self._recoveries: dict[Outbox, Recovery] = {}
+        self._recoveries: dict[OutboxTable, Recovery] = {}
 
-    def recovery(self, outbox: Outbox) -> Recovery:
+    def recovery(self, outbox: OutboxTable) -> Recovery:
         """Return the outbox's ``Recovery``. Call this only in a job of the keeper."""
         if outbox not in self._recoveries:
             self._recoveries[outbox] = Recovery(self.keeper, outbox)
         return self._recoveries[outbox]
 
     def receive(
-        self, outbox: Outbox, envelope: Envelope, ack: Callable[[], Any], callbacks: Any
+        self, outbox: OutboxTable, envelope: Envelope, ack: Callable[[], Any], callbacks: Any
     ) -> None:
         """Give the call to Celery, unless this worker already holds the same offer."""
         held = HeldCall(self, outbox, envelope, ack)
@@ -159,7 +159,7 @@ class Reception:
         with self._lock:
             return [each for same in self._held.values() for each in same]
 
-    def _vouch(self, outbox: Outbox) -> float | None:
+    def _vouch(self, outbox: OutboxTable) -> float | None:
         """Store that this worker has the envelopes which wait for its pool, so that nobody sends others."""
         now, interval = monotonic(), _vouching_interval()
         own = [each for each in self._all() if each.offer.outbox == outbox and not each.is_accepted]

@@ -26,7 +26,7 @@ from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import DatabaseNow, as_aware, as_microseconds, read_clock
-from django_outbox.databases.outboxes import Outbox
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.limits import offset_of
 from django_outbox.deliveries.store import Lane, LaneKey
 from django_outbox.deliveries.vendors import store_for
@@ -52,7 +52,7 @@ _TIMEOUT: Final = 4.0
 class Recovery:
     """Only the keeper's thread for the outbox's database may use this object."""
 
-    def __init__(self, keeper: Keeper, outbox: Outbox) -> None:
+    def __init__(self, keeper: Keeper, outbox: OutboxTable) -> None:
         self._keeper, self._outbox, self._store = keeper, outbox, store_for(outbox.database)
         self._pauses = PauseWatch(outbox.database)
         self._offering = Offering(outbox, self._pauses)

@@ -16,7 +16,7 @@ from django_outbox.brokers.celery.durable.rows import CallRow
 from django_outbox.brokers.celery.durable.run import NextCall
 from django_outbox.brokers.celery.durable.waking import offer_retry
 from django_outbox.causes import Cause
-from django_outbox.celery_workers.durable.outcomes import Outcome
+from django_outbox.celery_workers.durable.outcomes import RunOutcome
 from django_outbox.consumers.effect import report_unrecorded
 from django_outbox.consumers.inbox import InboxTable, inbox_name, inbox_row
 from django_outbox.consumers.options import MAX_ATTEMPTS
@@ -51,7 +51,7 @@ DISCARDING: Final = (Cause.STOPPED, Cause.EXPIRED)
 class Ended:
     """The one value in which a run ends."""
 
-    outcome: Outcome
+    outcome: RunOutcome
     result: Result
     delay: timedelta = timedelta(0)
     retry: NextCall | None = None
@@ -79,9 +79,9 @@ class Ended:
         result = self.result
         if isinstance(result, Processed):
             return Ack(result)
-        if self.outcome is Outcome.FAILED:
+        if self.outcome is RunOutcome.FAILED:
             return GiveUp(result.reason, result.cause.value, result.details)
-        if self.outcome is Outcome.WAIT:
+        if self.outcome is RunOutcome.WAIT:
             return Postpone(self.delay, result.reason, cause=result.cause.value)
         return RetryLater(self.delay, result.reason, result.cause.value, result.details)
 
@@ -150,7 +150,7 @@ def _store_failure(lease: LeasedDelivery, message: Message, ended: Ended, failed
     row = CallRow(database, message.id) if ended.retry or ended.steps or ended.returned else None
     if not store.still_leased([delivery], lock=True):
         return False
-    is_counted = ended.outcome is not Outcome.WAIT and failed.cause is not Cause.EXPIRED
+    is_counted = ended.outcome is not RunOutcome.WAIT and failed.cause is not Cause.EXPIRED
     attempts = min(message.attempt if is_counted else delivery.failures, MAX_ATTEMPTS - 1)
     if row and ended.retry:
         _replace_message(lease, row, ended.retry, attempts)
@@ -161,7 +161,7 @@ def _store_failure(lease: LeasedDelivery, message: Message, ended: Ended, failed
     for each in ended.calls:
         each.new.write(database)
     reason, cause = failed.full_reason, failed.cause
-    if ended.outcome is Outcome.FAILED:
+    if ended.outcome is RunOutcome.FAILED:
         status = DeliveryStatus.DISCARDED if cause in DISCARDING else DeliveryStatus.DEAD
         return store.end(delivery, status, attempts, reason, cause)
     is_unknown = cause in UNKNOWN_CAUSES

@@ -25,7 +25,7 @@ from django_outbox.context import start_detached
 from django_outbox.databases.bookkeeping import bookkeeping
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.event_loops import hiding_event_loop, uses_greenlets
-from django_outbox.databases.outboxes import Outbox
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import HandlerInterrupted, HandlerStopped
 from django_outbox.models import Delivery
@@ -64,7 +64,7 @@ class _Watcher:
     def _run(self) -> None:
         while True:
             sleep(_INTERVAL)
-            slow = defaultdict[Outbox, list[Offer]](list)
+            slow = defaultdict[OutboxTable, list[Offer]](list)
             with self._lock:
                 if not self.calls and monotonic() > self._used_at + _IDLE:
                     self._has_thread = False

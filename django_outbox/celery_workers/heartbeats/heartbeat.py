@@ -26,7 +26,7 @@ from django_outbox.causes import Cause
 from django_outbox.celery_workers.heartbeats.datagrams import DATAGRAM_BYTES, datagram_pair
 from django_outbox.celery_workers.heartbeats.reading import Reading
 from django_outbox.conf import celery_app_path
-from django_outbox.consumers.activity import Activity, Attempted, Report, attempted
+from django_outbox.consumers.activity import Activity, ActivityReport, Attempted, attempted
 from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.policy import Ack, Failed, Postpone, RetryLater, has_run
 from django_outbox.databases import outbox_alias
@@ -61,7 +61,7 @@ class _WorkerActivity(Activity):
         """
         return self.queues.get(routing_key or "") or next(iter(self.queues.values()), "celery")
 
-    def reports(self) -> list[Report]:
+    def reports(self) -> list[ActivityReport]:
         """Return the heartbeat data for each queue and task: counts and current running times."""
         now = monotonic()
         self.reading.update(self.queues)

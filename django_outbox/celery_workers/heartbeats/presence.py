@@ -27,11 +27,11 @@ from django_outbox.brokers.celery.wakeups.routes import queue_of, route_of
 from django_outbox.celery_workers.heartbeats.datagrams import DATAGRAM_BYTES, datagram_pair
 from django_outbox.celery_workers.prefetching import passing_on_prefetched
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.activity import RELAY_READER, SENDER, Activity, Report
+from django_outbox.consumers.activity import RELAY_READER, SENDER, Activity, ActivityReport
 from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.registry import all_consumers, with_reactions
 from django_outbox.databases.connecting import without_pools
-from django_outbox.databases.outboxes import Outbox, all_outboxes
+from django_outbox.databases.outboxes import OutboxTable, all_outboxes
 from django_outbox.deliveries.runners import needed_runners
 from django_outbox.libraries.guards import needs, skip
 from django_outbox.libraries.names import WORKER_REPORTS
@@ -54,7 +54,9 @@ _running: dict[str, tuple[str, float]] = {}
 _to_worker: socket.socket | None = None
 
 
-def report_attempts(outbox: Outbox, before: Sequence[Report], after: Sequence[Report]) -> None:
+def report_attempts(
+    outbox: OutboxTable, before: Sequence[ActivityReport], after: Sequence[ActivityReport]
+) -> None:
     """Send the consumers' attempts between these reports to the worker's heartbeat."""
     rows = []
     for old, new in zip(before, after, strict=False):
@@ -73,7 +75,9 @@ def report_running(call_id: str, consumer: str, seconds: float) -> None:
     _send({call_id: [consumer, time() - seconds]})
 
 
-def report_lease(call_id: str, outbox: Outbox, consumer: str, token: str, ids: list[int]) -> None:
+def report_lease(
+    call_id: str, outbox: OutboxTable, consumer: str, token: str, ids: list[int]
+) -> None:
     """Ask the keeper to renew a lease. The handler's own process cannot while compiled code blocks it."""
     if compat.is_pool_process() and len(ids) <= _MOST_IDS:
         _send({_LEASE: [call_id, outbox, consumer, token, ids]})
@@ -110,7 +114,7 @@ class _JobActivity(Activity):
     def _read_queues(self) -> Any:
         return self._worker.app.amqp.queues.consume_from
 
-    def reports(self) -> list[Report]:
+    def reports(self) -> list[ActivityReport]:
         """Return a report for each consumer, one for the relay task, and one for webhooks."""
         now, served = monotonic(), self.served()
         running, _ = compat.running_and_waiting()
@@ -133,9 +137,11 @@ class _JobActivity(Activity):
         for job, queue in served.items():
             if job.work is Work.RELAY or (job.work, job.name) == (Work.RUNNER, "webhooks"):
                 kind = RELAY_READER if job.work is Work.RELAY else SENDER
-                reports.append(Report(transport=kind, busy_for=busy_for, celery_queue=queue))
+                reports.append(
+                    ActivityReport(transport=kind, busy_for=busy_for, celery_queue=queue)
+                )
         busy_with = _oldest_task(running) if is_busy else {}
-        reports = reports or [Report(transport=self.transport, busy_for=busy_for)]
+        reports = reports or [ActivityReport(transport=self.transport, busy_for=busy_for)]
         queues = sorted(self._read_queues())
         name = getattr(self._worker, "hostname", "")
         return [
@@ -145,7 +151,7 @@ class _JobActivity(Activity):
 
 
 def _oldest_task(running: list[Any]) -> dict[str, float]:
-    """Return the value of ``Report.busy_with`` for these requests."""
+    """Return the value of ``ActivityReport.busy_with`` for these requests."""
     own = (RELAY_TASK, WAKE_UP_TASK)
     starts = sorted((it.time_start or time(), it.type) for it in running if it.type not in own)
     return {name: round(max(time() - start, 0.0), 3) for start, name in starts[:1]}
@@ -163,8 +169,8 @@ class _Heartbeats:
 
     def __init__(self, worker: Any) -> None:
         self._worker, self._is_connected, self._lock = worker, False, threading.Lock()
-        self.activities: dict[Outbox, _JobActivity] = {}
-        self._running: dict[Outbox, ExitStack] = {}
+        self.activities: dict[OutboxTable, _JobActivity] = {}
+        self._running: dict[OutboxTable, ExitStack] = {}
 
     def follow_outboxes(self) -> float:
         """Start and stop heartbeats to match the outboxes. Return the seconds until the next call."""
@@ -182,7 +188,7 @@ class _Heartbeats:
             connections.close_all()  # The pool forks from this process.
         return _SEARCH_INTERVAL
 
-    def _start(self, outbox: Outbox) -> None:
+    def _start(self, outbox: OutboxTable) -> None:
         activity, running = _JobActivity(self._worker), ExitStack()
         with outbox.served(), self._lock:
             activity.set_connected(self._is_connected)
@@ -244,7 +250,7 @@ class ReportsJobs(bootsteps.StartStopStep):
                     _note_running(counts)
                     continue
                 for outbox, consumer, earlier, handled, streak, cause, error in counts:
-                    if activity := self._heartbeats.activities.get(Outbox(*outbox)):
+                    if activity := self._heartbeats.activities.get(OutboxTable(*outbox)):
                         for outcome in [cause] * earlier + [None] * handled + [cause] * streak:
                             activity.count("", consumer, outcome, error)
 

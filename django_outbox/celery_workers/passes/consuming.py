@@ -24,7 +24,7 @@ from django_outbox.celery_workers.passes.finding import NamedLanes
 from django_outbox.celery_workers.passes.waking import Waker
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases.keeping import borrowed_connection
-from django_outbox.databases.outboxes import Outbox
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.dispatch import Claim, Claimer, ClaimObserver, lanes_served
 from django_outbox.deliveries.limits import is_limited
 from django_outbox.deliveries.source import DatabaseSource
@@ -177,14 +177,14 @@ class RouteWorker(ClaimObserver):
         after = self._worker.activity.reports_on(names)
         before = [self._reported[each.consumer] for each in after]
         self._reported |= {each.consumer: each for each in after}
-        report_attempts(Outbox(self._job.database, self._job.tenant), before, after)
+        report_attempts(OutboxTable(self._job.database, self._job.tenant), before, after)
 
     def claimed(self, claim: Claim) -> None:
         """Wake another process if work is left that this one will not reach soon."""
         current, following = self._slice, self._claimer.next_lanes
         current.served[claim.lane.key] = claim.lane
         outbox, ids = (
-            Outbox(self._job.database, self._job.tenant),
+            OutboxTable(self._job.database, self._job.tenant),
             [it.id for it in claim.deliveries],
         )
         report_lease(

@@ -21,7 +21,7 @@ from django_outbox.brokers.celery.connecting import connection_with_timeout, lim
 from django_outbox.brokers.celery.names import PRUNE_SECONDS
 from django_outbox.celery_workers.passes.running import connection_to
 from django_outbox.databases.errors import is_transient, is_unmigrated
-from django_outbox.databases.outboxes import Outbox, all_outboxes
+from django_outbox.databases.outboxes import OutboxTable, all_outboxes
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.operations.prune import CHUNK, Pruned, prune
@@ -100,7 +100,7 @@ def _time_limit(task: Any) -> float:
     return float(min(filter(None, (soft, hard, *(task.request.timelimit or ()))), default=inf))
 
 
-def _step(outbox: Outbox, max_seconds: float) -> tuple[Pruned, bool]:
+def _step(outbox: OutboxTable, max_seconds: float) -> tuple[Pruned, bool]:
     """Delete a few chunks from each table. Return the report, and whether another step is needed."""
     deleted: list[int] = []
     try:

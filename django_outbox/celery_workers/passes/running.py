@@ -33,7 +33,7 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.event_loops import hiding_event_loop, uses_greenlets
 from django_outbox.databases.keeping import borrowed_connection, close_kept_connections
-from django_outbox.databases.outboxes import Outbox, all_outboxes, listed_aliases
+from django_outbox.databases.outboxes import OutboxTable, all_outboxes, listed_aliases
 from django_outbox.history.recorder import recording, recording_in
 from django_outbox.observers import untraced
 from django_outbox.operations.monitoring.measuring import measure
@@ -154,7 +154,7 @@ def _visit_each(
     """
     ends = monotonic() + seconds
 
-    def visit(each: Outbox) -> None:
+    def visit(each: OutboxTable) -> None:
         if each.tenant is None or monotonic() < ends:
             with _serving(Job(Work.RELAY, *each), is_probe=True) as outbox:
                 if outbox:
@@ -189,7 +189,10 @@ def _serving(job: Job, *, is_probe: bool = False, keep_for: float = 0.0) -> Iter
     try:
         is_down = not is_probe and monotonic() < _down_until.get(job.database, -inf)
         if job.database in connections and not is_down:
-            with connection_to(job.database, keep_for), Outbox(job.database, job.tenant).served():
+            with (
+                connection_to(job.database, keep_for),
+                OutboxTable(job.database, job.tenant).served(),
+            ):
                 outbox = _outbox_of(job)
                 outbox.waker.store_consumers()
                 is_entered = True

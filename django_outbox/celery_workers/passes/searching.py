@@ -22,7 +22,7 @@ from django_outbox.celery_workers.passes.waking import Waker, lanes_in
 from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings, with_durable_route
 from django_outbox.databases import database_for
 from django_outbox.databases.features import uses_sql
-from django_outbox.databases.outboxes import Outbox
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.lanes import SurveySpacing, full_survey
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
@@ -44,10 +44,10 @@ _SHORTEST_SPACING: Final = 5.0
 _SHARE: Final = 5
 
 
-class Search:
+class DueWorkSearch:
     """Searches one outbox. Only the keeper's thread for the outbox's database may use it."""
 
-    def __init__(self, reception: Reception, outbox: Outbox, recorder: Recorder) -> None:
+    def __init__(self, reception: Reception, outbox: OutboxTable, recorder: Recorder) -> None:
         self._reception, self._outbox, self._recorder = reception, outbox, recorder
         self._job, self._database = Job(Work.RELAY, *outbox), database_for(outbox.database)
         self._waker = Waker(self._job, offer=self._watch)

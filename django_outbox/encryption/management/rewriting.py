@@ -14,7 +14,7 @@ from django.core.management.base import CommandError
 from django.db import connections
 
 from django_outbox.encryption import rotation
-from django_outbox.encryption.audit import Report
+from django_outbox.encryption.audit import AuditReport
 from django_outbox.encryption.exceptions import EncryptionError, one_line
 from django_outbox.encryption.fields import EncryptedField
 from django_outbox.encryption.management import add_ignore_argument
@@ -94,7 +94,9 @@ class RewritingCommand(StrictCommand):
             )
         return work, list(map(str, surveyed.gaps))
 
-    def rewrite(self, work: Work, task: rotation.Task, verbosity: int, action: Report) -> list[str]:
+    def rewrite(
+        self, work: Work, task: rotation.Task, verbosity: int, action: AuditReport
+    ) -> list[str]:
         """Rewrite the values table by table, count them in ``action``, and return the problems."""
         tables = defaultdict(list)
         for source, location in work:
@@ -119,7 +121,11 @@ class RewritingCommand(StrictCommand):
         return problems
 
     def _with_progress(
-        self, together: list[rotation.Source], task: rotation.Task, verbosity: int, action: Report
+        self,
+        together: list[rotation.Source],
+        task: rotation.Task,
+        verbosity: int,
+        action: AuditReport,
     ) -> list[rotation.Result]:
         is_on_terminal = verbosity == 1 and self.stderr.isatty()
         verb = self.verb(together[0])

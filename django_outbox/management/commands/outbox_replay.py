@@ -39,7 +39,7 @@ from django_outbox.operations.messages.replay_to_consumer import (
     skipped_for,
 )
 from django_outbox.operations.messages.replayed_steps import overlap_among
-from django_outbox.operations.messages.search import Search
+from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.task_names import consumer_of_task, is_call
 
@@ -154,7 +154,7 @@ class Command(ActionCommand):
             takes &= ~Q(database_for(outbox_alias()).has_pk_in(left_out))
         return takes & Q(kind__in=kinds_for(name, options["queue"], force=options["force"]))
 
-    def apply(self, search: Search, progress: Progress, options: dict[str, Any]) -> Changed:
+    def apply(self, search: MessageSearch, progress: Progress, options: dict[str, Any]) -> Changed:
         name, queue = options["new_consumer"], options["queue"]
         if not name:
             done = REPLAY.apply(search, progress=progress, include=options["include"])

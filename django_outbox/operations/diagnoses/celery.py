@@ -12,7 +12,7 @@ from typing import Final
 from django.utils.translation import gettext as _
 
 from django_outbox.conf import celery_app_path, has_durable_setting, outbox_settings
-from django_outbox.consumers.activity import RELAY_READER, Report
+from django_outbox.consumers.activity import RELAY_READER, ActivityReport
 from django_outbox.logs.times import in_words
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.monitoring.figures import Subject
@@ -35,7 +35,7 @@ def wakes_workers() -> bool:
     return bool(outbox_settings().celery.app)
 
 
-def _readers(stats: Stats, consumer: str = "", queue: str = "") -> list[Report]:
+def _readers(stats: Stats, consumer: str = "", queue: str = "") -> list[ActivityReport]:
     """Return the reports of the connected workers that get the wake-ups of a consumer, or of the relay.
 
     With ``queue``, they are the workers that run its durable calls.
@@ -141,7 +141,7 @@ def cause_if_busy(stats: Stats, consumer: str = "", queue: str = "") -> str:
     return ""
 
 
-def _advice_if_busy(readers: list[Report], queue: str = "") -> str:
+def _advice_if_busy(readers: list[ActivityReport], queue: str = "") -> str:
     if not all(each.busy_for for each in readers):
         return ""
     advice = _(

@@ -20,7 +20,7 @@ from django_outbox.messages.routing import CELERY_TASKS, EVENT_KINDS, INCOMING_W
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.audit_trail import note_changes
 from django_outbox.operations.messages.forgotten import Include, Skipped, skipped_among
-from django_outbox.operations.messages.search import Search
+from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.task_names import is_call
 from django_outbox.recovery.marks import (
@@ -38,7 +38,7 @@ from django_outbox.startup.lazy import on_use
 CHUNK = 1_000
 
 #: The messages that an operation is applied to.
-Messages: TypeAlias = OutboxMessageQuerySet | Search
+Messages: TypeAlias = OutboxMessageQuerySet | MessageSearch
 #: A callback that is called after each chunk with the number of messages inspected so far.
 Progress: TypeAlias = Callable[[int], object]
 
@@ -151,13 +151,13 @@ def _replay(rows: OutboxMessageQuerySet, reason: str) -> int:
     return len(captured) + lifecycle.replay(rows.exclude(id__in=captured))
 
 
-def id_chunks(messages: QuerySet[Any] | Search, size: int = CHUNK) -> Iterator[list[int]]:
+def id_chunks(messages: QuerySet[Any] | MessageSearch, size: int = CHUNK) -> Iterator[list[int]]:
     """Yield the primary keys of messages or deliveries in ascending order, at most ``size`` at a time.
 
     Each chunk is queried on demand and starts after the last id of the previous chunk. No row is
     therefore skipped if the caller's changes remove earlier rows from the selection.
     """
-    if isinstance(messages, Search):
+    if isinstance(messages, MessageSearch):
         yield from messages.id_chunks(size)
         return
     last, ordered = 0, messages.order_by("id")

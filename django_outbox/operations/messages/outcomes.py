@@ -36,7 +36,7 @@ from django_outbox.operations.dead_letters.queues import uses_table
 from django_outbox.operations.messages.states import MessageState
 
 
-class Outcome(TextChoices):
+class MessageOutcome(TextChoices):
     """How far the work of a message has got. The values are in URLs, and include those of ``MessageState``."""
 
     WAITING = "waiting", _("waiting")
@@ -58,9 +58,9 @@ class Outcome(TextChoices):
         return str(_MEANINGS.get(self) or MessageState(self.value).meaning)
 
     @property
-    def parts(self) -> tuple[Outcome, ...]:
+    def parts(self) -> tuple[MessageOutcome, ...]:
         """Return the outcomes that this one selects. Only ``WAITING`` stands for several."""
-        return _WAITING if self is Outcome.WAITING else (self,)
+        return _WAITING if self is MessageOutcome.WAITING else (self,)
 
     @property
     def in_outbox(self) -> list[MessageState]:
@@ -71,9 +71,11 @@ class Outcome(TextChoices):
         """Filter the messages to those with this outcome."""
         own = _ranked().filter(message_id=OuterRef("message_id")).order_by("rank").values("rank")
         # A durable call never leaves for a broker, so its delivery must have been pruned.
-        default = Case(When(kind=Kind.DURABLE_TASK, then=-1), default=_rank(Outcome.PUBLISHED))
+        default = Case(
+            When(kind=Kind.DURABLE_TASK, then=-1), default=_rank(MessageOutcome.PUBLISHED)
+        )
         worst = Case(
-            When(has_dead_letter(), then=_rank(Outcome.DEAD)),
+            When(has_dead_letter(), then=_rank(MessageOutcome.DEAD)),
             default=Coalesce(Subquery(own[:1]), default),
         )
         found = among.published().filter(In(worst, [_rank(each) for each in self.parts]))
@@ -85,39 +87,39 @@ class Outcome(TextChoices):
         """Return the deliveries that may give a message this outcome, or None if most deliveries do."""
         if self in _SUCCEEDED:
             return None
-        if self in (Outcome.DEAD, Outcome.DISCARDED):
+        if self in (MessageOutcome.DEAD, MessageOutcome.DISCARDED):
             return Delivery.objects.filter(status=self.value)
         is_open = Q(status=DeliveryStatus.PENDING) | Q(status=DeliveryStatus.BLOCKED)
         return _ranked().filter(is_open, rank__in=[_rank(each) for each in self.parts])
 
 
 _WAITING: Final = (
-    Outcome.RETRYING,
-    Outcome.BLOCKED,
-    Outcome.PAUSED,
-    Outcome.READY,
-    Outcome.SCHEDULED,
+    MessageOutcome.RETRYING,
+    MessageOutcome.BLOCKED,
+    MessageOutcome.PAUSED,
+    MessageOutcome.READY,
+    MessageOutcome.SCHEDULED,
 )
-_SUCCEEDED: Final = (Outcome.HANDLED, Outcome.PUBLISHED)
+_SUCCEEDED: Final = (MessageOutcome.HANDLED, MessageOutcome.PUBLISHED)
 #: If the deliveries of a message differ, the first of these outcomes is that of the message.
 _WORST_FIRST: Final = (
-    Outcome.DEAD,
+    MessageOutcome.DEAD,
     *_WAITING,
-    Outcome.IN_FLIGHT,
-    Outcome.DISCARDED,
+    MessageOutcome.IN_FLIGHT,
+    MessageOutcome.DISCARDED,
     *_SUCCEEDED,
-    Outcome.OTHER_KIND,
+    MessageOutcome.OTHER_KIND,
 )
 _rank: Final = _WORST_FIRST.index
 _MEANINGS: Final = {
-    Outcome.WAITING: _("Due, scheduled, retrying, blocked or paused."),
-    Outcome.READY: _("Waits for a relay or a worker."),
-    Outcome.IN_FLIGHT: _("A worker is running it, or a relay is publishing it."),
-    Outcome.PAUSED: _("Waits until a pause ends."),
-    Outcome.HANDLED: _(
+    MessageOutcome.WAITING: _("Due, scheduled, retrying, blocked or paused."),
+    MessageOutcome.READY: _("Waits for a relay or a worker."),
+    MessageOutcome.IN_FLIGHT: _("A worker is running it, or a relay is publishing it."),
+    MessageOutcome.PAUSED: _("Waits until a pause ends."),
+    MessageOutcome.HANDLED: _(
         "Its task, or all of its consumers on the database, have finished without an unexpected error."
     ),
-    Outcome.DISCARDED: _("Discarded, cancelled, stopped or expired."),
+    MessageOutcome.DISCARDED: _("Discarded, cancelled, stopped or expired."),
 }
 
 
@@ -155,21 +157,24 @@ def _ranked() -> QuerySet[Any]:
     of_consumer = Q(destination__kind=DestinationKind.CONSUMER)
     paused = Pause.objects.active().filter(kind=PauseKind.CONSUMER).values("name")
     cases = [
-        (State.DONE.condition & of_consumer, Outcome.HANDLED),
-        (State.DONE.condition, Outcome.PUBLISHED),
-        (State.DEAD.condition, Outcome.DEAD),
-        (State.DISCARDED.condition, Outcome.DISCARDED),
-        (State.STARTED.condition, Outcome.IN_FLIGHT),
-        (State.BLOCKED.condition, Outcome.BLOCKED),
-        (State.RETRYING.condition, Outcome.RETRYING),
-        (State.POSTPONED.condition, Outcome.SCHEDULED),
-        (State.PAUSED.condition | Q(of_consumer, destination__name__in=paused), Outcome.PAUSED),
+        (State.DONE.condition & of_consumer, MessageOutcome.HANDLED),
+        (State.DONE.condition, MessageOutcome.PUBLISHED),
+        (State.DEAD.condition, MessageOutcome.DEAD),
+        (State.DISCARDED.condition, MessageOutcome.DISCARDED),
+        (State.STARTED.condition, MessageOutcome.IN_FLIGHT),
+        (State.BLOCKED.condition, MessageOutcome.BLOCKED),
+        (State.RETRYING.condition, MessageOutcome.RETRYING),
+        (State.POSTPONED.condition, MessageOutcome.SCHEDULED),
+        (
+            State.PAUSED.condition | Q(of_consumer, destination__name__in=paused),
+            MessageOutcome.PAUSED,
+        ),
     ]
     whens = (When(condition, then=_rank(outcome)) for condition, outcome in cases)
-    return _operable().annotate(rank=Case(*whens, default=_rank(Outcome.READY)))
+    return _operable().annotate(rank=Case(*whens, default=_rank(MessageOutcome.READY)))
 
 
-def has_delivery(condition: Q, outcome: Outcome | None = None) -> Q:
+def has_delivery(condition: Q, outcome: MessageOutcome | None = None) -> Q:
     """Return a filter for the messages with a delivery that meets the condition, and has any given outcome."""
     rows = (
         _ranked().filter(rank__in=[_rank(it) for it in outcome.parts]) if outcome else _operable()
@@ -180,7 +185,7 @@ def has_delivery(condition: Q, outcome: Outcome | None = None) -> Q:
 class AtDestination(NamedTuple):
     """The outcome of one delivery."""
 
-    outcome: Outcome
+    outcome: MessageOutcome
     id: int
     name: str
     error: str
@@ -207,7 +212,7 @@ def outcomes_of(ids: Collection[UUID], alias: str) -> dict[UUID, list[AtDestinat
 
 
 def deciding_deliveries(
-    messages: OutboxMessageQuerySet, selected: Outcome | None = None
+    messages: OutboxMessageQuerySet, selected: MessageOutcome | None = None
 ) -> QuerySet[Delivery]:
     """Return the deliveries that give these messages their outcome, or that have the ``selected`` one.
 

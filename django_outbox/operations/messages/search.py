@@ -93,7 +93,7 @@ class _CappedQuery(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Search:
+class MessageSearch:
     """A search for messages that runs as a series of queries, each of which scans a limited number
     of rows.
 

@@ -19,13 +19,13 @@ from django_outbox.logs.times import with_zone
 from django_outbox.messages.routing import TASK_CONSUMERS, fitting_topic, matches, pattern_regex
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.messages.outcomes import (
-    Outcome,
+    MessageOutcome,
     dead_letters,
     has_dead_letter,
     has_delivery,
     is_message_of_letter,
 )
-from django_outbox.operations.messages.search import IndexRows, Match, Search, rows_of_time
+from django_outbox.operations.messages.search import IndexRows, Match, MessageSearch, rows_of_time
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.messages.task_names import (
     calls_task,
@@ -68,7 +68,7 @@ class Selection:
     """The statuses to match. An empty set matches every status."""
     state: MessageState | None = None
     """The state to match, such as retrying or blocked. A state is more specific than a status."""
-    outcome: Outcome | None = None
+    outcome: MessageOutcome | None = None
     """The outcome to match. Unlike ``state``, it follows a published message to its deliveries."""
     task: str = ""
     """The name of the Django task or durable task whose calls to match."""
@@ -124,7 +124,7 @@ class Selection:
         return found if self.state is None else self.state.messages(found)
 
     @property
-    def shown_state(self) -> Outcome | MessageState | None:
+    def shown_state(self) -> MessageOutcome | MessageState | None:
         """Return the outcome or the state that is selected."""
         return self.outcome or self.state
 
@@ -175,8 +175,8 @@ class Selection:
         among: OutboxMessageQuerySet | None = None,
         is_tried: bool = False,
         on_progress: Callable[[int], object] | None = None,
-    ) -> Search:
-        """Return a ``Search`` for the messages that match both the filters and ``conditions``.
+    ) -> MessageSearch:
+        """Return a ``MessageSearch`` for the messages that match both the filters and ``conditions``.
 
         ``among`` limits the search to a queryset. Set ``is_tried`` if the conditions exclude the
         pending messages that no relay has claimed yet, so that a smaller index can be used.
@@ -186,7 +186,7 @@ class Selection:
         wanted = self.messages(among).filter(*conditions)
         sources = self._sources(among, is_tried=is_tried)
         reads_headers = bool(self.index_tags)  # The tags of a mail can be in a header.
-        return Search(
+        return MessageSearch(
             wanted,
             sources,
             self.after,
@@ -355,7 +355,7 @@ class Selection:
         readers: dict[str, Callable[[Any], Any]] = {
             "statuses": lambda names: frozenset(map(Status, names)),
             "state": MessageState,
-            "outcome": Outcome,
+            "outcome": MessageOutcome,
             "topics": tuple,
             "tasks": tuple,
             "since": datetime.fromisoformat,
@@ -452,7 +452,7 @@ class Selection:
         # Not a join: the planner misjudges the number of deliveries, and may read them for each message.
         pk = OutboxMessage.objects.filter(message_id=OuterRef("message_id")).values("pk")[:1]
         of_task = calls_task(self.task) if self.task else Q()
-        letters = dead_letters() if self.outcome is Outcome.DEAD else dead_letters().none()
+        letters = dead_letters() if self.outcome is MessageOutcome.DEAD else dead_letters().none()
         of_letter = OutboxMessage.objects.filter(is_message_of_letter()).values("pk")[:1]
         # The outbox comes first, so that a message which is published meanwhile is not missed.
         return [

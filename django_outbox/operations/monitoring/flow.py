@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias
 from django.db import connections
 
 from django_outbox.causes import Cause
-from django_outbox.consumers.activity import REDELIVERY_GRACE, SENDER, Report
+from django_outbox.consumers.activity import REDELIVERY_GRACE, SENDER, ActivityReport
 from django_outbox.databases.clock import as_moment
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import ConsumerProcess
@@ -45,7 +45,7 @@ class ConsumerSeen(ProcessSeen):
     problem: str
     handled: int
     failed: int
-    reports: tuple[Report, ...]
+    reports: tuple[ActivityReport, ...]
 
     @property
     def state(self) -> str:
@@ -67,7 +67,7 @@ class ConsumerSeen(ProcessSeen):
         """Return the name by which Celery knows the worker, or an empty string."""
         return next((each.celery_name for each in self.reports), "")
 
-    def reports_on_calls(self, queue: str) -> list[Report]:
+    def reports_on_calls(self, queue: str) -> list[ActivityReport]:
         """Return the reports which show that the process runs the durable calls of this queue now."""
         return [
             each
@@ -116,7 +116,7 @@ def process_seen(row: Any) -> ConsumerSeen:
         row.problem,
         row.handled,
         row.failed,
-        tuple(map(Report.from_json, row.reports)),
+        tuple(map(ActivityReport.from_json, row.reports)),
     )
 
 
@@ -248,7 +248,7 @@ class FlowRow(Subject):
         }
 
 
-_Reported: TypeAlias = list[tuple[ConsumerSeen, Report]]
+_Reported: TypeAlias = list[tuple[ConsumerSeen, ActivityReport]]
 
 
 def with_reports(
@@ -346,13 +346,13 @@ def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
     )
 
 
-def _are_postponed(reports: Sequence[Report]) -> bool:
+def _are_postponed(reports: Sequence[ActivityReport]) -> bool:
     """Return whether the messages that wait for another attempt were all postponed, and have not failed."""
     waiting = (it for each in reports for it in each.unfinished if it.due_at > -REDELIVERY_GRACE)
     return {each.cause for each in waiting} == {Cause.HANDLER_POSTPONED}
 
 
-def _stuck_for(row: FlowRow, reports: Sequence[Report]) -> float:
+def _stuck_for(row: FlowRow, reports: Sequence[ActivityReport]) -> float:
     """Return the seconds for which the handlers have been running without finishing any message.
 
     Return 0 if no handler is running, or if no other message is waiting.
@@ -368,7 +368,7 @@ def _stuck_for(row: FlowRow, reports: Sequence[Report]) -> float:
     return min([max(each.running_for for each in reports), *results])
 
 
-def _rate(found: _Reported, now: datetime, number: Callable[[Report], int]) -> float:
+def _rate(found: _Reported, now: datetime, number: Callable[[ActivityReport], int]) -> float:
     """Return the rate of the running processes, or the last minute's count of all if that is higher.
 
     Processes that are recycled or interrupted may each live for only a part of that minute.
@@ -381,12 +381,14 @@ def _rate(found: _Reported, now: datetime, number: Callable[[Report], int]) -> f
     return round(max(rate, count), 2)
 
 
-def rate_per_minute(number: int, report: Report) -> float:
+def rate_per_minute(number: int, report: ActivityReport) -> float:
     """Return the rate of something that has happened so often in the window of this report."""
     return round(60 * number / max(report.window, _SHORTEST_WINDOW), 2)
 
 
-def _estimated_wait(row: FlowRow, reports: Sequence[Report], per_minute: float) -> timedelta | None:
+def _estimated_wait(
+    row: FlowRow, reports: Sequence[ActivityReport], per_minute: float
+) -> timedelta | None:
     """Estimate from the consumers' heartbeats how long messages wait in a broker's queue.
 
     ``reports`` are those of the connected processes, and ``per_minute`` is the rate at which the

@@ -17,8 +17,8 @@ from django_outbox.causes import Cause
 from django_outbox.consumers.activity import (
     REDELIVERY_GRACE,
     REPORTED,
+    ActivityReport,
     Attempted,
-    Report,
     Unfinished,
 )
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
@@ -34,14 +34,14 @@ from django_outbox.operations.monitoring.tallies import (
     Tallies,
 )
 
-_Reports: TypeAlias = Sequence[tuple[ConsumerSeen, Report]]
+_Reports: TypeAlias = Sequence[tuple[ConsumerSeen, ActivityReport]]
 #: A message, and the seconds for which later messages have waited for it.
 _Found: TypeAlias = tuple[Cohort, float]
 
 
 def reported_tallies(stats: Stats) -> tuple[Tallies, ...]:
     """Return the tallies of each consumer and Django task that has such messages in a broker's queue."""
-    by_queue = defaultdict[str, list[tuple[ConsumerSeen, Report]]](list)
+    by_queue = defaultdict[str, list[tuple[ConsumerSeen, ActivityReport]]](list)
     for process in stats.consumers:
         for report in process.reports:
             if report.consumer:

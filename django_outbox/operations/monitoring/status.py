@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.activity import Report
+from django_outbox.consumers.activity import ActivityReport
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.databases.capturing import connector_state
@@ -108,12 +108,12 @@ def _with_stored_consumers(process: ConsumerSeen, stats: Stats) -> ConsumerSeen:
     return replace(process, reports=reports)
 
 
-def _for_stored_calls(process: ConsumerSeen) -> list[Report]:
+def _for_stored_calls(process: ConsumerSeen) -> list[ActivityReport]:
     """Return a report for a Celery worker without ``DURABLE``, which still runs the stored calls."""
     if DURABLE_CONSUMER in process.consumes:
         return []
     return [
-        Report(
+        ActivityReport(
             transport="database",
             consumer=DURABLE_CONSUMER,
             celery_queue=each.celery_queues[0],

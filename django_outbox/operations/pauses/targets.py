@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from django.utils.translation import gettext as _
 
 from django_outbox.conf import celery_app_path, outbox_settings
-from django_outbox.consumers.activity import Report
+from django_outbox.consumers.activity import ActivityReport
 from django_outbox.consumers.registry import Consumer, all_consumers, with_reactions
 from django_outbox.databases import is_on_mongodb, outbox_alias
 from django_outbox.deliveries.destinations import (
@@ -119,7 +119,7 @@ def _check_topic(pattern: str) -> None:
             raise PauseRefused("debezium", text % {"name": pattern, "route": route.pattern})
 
 
-def _check_queue(name: str, reports: Sequence[Report]) -> None:
+def _check_queue(name: str, reports: Sequence[ActivityReport]) -> None:
     _refuse_celery(name, [each for each in reports if each.queue == name])
     _refuse_queue_of_tasks(name)
     known = {*queue_names(), *(each.queue for each in reports if each.transport != "celery")} - {""}
@@ -128,7 +128,7 @@ def _check_queue(name: str, reports: Sequence[Report]) -> None:
     _refuse_for_one_tenant(name)
 
 
-def _of_consumer(name: str, reports: Sequence[Report], alias: str) -> tuple[str, ...]:
+def _of_consumer(name: str, reports: Sequence[ActivityReport], alias: str) -> tuple[str, ...]:
     _refuse_celery(name, [each for each in reports if each.consumer == name])
     _refuse_called_task(name)
     consumers = all_consumers()
@@ -161,7 +161,9 @@ def _of_consumer(name: str, reports: Sequence[Report], alias: str) -> tuple[str,
     return _inside_relay(consumer, consumers)
 
 
-def _readers(consumers: Sequence[Consumer], reports: Sequence[Report]) -> dict[str, set[str]]:
+def _readers(
+    consumers: Sequence[Consumer], reports: Sequence[ActivityReport]
+) -> dict[str, set[str]]:
     """Return the names of each queue's consumers, keyed by queue.
 
     They come from the settings or, for a queue that the settings do not list, from the processes'
@@ -222,7 +224,7 @@ def _inside_relay(consumer: Consumer, consumers: Sequence[Consumer]) -> tuple[st
     return tuple(held)
 
 
-def _refuse_celery(name: str, reports: Sequence[Report]) -> None:
+def _refuse_celery(name: str, reports: Sequence[ActivityReport]) -> None:
     for report in reports:
         if report.transport == "celery":
             raise _read_by_celery(name, report.queue)

@@ -17,7 +17,7 @@ from django_outbox.brokers.celery.durable import sending
 from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, LARGEST_COPY, MARKER
 from django_outbox.celery_workers.durable import claiming, recovery
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.outboxes import Outbox
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.models import Delivery, OutboxMessage, RelayProcess, WakeUpCount
 from django_outbox.signals import message_published
 from tests.support.celery_shop import PATH
@@ -206,7 +206,7 @@ def test_a_refused_call_is_given_back_although_its_row_is_locked(durable, pay):
     pay.delay(1)
     durable.worker.search()
     row, is_locked = Delivery.objects.get(), threading.Event()
-    offer = claiming.Offer(Outbox("default"), row.message_id, row.queue, 0, "", 0, uuid4())
+    offer = claiming.Offer(OutboxTable("default"), row.message_id, row.queue, 0, "", 0, uuid4())
     attempt = claiming.claim(offer)
     (other := threading.Thread(target=lock_briefly)).start()
     assert is_locked.wait(30)

@@ -6,7 +6,7 @@ from dataclasses import asdict
 import pytest
 
 from django_outbox.checks.databases import check_operation
-from django_outbox.consumers.activity import RELAY_READER, Report
+from django_outbox.consumers.activity import RELAY_READER, ActivityReport
 from django_outbox.models import BEAT_RELAY, ConsumerProcess, OutboxMessage, RelayProcess
 from django_outbox.operations.diagnoses import diagnose, headline
 from django_outbox.operations.monitoring.status import collect_status
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("shop")]
 
 def worker(**busy):
     kinds = [{"transport": RELAY_READER}, {"transport": "database", "consumer": "ledger"}]
-    reports = [asdict(Report(celery_queue="celery", **each, **busy)) for each in kinds]
+    reports = [asdict(ActivityReport(celery_queue="celery", **each, **busy)) for each in kinds]
     ConsumerProcess.objects.create(
         name="host:1", is_connected=True, started_at=ago(5), reports=reports
     )

@@ -18,7 +18,7 @@ from django.utils import timezone
 
 from django_outbox.admin import steps
 from django_outbox.causes import Cause
-from django_outbox.consumers.activity import Activity, Attempted, Report, Unfinished
+from django_outbox.consumers.activity import Activity, ActivityReport, Attempted, Unfinished
 from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.registry import consumer, isolated_registry
 from django_outbox.exceptions import RejectMessage
@@ -405,7 +405,9 @@ def test_a_long_task_is_no_problem_while_others_finish(last_result_ago, is_stuck
 
 def test_a_database_worker_does_not_list_the_consumers_of_a_broker():
     deliver(number=0)
-    offered = [asdict(Report(transport="database", consumer=each)) for each in ("ledger", "stock")]
+    offered = [
+        asdict(ActivityReport(transport="database", consumer=each)) for each in ("ledger", "stock")
+    ]
     ConsumerProcess.objects.create(name="host:1", reports=offered, is_connected=True)
     found = collect_status()
     assert [row.name for row in found.flow] == found.consumers[0].consumes == ["ledger"]

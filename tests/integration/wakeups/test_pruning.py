@@ -13,7 +13,7 @@ from django_outbox import Event, enqueue_many
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.names import PRUNE_TASK
 from django_outbox.celery_workers.passes import pruning
-from django_outbox.databases.outboxes import Outbox
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.models import OutboxMessage, Status
 from tests.support.threads import elsewhere, wait_until
 from tests.support.woken import woken
@@ -100,7 +100,7 @@ def test_an_outbox_that_fails_does_not_end_the_series(
             connection.cursor().execute("SELECT * FROM django_outbox_not_migrated")
         raise ZeroDivisionError
 
-    monkeypatch.setattr(pruning, "all_outboxes", lambda: [Outbox("default")] * 2)
+    monkeypatch.setattr(pruning, "all_outboxes", lambda: [OutboxTable("default")] * 2)
     with monkeypatch.context() as patched:
         patched.setattr(pruning, "prune", fail)
         if is_unavailable:

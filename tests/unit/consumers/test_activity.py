@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from django_outbox.causes import Cause
-from django_outbox.consumers.activity import Activity, Report, attempted
+from django_outbox.consumers.activity import Activity, ActivityReport, attempted
 from django_outbox.consumers.heartbeat import _Heartbeat
 from django_outbox.consumers.policy import Postpone
 
@@ -89,7 +89,7 @@ def test_the_wait_of_prefetched_messages_counts_from_the_first_heartbeat_that_se
     report = handle(activity, clock)
     assert (report.prefetched, report.prefetched_for) == (2, 10)
     assert "\x00" not in report.running_message.topic
-    assert Report.from_json(json.loads(json.dumps(asdict(report)))) == report
+    assert ActivityReport.from_json(json.loads(json.dumps(asdict(report)))) == report
 
 
 def test_the_oldest_unfinished_messages_are_reported_until_they_are_finished_or_forgotten(clock):
@@ -102,6 +102,6 @@ def test_the_oldest_unfinished_messages_are_reported_until_they_are_finished_or_
     report = handle(activity, clock)
     assert [int(each.id) for each in report.unfinished] == [0, *range(2, 11)]
     assert (report.unfinished[0].first_at, report.unfinished[0].due_at) == (-21, 4)
-    assert Report.from_json(json.loads(json.dumps(asdict(report)))) == report
+    assert ActivityReport.from_json(json.loads(json.dumps(asdict(report)))) == report
     clock.now += 7200
     assert handle(activity, clock).unfinished == ()

@@ -12,7 +12,7 @@ from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from django_outbox.databases.outboxes import Outbox
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage
 from django_outbox.tenants import current_tenant, sharing_tenant
@@ -60,6 +60,6 @@ def digest_of(payload: Mapping[str, Any]) -> str:
     return blake2b(str(payload.get("call")).encode(), digest_size=12).hexdigest()
 
 
-def outbox_in(alias: str) -> Outbox:
+def outbox_in(alias: str) -> OutboxTable:
     """Return the outbox that the current tenant has in this database."""
-    return Outbox(alias, None if sharing_tenant(OutboxMessage) else current_tenant())
+    return OutboxTable(alias, None if sharing_tenant(OutboxMessage) else current_tenant())

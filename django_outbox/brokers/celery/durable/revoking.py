@@ -35,7 +35,7 @@ from django_outbox.brokers.celery.durable.rows import CallRow
 from django_outbox.brokers.celery.durable.steps import calls_before
 from django_outbox.databases import Database, database_for, outbox_alias, set_to
 from django_outbox.databases.clock import as_utc, read_clock
-from django_outbox.databases.outboxes import Outbox
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import MessageInProgress
 from django_outbox.logs import class_name
@@ -217,7 +217,7 @@ def hear_revokes(**kwargs: Any) -> None:
                 monotonic(),
                 terminate=terminate and not signal,
             )
-            main.keeper.do(Outbox(outbox_alias()), job)
+            main.keeper.do(OutboxTable(outbox_alias()), job)
         with set_to(is_without_signal, not signal):
             return untyped.revoke(state, task_id, terminate=terminate, signal=signal, **kwargs)
 

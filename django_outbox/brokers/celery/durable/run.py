@@ -28,7 +28,7 @@ from django_outbox.startup.lazy import on_use
 
 if TYPE_CHECKING:
     from django_outbox.brokers.celery.calls.storing import Captured, NewCall
-    from django_outbox.databases.outboxes import Outbox
+    from django_outbox.databases.outboxes import OutboxTable
 
 
 class NextCall(NamedTuple):
@@ -53,7 +53,7 @@ class Run:
     runs_again: Callable[[Run], bool]
     earlier_steps: list[str]
     """The tasks of the next steps that an earlier run has started, and that this one has yet to skip."""
-    outbox: Outbox
+    outbox: OutboxTable
     """Where the held calls will be stored."""
     revoked_steps: set[str] = field(default_factory=set)
     """The ids of the later steps that the application has withdrawn."""

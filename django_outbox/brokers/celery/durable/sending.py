@@ -27,7 +27,7 @@ from django_outbox.brokers.celery.wakeups.other_apps import name_project
 from django_outbox.brokers.celery.wakeups.sender import close_quietly, log_failure
 from django_outbox.conf import outbox_settings
 from django_outbox.context import start_detached
-from django_outbox.databases.outboxes import Outbox
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.observers import untraced
 
@@ -173,11 +173,13 @@ class _Sender:
         return self._options[name]
 
 
-def _job(outbox: Outbox, queue: str, niceness: int, eta: float = 0.0) -> Job:
+def _job(outbox: OutboxTable, queue: str, niceness: int, eta: float = 0.0) -> Job:
     return Job(Work.CONSUMER, *outbox, DURABLE_CONSUMER, queue, abs(niceness), eta)
 
 
-def send_envelope(outbox: Outbox, envelope: Envelope, size: int, since: int | None = None) -> None:
+def send_envelope(
+    outbox: OutboxTable, envelope: Envelope, size: int, since: int | None = None
+) -> None:
     """Send the envelope of a call with this many bytes. This neither blocks nor raises.
 
     ``since`` is as in ``Hints``, if the call may not have been published yet.
@@ -188,7 +190,7 @@ def send_envelope(outbox: Outbox, envelope: Envelope, size: int, since: int | No
     _sender.add(_Letter(job, envelope, since, size + _OVERHEAD, monotonic()))
 
 
-def send_marker(outbox: Outbox, queue: str, niceness: int, fields: Sequence[Any]) -> None:
+def send_marker(outbox: OutboxTable, queue: str, niceness: int, fields: Sequence[Any]) -> None:
     """Send a marker behind the envelopes of this queue and priority."""
     _sender.add(_Letter(_job(outbox, queue, niceness), fields, None, _OVERHEAD, monotonic()))
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_outbox.encryption.audit import Report, audited
+from django_outbox.encryption.audit import AuditReport, audited
 from django_outbox.encryption.erasure import (
     NOT_FOUND,
     deleted_tenants,
@@ -194,7 +194,7 @@ class Command(StrictCommand):
             self.stdout.write(f"  {place}: {explanation}")
 
     def again_everywhere(
-        self, action: Report, apply: set[str], dismiss: set[str], *, dry_run: bool
+        self, action: AuditReport, apply: set[str], dismiss: set[str], *, dry_run: bool
     ) -> None:
         """Call ``again()`` in each shard, and raise the errors of all at the end."""
         aliases, problems = databases_with_keys(), []
@@ -206,7 +206,7 @@ class Command(StrictCommand):
         for alias in aliases:
             if len(aliases) > 1:
                 self.stdout.write(f"Database {alias}:")
-            own = Report(action.action, action.selection)
+            own = AuditReport(action.action, action.selection)
             try:
                 with in_shard(alias):
                     self.again(own, apply, dismiss, dry_run=dry_run)
@@ -217,7 +217,9 @@ class Command(StrictCommand):
         if problems:
             raise CommandError("\n".join(dict.fromkeys(problems)))
 
-    def again(self, action: Report, apply: set[str], dismiss: set[str], *, dry_run: bool) -> None:
+    def again(
+        self, action: AuditReport, apply: set[str], dismiss: set[str], *, dry_run: bool
+    ) -> None:
         """Repeat the erasures that a restore has undone, and add missing ones to the journal.
 
         ``apply`` and ``dismiss`` hold the labels of other databases. One erasure that fails does
@@ -256,7 +258,7 @@ class Command(StrictCommand):
             raise CommandError("\n".join(problems))
 
     def repeat_all(
-        self, undone: list[restores.Undone], action: Report, *, dry_run: bool
+        self, undone: list[restores.Undone], action: AuditReport, *, dry_run: bool
     ) -> list[str]:
         """Repeat the erasures whose keys are back, and then those whose rows are back.
 
@@ -286,7 +288,7 @@ class Command(StrictCommand):
         return list(dict.fromkeys(filter(None, problems)))
 
     def repeat(
-        self, subject: str, erase_again: Callable[[], Erasure], action: Report
+        self, subject: str, erase_again: Callable[[], Erasure], action: AuditReport
     ) -> str | None:
         """Repeat one erasure and print its report. Return what is left to do, if anything."""
         try:
