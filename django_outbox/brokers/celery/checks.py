@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from importlib.util import find_spec
 from typing import Any, Final
@@ -18,7 +18,7 @@ from django_outbox.brokers.rabbitmq.checks import (
     no_dead_letters,
     valid_topology,
 )
-from django_outbox.conf import has_durable_setting, outbox_settings
+from django_outbox.conf import celery_app_path, has_durable_setting, outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import Kind
 from django_outbox.startup.parts import unloaded_celery_apps
@@ -163,16 +163,49 @@ def check_dead_letters(**kwargs: Any) -> Iterator[CheckMessage]:
     from celery import current_app
 
     from django_outbox.brokers.celery.events.queues import is_on_rabbitmq
-    from django_outbox.celery_workers.events.worker import queues_of_tasks
 
     if not is_on_rabbitmq(current_app):
         return
     declared = {name for queue in planned.queues for name in queue.names}
-    for task, queue, arguments in queues_of_tasks():
+    for task, queue, arguments in _queues_of_tasks(current_app):
         if queue not in declared and not arguments.get(DEAD_LETTER_ARGUMENT):
             yield no_dead_letters(
                 f"The consumer task {task!r} reads the queue {queue!r}, which has"
             )
+
+
+def _queues_of_tasks(app: Any) -> Iterator[tuple[str, str, Mapping[str, Any]]]:
+    """Yield ``(task name, queue name, queue arguments)`` for each task that uses ``ConsumerMixin``.
+
+    The values come from the app's configuration, so the actual queue on the broker
+    may differ. If a publisher sends events to the task, its ``QUEUE`` takes the place of the task's
+    route. A task is skipped if its queue is unknown, or carries only wake-ups for it.
+    """
+    from celery.exceptions import QueueNotFound
+
+    from django_outbox.brokers.celery.task import ConsumerMixin
+
+    published = {
+        name: config.options["QUEUE"]
+        for config in outbox_settings().publishers.values()
+        if config.options.get("QUEUE") and isinstance(config.options.get("TASKS"), Mapping)
+        for name in map(str, config.options["TASKS"].values())
+    }
+    for name, task in sorted(app.tasks.items()):
+        if not isinstance(task, ConsumerMixin):
+            continue
+        if task.topics and celery_app_path() and name not in published:
+            continue
+        given = {each: getattr(task, each, None) for each in ("queue", "exchange", "routing_key")}
+        options = {each: value for each, value in given.items() if value}
+        if name in published:
+            options = {"queue": published[name]}
+        try:
+            queue = app.amqp.router.route(options, name).get("queue")
+        except QueueNotFound:
+            continue  # The worker reports this error when it starts.
+        if queue is not None:
+            yield name, queue.name, queue.queue_arguments or {}
 
 
 def check_queues(**kwargs: Any) -> Iterator[CheckMessage]:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
-from celery import bootsteps, current_app
-from celery.exceptions import QueueNotFound
+from celery import bootsteps
 from celery.worker.request import Request
 from kombu.exceptions import ContentDisallowed
 
@@ -20,7 +19,7 @@ from django_outbox.brokers.celery.events.redis_dead_letters import (
 from django_outbox.brokers.celery.events.republishing import DeadLettered, rejection_of
 from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.causes import Cause
-from django_outbox.conf import celery_app_path, outbox_settings
+from django_outbox.conf import outbox_settings
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.transports.headers import POISON
@@ -207,40 +206,3 @@ class ConsumerRequest(compat.IgnoresStoredSuccess, Request):
     def reject(self, requeue: bool = False) -> None:
         if not self.acknowledged:  # After a hard time limit, Celery calls reject() twice.
             super().reject(requeue=requeue)
-
-
-# Finding the queues of the consumer tasks, for the system checks.
-
-#: The task attributes that affect routing.
-_OF_A_TASK: Final = ("queue", "exchange", "routing_key")
-
-
-def queues_of_tasks() -> Iterator[tuple[str, str, Mapping[str, Any]]]:
-    """Yield ``(task name, queue name, queue arguments)`` for each task that uses ``ConsumerMixin``.
-
-    The values come from the current Celery app's configuration, so the actual queue on the broker
-    may differ. If a publisher sends events to the task, its ``QUEUE`` takes the place of the task's
-    route. A task is skipped if its queue is unknown, or carries only wake-ups for it.
-    """
-    app: Any = current_app
-    published = {
-        name: config.options["QUEUE"]
-        for config in outbox_settings().publishers.values()
-        if config.options.get("QUEUE") and isinstance(config.options.get("TASKS"), Mapping)
-        for name in map(str, config.options["TASKS"].values())
-    }
-    for name, task in sorted(app.tasks.items()):
-        if not isinstance(task, ConsumerMixin):
-            continue
-        if task.topics and celery_app_path() and name not in published:
-            continue
-        given = {each: getattr(task, each, None) for each in _OF_A_TASK}
-        options = {each: value for each, value in given.items() if value}
-        if name in published:
-            options = {"queue": published[name]}
-        try:
-            queue = app.amqp.router.route(options, name).get("queue")
-        except QueueNotFound:
-            continue  # The worker reports this error when it starts.
-        if queue is not None:
-            yield name, queue.name, queue.queue_arguments or {}
