@@ -1,0 +1,33 @@
+"""Give a process that a worker spawns what a forked one inherits.
+
+Celery would give it a copy of the app, which has the settings but nothing else that the app's module has
+set up. So the process imports the app instead. This module can be imported before Django has its settings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from celery.app.utils import find_app
+from kombu.utils.imports import symbol_by_name
+
+#: The arguments of each function, by its path. Its module may need Django, so it cannot be pickled itself.
+inherited: Final[dict[str, tuple[Any, ...]]] = {}
+
+
+def inherit(function: Callable[..., object], *arguments: Any) -> None:
+    """Call a module's function now, and again in each spawned process. The arguments may be sockets."""
+    inherited[f"{function.__module__}:{function.__name__}"] = arguments
+    function(*arguments)
+
+
+def load_app(path: str, settings: dict[str, Any], calls: dict[str, tuple[Any, ...]]) -> Any:
+    """Return the worker's app in a spawned process. After an error, the process ends and runs no task."""
+    app: Any = find_app(path)
+    app.conf.update(settings)
+    app.set_current()
+    app.loader.init_worker()
+    for function, arguments in calls.items():
+        symbol_by_name(function)(*arguments)
+    return app
