@@ -7,7 +7,6 @@ import pytest
 from celery import Celery
 
 from django_outbox.brokers.celery import state
-from django_outbox.brokers.celery.durable.sending import flush_envelopes
 from django_outbox.brokers.celery.wakeups import sender
 from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups
 from django_outbox.celery_workers.passes import waking
@@ -36,7 +35,6 @@ class Shop:
     def take(self, queue=""):
         """Remove the waiting messages from the queue, and return them."""
         flush_wake_ups()
-        flush_envelopes()
         with self.app.connection_for_read() as connection:
             channel = connection.default_channel
             return list(iter(lambda: channel.basic_get(queue or self.queue, no_ack=True), None))
@@ -70,4 +68,3 @@ def shop(database, settings, monkeypatch):
     with isolated_registry():
         yield made
         flush_wake_ups()
-        flush_envelopes()

@@ -12,6 +12,7 @@ from typing import Any, Final
 from celery.app.utils import find_app
 
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.connecting import connect
 from django_outbox.brokers.celery.events.queues import added
 from django_outbox.brokers.celery.events.redis_dead_letters import (
     dead_letter_queue_of,
@@ -24,7 +25,7 @@ from django_outbox.logs import class_name
 from django_outbox.messages.routing import CELERY_TASKS
 from django_outbox.publishers.broker import BrokerUnavailable, QueueDepth
 
-#: The timeout in seconds for connecting and for each answer.
+#: The timeout in seconds for each answer.
 _TIMEOUT: Final = 5.0
 #: After this many seconds, a running worker has certainly counted a message that it holds in a heartbeat.
 _HELD_LONG: Final = 60.0
@@ -114,17 +115,9 @@ class CeleryMonitor:
                 return self._depths()
             self.close()
         try:
-            timeouts = ("socket_timeout", "socket_connect_timeout", "read_timeout", "write_timeout")
-            self._connection = self._app.connection_for_read(
-                connect_timeout=_TIMEOUT,
-                heartbeat=0,
-                transport_options=dict.fromkeys(timeouts, _TIMEOUT),
-            )
-            self._connection.connect()
+            self._connection = connect(self._app, _TIMEOUT, self._app.conf.broker_read_url)
             return self._depths()
-        except (
-            Exception
-        ) as error:  # Each kombu transport raises its own errors, which may quote the URL.
+        except Exception as error:  # The errors of kombu's transports may quote the URL.
             self.close()
             raise BrokerUnavailable(f"Celery's broker raised {class_name(error)}") from None
 

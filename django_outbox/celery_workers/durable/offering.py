@@ -13,9 +13,9 @@ from typing import Any, Final
 from django.db.models import Q, QuerySet
 
 from django_outbox.brokers.celery.durable.consumer import options_of_task
-from django_outbox.brokers.celery.durable.envelopes import LARGEST_COPY, Envelope
-from django_outbox.brokers.celery.durable.sending import is_behind, send_envelope
+from django_outbox.brokers.celery.durable.envelopes import LARGEST_COPY, Envelope, send_envelope
 from django_outbox.brokers.celery.project import project_app
+from django_outbox.brokers.celery.wakeups.sender import is_behind
 from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import (

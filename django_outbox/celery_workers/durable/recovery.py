@@ -17,10 +17,9 @@ from uuid import UUID
 from django.db.models import Q, QuerySet
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.connecting import connection_with_timeout, limit_amqp_waits
-from django_outbox.brokers.celery.durable.sending import send_marker
+from django_outbox.brokers.celery.connecting import connected
+from django_outbox.brokers.celery.durable.envelopes import send_marker
 from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.wakeups.sender import close_quietly
 from django_outbox.celery_workers.durable.offering import MAY_START, Offering
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.celery_workers.turns import take_turn
@@ -200,12 +199,8 @@ class Recovery:
 
 def _length_of(queue: str) -> int | None:
     """Return the number of messages in the broker's queue, or None if that is unknown."""
-    connection = connection_with_timeout(project_app(), _TIMEOUT, max_retries=0)
     try:
-        limit_amqp_waits(connection, _TIMEOUT)
-        length = compat.queue_length(connection, queue)
-        connection.release()
+        with connected(project_app(), _TIMEOUT) as connection:
+            return compat.queue_length(connection, queue)
     except Exception:  # The broker is down, the queue is missing, or the user lacks the permission.
-        close_quietly(connection)
         return None
-    return length

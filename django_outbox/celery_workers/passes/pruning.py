@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from django.db import Error as DatabaseError
 
-from django_outbox.brokers.celery.connecting import connection_with_timeout, limit_amqp_waits
+from django_outbox.brokers.celery.connecting import connected, refuse_if_blocked
 from django_outbox.brokers.celery.names import PRUNE_SECONDS
 from django_outbox.celery_workers.passes.running import connection_to
 from django_outbox.databases.errors import is_transient, is_unmigrated
@@ -83,8 +83,8 @@ def prune_and_continue(task: Any, max_seconds: float) -> dict[str, Any]:
 
 def send_prune_task(task: Any, max_seconds: float = PRUNE_SECONDS, position: int = 0) -> None:
     """Send the next call on a new connection, because one of Celery's pool may have gone silent."""
-    with connection_with_timeout(task.app, _SEND_TIMEOUT) as connection:
-        limit_amqp_waits(connection, _SEND_TIMEOUT)
+    refuse_if_blocked(task.app)
+    with connected(task.app, _SEND_TIMEOUT) as connection:
         task.apply_async(
             kwargs={"max_seconds": max_seconds},
             headers={_HEADER: [position, int(time())]},

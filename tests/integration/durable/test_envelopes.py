@@ -13,8 +13,8 @@ from django.db import connection, transaction
 from django.db.models import F
 
 from django_outbox import enqueue
-from django_outbox.brokers.celery.durable import sending
 from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, LARGEST_COPY, MARKER
+from django_outbox.brokers.celery.wakeups import sender
 from django_outbox.celery_workers.durable import claiming, recovery
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.outboxes import OutboxTable
@@ -42,7 +42,7 @@ def kinds(messages):
 
 def tick(durable):
     """Let a tick pass, for the rows and for the keeper."""
-    sending.flush_envelopes()
+    sender.flush_wake_ups()
     earlier = timedelta(seconds=TICK)
     Delivery.objects.update(
         offered_at=F("offered_at") - earlier, available_at=F("available_at") - earlier
@@ -111,7 +111,7 @@ def test_a_call_whose_copy_cannot_be_decrypted_runs_from_its_row(durable, pay):
 
 def test_a_full_buffer_drops_envelopes_but_no_call(durable, pay, monkeypatch):
     with monkeypatch.context() as patched:
-        patched.setattr(sending, "_BUFFER", 0)
+        patched.setattr(sender, "_BUFFER", 0)
         pay.delay(1)
     assert durable.shop.take() == []
     tick(durable), tick(durable), durable.work()

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.durable import sending
 from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, LARGEST_COPY, MARKER, outbox_in
+from django_outbox.brokers.celery.wakeups import sender
 from django_outbox.celery_workers.durable import claiming, offering, reception, recovery
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.deliveries import lifecycle
@@ -105,7 +105,7 @@ def test_a_call_is_not_offered_to_a_sender_that_would_drop_it(
 ):
     waiting()
     with monkeypatch.context() as patched:
-        patched.setattr(sending, "_BUFFER", -1)
+        patched.setattr(sender, "_BUFFER", -1)
         worker.search()
     worker.run_jobs(within=1)
     assert sent(durable) == [ENVELOPE]

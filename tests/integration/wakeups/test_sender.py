@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.connecting import limit_amqp_waits
+from django_outbox.brokers.celery.connecting import connect
 from django_outbox.brokers.celery.wakeups import sender
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work
 from django_outbox.brokers.celery.wakeups.pacing import LONGEST_PAUSE, Pacing
@@ -77,7 +77,6 @@ def test_a_silent_connection_is_logged_and_replaced(shop, request, monkeypatch, 
 
 def test_the_timeout_for_rabbitmq_is_set_before_a_channel_is_opened(shop):
     services.require(services.AMQP_URL, "RabbitMQ")
-    with shop.app.connection(services.AMQP_URL) as connection:
-        limit_amqp_waits(connection, 3.0)
+    with connect(shop.app, 3.0, services.AMQP_URL) as connection:
         assert connection.connection.sock.gettimeout() == 3.0
         assert list(connection.connection.channels) == [0]

@@ -20,6 +20,7 @@ from kombu.transport.native_delayed_delivery import (
 
 from django_outbox.brokers.celery import declarations
 from django_outbox.brokers.celery.calls.storing import StoredCall, stored_call
+from django_outbox.brokers.celery.connecting import connected
 from django_outbox.brokers.celery.declarations import Entity
 from django_outbox.brokers.celery.events.publisher import CeleryOptions, TaskPublisher
 from django_outbox.brokers.celery.outgoing import TaskCall, TaskRoute
@@ -187,11 +188,7 @@ def _declare_entity(app: Any, entity: Entity) -> None:
     the task message is still sent: it either reaches the existing queue or is unroutable. This
     function raises an exception only if the connection fails.
     """
-    timeouts = {"read_timeout": _TIMEOUT, "write_timeout": _TIMEOUT}
-    with app.connection_for_write(
-        connect_timeout=_TIMEOUT, transport_options=timeouts
-    ) as connection:
-        connection.connect()
+    with connected(app, _TIMEOUT) as connection:
         try:
             entity(connection.default_channel).declare()
         except (OSError, *connection.recoverable_connection_errors):

@@ -7,13 +7,16 @@ call in the database. Under the task's own name, it would run the call without a
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
+from django_outbox.brokers.celery.wakeups.jobs import Job, Work
+from django_outbox.brokers.celery.wakeups.sender import Parcel, send_parcel
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.messages import Message
+from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import OutboxMessage
 from django_outbox.tenants import current_tenant, sharing_tenant
 
@@ -63,3 +66,26 @@ def digest_of(payload: Mapping[str, Any]) -> str:
 def outbox_in(alias: str) -> OutboxTable:
     """Return the outbox that the current tenant has in this database."""
     return OutboxTable(alias, None if sharing_tenant(OutboxMessage) else current_tenant())
+
+
+def _job(outbox: OutboxTable, queue: str, niceness: int, eta: float = 0.0) -> Job:
+    return Job(Work.CONSUMER, *outbox, DURABLE_CONSUMER, queue, abs(niceness), eta)
+
+
+def send_envelope(
+    outbox: OutboxTable, envelope: Envelope, size: int, since: int | None = None
+) -> None:
+    """Send the envelope of a call with this many bytes. This neither blocks nor raises.
+
+    ``since`` is as in ``Hints``, if the call may not have been published yet.
+    """
+    job = _job(outbox, envelope.queue, envelope.niceness, envelope.eta)
+    fields = envelope._asdict()
+    full, size = ({ENVELOPE: fields}, size) if size <= LARGEST_COPY else (None, 0)
+    brief = {ENVELOPE: fields | {"payload": None}}
+    send_parcel(Parcel(job, repr(envelope), brief, full, size, since))
+
+
+def send_marker(outbox: OutboxTable, queue: str, niceness: int, fields: Sequence[Any]) -> None:
+    """Send a marker behind the envelopes of this queue and priority."""
+    send_parcel(Parcel(_job(outbox, queue, niceness), repr(fields), {MARKER: list(fields)}))

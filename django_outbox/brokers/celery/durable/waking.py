@@ -15,9 +15,8 @@ from typing import Any, Final
 
 from django_outbox.brokers.celery.calls.storing import ORDER_KEY, Captured
 from django_outbox.brokers.celery.durable.consumer import options_of_task
-from django_outbox.brokers.celery.durable.envelopes import Envelope, outbox_in
+from django_outbox.brokers.celery.durable.envelopes import Envelope, outbox_in, send_envelope
 from django_outbox.brokers.celery.durable.rows import RETRIED_AT
-from django_outbox.brokers.celery.durable.sending import send_envelope
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Hints, Job
 from django_outbox.brokers.celery.wakeups.sender import wake_for_commit, wake_in_background

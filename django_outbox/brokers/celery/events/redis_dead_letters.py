@@ -23,6 +23,7 @@ from celery.app.utils import find_app
 from kombu.utils import json as kombu_json
 
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.connecting import connection_with_timeout
 from django_outbox.brokers.celery.events.format import from_task_message
 from django_outbox.brokers.celery.events.publisher import CeleryPublisher, address_of, read_options
 from django_outbox.conf import outbox_settings
@@ -48,7 +49,7 @@ logger = get_logger("django_outbox.consumers.celery")
 _SUFFIX: Final = ".dead"
 #: The number of dead letters that are read from Redis and stored at once.
 _STEP: Final = 50
-#: The timeout in seconds for connecting and for each answer.
+#: The timeout in seconds for each answer.
 _TIMEOUT: Final = 5.0
 #: The message properties that a requeued message keeps.
 _PROPERTIES: Final = ("correlation_id", "reply_to", "delivery_mode", "message_id")
@@ -257,10 +258,7 @@ class RedisDeadLetters:
 
     def _channel(self, app: Any) -> Any:
         if app not in self._connections:
-            timeouts = dict.fromkeys(("socket_timeout", "socket_connect_timeout"), _TIMEOUT)
-            self._connections[app] = app.connection_for_write(
-                connect_timeout=_TIMEOUT, transport_options={**timeouts, "max_retries": 1}
-            )
+            self._connections[app] = connection_with_timeout(app, _TIMEOUT)
         return self._connections[app].default_channel
 
 

@@ -1,7 +1,8 @@
-"""Send wake-ups from a background thread, so that neither a commit nor a pass waits for the broker.
+"""Send wake-ups, envelopes and markers in the background, so that nobody waits for the broker.
 
-The thread has no database connection. It merges the pending wake-ups of each job, and slows down as
-pacing.py describes. If it drops a wake-up, the next tick finds the work.
+The sender has one connection to the broker, and none to a database. It merges the pending wake-ups of
+each job, and slows them down as pacing.py describes. Envelopes and markers leave in their order, in short
+batches between the wake-ups. If the sender drops a message, a later tick finds the work.
 """
 
 from __future__ import annotations
@@ -10,39 +11,48 @@ import atexit
 import os
 import threading
 from collections import defaultdict, deque
-from contextlib import suppress
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 from math import inf
 from time import monotonic, time
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+from uuid import uuid4
 
+from celery import signals
+
+from django_outbox.background.agenda import Lane, agenda
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.connecting import connection_with_timeout, limit_amqp_waits
+from django_outbox.brokers.celery.connecting import abandon, connect, refuse_if_blocked
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
 from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.wakeups.jobs import NO_HINTS, Hints, Job, WakeUp
+from django_outbox.brokers.celery.wakeups.jobs import NO_HINTS, Hints, Job, WakeUp, Work
+from django_outbox.brokers.celery.wakeups.other_apps import name_project
 from django_outbox.brokers.celery.wakeups.pacing import Pacing
 from django_outbox.brokers.celery.wakeups.routes import Routing, WakeUpRoute, routing_of
 from django_outbox.conf import outbox_settings
-from django_outbox.context import start_detached
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.observers import untraced
 
 logger = get_logger("django_outbox.contrib.celery")
 
-#: Commits cause at most this many wake-ups in this many seconds. Further commits share the next one.
+#: Commits wake a job at most this many times in this many seconds. Further commits share the next wake-up.
 _BURST, _BURST_SECONDS = 3, 0.08
-#: The seconds after which a wake-up that was not sent is tried again.
-_AGAIN_AFTER: Final = 0.25
-#: The seconds for which the thread waits for an answer of the broker.
-_TIMEOUT: Final = 4.0
-#: The seconds without a wake-up after which the thread closes its connection and ends.
-_IDLE: Final = 60.0
-#: The seconds for which a process that exits waits for its last wake-up.
+#: The seconds after which a message is tried again, and a broker that could not be reached.
+_AGAIN_AFTER, _RECONNECT_AFTER = 0.25, 1.0
+#: The seconds for which the sender waits for an answer of the broker, and keeps an unused connection.
+_TIMEOUT, _IDLE = 3.0, 60.0
+#: The seconds for which a process that exits waits for a sender that makes no progress.
 _EXIT_TIMEOUT: Final = 2.0
+#: The most bytes of parcels that wait in a process, and what each counts in addition to its size.
+_BUFFER, _OVERHEAD = 128_000_000, 1000
+#: A batch of parcels ends after this many, or after this many seconds.
+_BATCH, _BATCH_SECONDS = 100, 0.01
+#: Stands for all waiting parcels among the pending wake-ups.
+_PARCELS: Final = Job(Work.CONSUMER)
+_LANE: Final = Lane("sender")
 
 
 def send_wake_up(
@@ -71,6 +81,21 @@ def send_wake_up(
     app.send_task(WAKE_UP_TASK, kwargs=kwargs, kwargsrepr=repr(kwargs), **options | fixed)
 
 
+class Parcel(NamedTuple):
+    """A wake-up that carries an envelope or a marker, and is therefore neither merged nor paced."""
+
+    job: Job
+    label: str
+    """What Celery's logs show in place of the arguments."""
+    brief: dict[str, Any]
+    """The further arguments of the wake-up."""
+    full: dict[str, Any] | None = None
+    """Larger arguments, which are sent instead unless the buffer is half full or an attempt has failed."""
+    size: int = 0
+    """The bytes of ``full``."""
+    since: int | None = None
+
+
 @dataclass(slots=True)
 class _Pending:
     """The wake-up that waits to be sent for one job. The times are monotonic."""
@@ -80,6 +105,7 @@ class _Pending:
     hints: Hints = NO_HINTS
     is_paced: bool = True
     was_refused: bool = False
+    has_failed: bool = False
 
     @property
     def send_at(self) -> float:
@@ -94,14 +120,18 @@ class _Sender:
         """Start from scratch, as a forked process must. The parent's connection is left alone."""
         self._changed = threading.Condition()
         self._pending: dict[Job, _Pending] = {}
+        self._parcels = deque[tuple[float, Parcel]]()
+        self.size = 0
+        """The bytes of the parcels."""
         self._pacings = defaultdict[tuple[str, int | None], Pacing](Pacing)
-        self._is_running = self._is_sending = False
+        self._is_sending = False
         self._failing: set[Job] = set()
         self._app: Any = None
         self._connection: Any = None
         self._routings: dict[Job, Routing] = {}
-        self._routed_until = -inf
-        self.sent_at = deque([-inf] * _BURST, maxlen=_BURST)
+        self._options: dict[str, dict[str, Any]] = {}
+        self._routed_until = self._used_at = self._down_until = -inf
+        self.sent_at: dict[Job, list[float]] = {}
 
     def add(self, job: Job, new: _Pending) -> None:
         """Merge a wake-up with the job's pending one. This neither blocks nor raises."""
@@ -113,16 +143,27 @@ class _Sender:
                 known.due_at = last if last <= monotonic() else first
                 known.hints = known.hints.for_job(job).merged(new.hints.for_job(job))
                 known.is_paced &= new.is_paced
+                known.has_failed |= new.has_failed
                 if new.was_refused or not new.is_paced:
                     known.not_before, known.was_refused = new.not_before, new.was_refused
-            if not self._is_running:
-                with suppress(RuntimeError):  # No thread can be started during the shutdown.
-                    work = self._send_until_idle
-                    start_detached(
-                        threading.Thread(target=work, name="outbox wake-ups", daemon=True)
-                    )
-                    self._is_running = True
-            self._changed.notify_all()
+        agenda.plan(
+            partial(self._run, job), max(known.send_at - monotonic(), 0.0), (self, job), _LANE
+        )
+
+    def add_parcel(self, parcel: Parcel) -> None:
+        with self._changed:
+            if self.size > _BUFFER // 2:
+                parcel = parcel._replace(full=None, size=0)
+            if self.size + parcel.size + _OVERHEAD > _BUFFER:
+                return
+            self._parcels.append((monotonic(), parcel))
+            self.size += parcel.size + _OVERHEAD
+            self._pending.setdefault(_PARCELS, _Pending(monotonic()))
+        agenda.plan(partial(self._run, _PARCELS), 0.0, (self, _PARCELS), _LANE)
+
+    def _remove_parcel(self) -> None:
+        with self._changed:
+            self.size -= self._parcels.popleft()[1].size + _OVERHEAD
 
     def flush(self) -> None:
         def is_done() -> bool:
@@ -130,71 +171,150 @@ class _Sender:
             return not self._is_sending and all(it.was_refused or it.due_at > now for it in pending)
 
         with self._changed:
-            self._changed.wait_for(is_done, _EXIT_TIMEOUT)
+            before = inf
+            while self.size < before and not is_done():
+                before = self.size
+                self._changed.wait_for(is_done, _EXIT_TIMEOUT)
 
-    def _send_until_idle(self) -> None:
-        while due := self._take():
-            for job, pending in due.items():
-                with untraced():
-                    is_sent = self._try_to_send(job, pending)
-                if not is_sent and monotonic() < pending.due_at + _tick():
-                    pending.not_before, pending.was_refused = monotonic() + _AGAIN_AFTER, True
-                    self.add(job, pending)
-
-    def _take(self) -> dict[Job, _Pending]:
-        """Wait for due wake-ups and return them. Return none if the thread must end."""
-        ends, pending = monotonic() + _IDLE, self._pending
+    def _run(self, job: Job) -> float | None:
+        """Make one attempt for the job, or return the seconds until it is due."""
         with self._changed:
-            self._is_sending = False
-            self._changed.notify_all()
-            while (
-                first := min((it.send_at for it in pending.values()), default=ends)
-            ) > monotonic():
-                self._changed.wait(first - monotonic())
-            self.sent_at.append(now := monotonic())
-            due = {job: pending.pop(job) for job, it in list(pending.items()) if it.send_at <= now}
-            self._is_sending = self._is_running = bool(due)
-            if due:
-                return due
-            connection, self._connection = self._connection, None
-        close_quietly(connection)
-        return {}
-
-    def _try_to_send(self, job: Job, pending: _Pending) -> bool:
-        """Send the job's wake-up unless it must wait, and return whether it was sent."""
-        was_connected, began = self._connection is not None, monotonic()
-        untimed = replace(job, eta=0.0) if job.eta else job
+            if (pending := self._pending.get(job)) is None:
+                return None
+            if (seconds := pending.send_at - monotonic()) > 0:
+                return seconds
+            del self._pending[job]
+            self._is_sending = True
         try:
-            app = project_app()
-            routing = self._routing(app, untimed)
-            if self._connection is None or app is not self._app:  # A test may replace the app.
-                close_quietly(self._connection)
-                self._app, self._connection = app, _connection_to(app)
-            limit_amqp_waits(self._connection, _TIMEOUT)
-            pacing = self._pacings[routing.route.queue, routing.route.priority]
-            measure = partial(_messages_ahead, self._connection, routing.route)
-            if pending.is_paced and not pacing.allows(began, measure):
-                return False
-            send_wake_up(app, job, pending.hints, self._connection, routing)
+            with untraced():
+                pause = self._try_to_send(job, pending)
+            self._plan_rest(job, pending, pause)
+        finally:
+            with self._changed:
+                self._is_sending = False
+                self._changed.notify_all()
+        return None
+
+    def _plan_rest(self, job: Job, pending: _Pending, pause: float | None) -> None:
+        """Plan the next attempt or batch. A message that has been refused for a tick is dropped."""
+        now = self._used_at = monotonic()
+        oldest = now - _tick() if pause else -inf
+        if job is _PARCELS:
+            while self._parcels and self._parcels[0][0] < oldest:
+                self._remove_parcel()
+        if self._parcels if job is _PARCELS else pause is not None and pending.due_at > oldest:
+            pending.not_before, pending.was_refused = now + (pause or 0.0), bool(pause)
+            self.add(job, pending)
+
+    def _try_to_send(self, job: Job, pending: _Pending) -> float | None:
+        """Send a wake-up or a batch. Return None, or else the seconds after which to try again."""
+        untimed, began = replace(job, eta=0.0) if job.eta else job, monotonic()
+        if began < self._down_until:
+            return _AGAIN_AFTER
+        try:
+            if (app := project_app()) is not self._app:  # A test may replace the app.
+                self._disconnect()
+                self._app, self._routings = app, {}
+            if job is _PARCELS:
+                self._send_batch(is_brief=pending.has_failed)
+            elif not self._wake(job, untimed, pending):
+                return _AGAIN_AFTER
         except Exception as error:  # Each kombu transport raises its own errors.
-            close_quietly(self._connection)
-            self._connection = None
             # If an open connection fails at once, the broker has probably closed it for being idle.
-            if not was_connected or monotonic() > began + _TIMEOUT / 2:
-                if untimed not in self._failing:
-                    log_failure(error)
+            must_wait, pending.has_failed = pending.has_failed or self._connection is None, True
+            self._disconnect()
+            if (must_wait or monotonic() > began + _TIMEOUT / 2) and untimed not in self._failing:
                 self._failing.add(untimed)
-            return was_connected and self._try_to_send(job, pending)
+                _log_failure(error)
+            return _AGAIN_AFTER if must_wait else 0.0
+        pending.has_failed = False
         self._failing.discard(untimed)
+        return None
+
+    def _wake(self, job: Job, untimed: Job, pending: _Pending) -> bool:
+        """Send the job's wake-up unless it must wait, and return whether it was sent."""
+        if (now := monotonic()) > self._routed_until:
+            self._routings, self.sent_at, self._routed_until = {}, {}, now + _tick()
+        if untimed not in self._routings:  # Asking the routers takes almost as long as sending.
+            self._routings[untimed] = routing_of(self._app, untimed)
+        route, _ = routing = self._routings[untimed]
+        pacing = self._pacings[route.queue, route.priority]
+        measure = partial(_messages_ahead, self._connect(), route)
+        if pending.is_paced and not pacing.allows(now, measure):
+            return False
+        self.sent_at[job] = [*self.sent_at.get(job, [-inf] * _BURST)[1:], now]
+        send_wake_up(self._app, job, pending.hints, self._connect(), routing)
+        self._await_answer()
         return True
 
-    def _routing(self, app: Any, job: Job) -> Routing:
-        """Ask the routers once for each tick, because that takes almost as long as sending."""
-        if app is not self._app or monotonic() > self._routed_until:
-            self._routings, self._routed_until = {}, monotonic() + _tick()
-        if job not in self._routings:
-            self._routings[job] = routing_of(app, job)
-        return self._routings[job]
+    def _send_batch(self, *, is_brief: bool) -> None:
+        self._connect()
+        sent, most, ends = 0, min(len(self._parcels), _BATCH), monotonic() + _BATCH_SECONDS
+        has_batches = most > 1 and not is_brief and hasattr(self._producer, "batch")  # kombu 5.7
+        with self._producer.batch() if has_batches else nullcontext():
+            while sent < most and (not sent or monotonic() < ends):
+                self._publish(self._parcels[sent][1], is_brief=is_brief)
+                sent += 1
+        self._await_answer()
+        for _ in range(sent):
+            self._remove_parcel()
+
+    def _await_answer(self) -> None:
+        """Make sure that RabbitMQ has read the messages. Confirms would wait for the disk each time."""
+        if self._connection.transport.driver_type == "amqp":
+            self._producer.channel.basic_qos(0, 0, False)
+
+    def _publish(self, parcel: Parcel, *, is_brief: bool) -> None:
+        """Build the task message here, because ``send_task()`` would send Celery's signals for it."""
+        __traceback_hide__ = True
+        job = parcel.job
+        kwargs = WakeUp(job, max(time(), job.eta), hints=Hints(parcel.since, searches=True)).kwargs
+        kwargs |= parcel.brief if is_brief else parcel.full or parcel.brief
+        eta = datetime.fromtimestamp(job.eta, UTC).isoformat() if job.eta else None
+        headers = {"task": WAKE_UP_TASK, "id": str(uuid4()), "eta": eta, "ignore_result": True}
+        headers |= {"argsrepr": "()", "kwargsrepr": parcel.label, "shadow": job.own_route}
+        options = self._options_for(job.queue)
+        own = {"priority": job.priority, "headers": headers | options["headers"]}
+        self._producer.publish(((), kwargs, {}), **options | own)
+
+    def _options_for(self, name: str) -> dict[str, Any]:
+        """Return what all messages to this queue have in common. Reading Celery's settings is slow."""
+        if name not in self._options:
+            name_project(headers := dict[str, Any]())
+            # A queue that is not in the settings may have any definition, so only its workers declare it.
+            queue, conf = self._app.amqp.queues.get(name), self._app.conf
+            self._options[name] = {
+                "routing_key": name,
+                "headers": headers,
+                "serializer": conf.task_serializer,
+                "delivery_mode": conf.task_default_delivery_mode,
+                "declare": [queue.bind(self._producer.channel)] if queue else [],
+            }
+        return self._options[name]
+
+    def _connect(self) -> Any:
+        """Return the open connection. If kombu itself reopened it, it would have no timeouts."""
+        refuse_if_blocked(self._app)
+        if self._connection is None or not self._connection.connected:
+            self._disconnect()
+            try:
+                self._connection = connect(self._app, _TIMEOUT)
+            except Exception:
+                self._down_until = monotonic() + _RECONNECT_AFTER
+                raise
+            self._producer, self._options = self._connection.Producer(auto_declare=False), {}
+            agenda.plan(self._close_if_idle, _IDLE, self, _LANE)
+        return self._connection
+
+    def _disconnect(self) -> None:
+        abandon(self._connection)
+        self._connection = None
+
+    def _close_if_idle(self) -> float | None:
+        if (seconds := self._used_at + _IDLE - monotonic()) > 0:
+            return seconds
+        self._disconnect()
+        return None
 
 
 def _messages_ahead(connection: Any, route: WakeUpRoute) -> int:
@@ -209,20 +329,7 @@ def _tick() -> float:
     return outbox_settings().celery.tick.total_seconds()
 
 
-def _connection_to(app: Any) -> Any:
-    # Without confirms, a connection to RabbitMQ that has gone silent would swallow the wake-ups.
-    return connection_with_timeout(app, _TIMEOUT, confirm_publish=True)
-
-
-def close_quietly(connection: Any) -> None:
-    """Close a connection to the broker, if there is one, without waiting for an answer."""
-    if connection is not None:
-        with suppress(Exception):
-            connection.collect()
-
-
-def log_failure(error: Exception) -> None:
-    """Log that the broker has not taken a message for the workers."""
+def _log_failure(error: Exception) -> None:
     logger.warning(
         "Celery's workers could not be woken (%s). No message is lost: they find the work at the next"
         " tick.",
@@ -232,13 +339,14 @@ def log_failure(error: Exception) -> None:
 
 
 def wake_in_background(job: Job, after: float = 0.0, hints: Hints = NO_HINTS) -> None:
-    """Make the background thread wake the job in ``after`` seconds. This neither blocks nor raises."""
+    """Wake the job in ``after`` seconds. This neither blocks nor raises."""
     _sender.add(job, _Pending(monotonic() + after, hints=hints))
 
 
 def wake_for_commit(job: Job, hints: Hints) -> None:
     """Wake the job after a commit. Commits in quick succession share a wake-up."""
-    _sender.add(job, _Pending(monotonic(), _sender.sent_at[0] + _BURST_SECONDS, hints))
+    not_before = _sender.sent_at.get(job, [-inf])[0] + _BURST_SECONDS
+    _sender.add(job, _Pending(monotonic(), not_before, hints))
 
 
 def continue_in_background(job: Job, hints: Hints) -> None:
@@ -246,12 +354,23 @@ def continue_in_background(job: Job, hints: Hints) -> None:
     _sender.add(job, _Pending(monotonic(), hints=hints, is_paced=False))
 
 
-def flush_wake_ups() -> None:
-    """Wait briefly until the wake-ups that are due have been sent, because the process is ending."""
+def send_parcel(parcel: Parcel) -> None:
+    """Send the parcel behind all earlier ones, unless the buffer is full. This neither blocks nor raises."""
+    _sender.add_parcel(parcel)
+
+
+def is_behind() -> bool:
+    """Return whether so many parcels are waiting that a backlog should not add more yet."""
+    return _sender.size > _BUFFER // 50
+
+
+def flush_wake_ups(**kwargs: Any) -> None:
+    """Wait until the parcels and the due wake-ups have been sent, because the process is ending."""
     _sender.flush()
 
 
 _sender: Final = _Sender()
 atexit.register(flush_wake_ups)
+signals.worker_process_shutdown.connect(flush_wake_ups)
 if hasattr(os, "register_at_fork"):  # Windows cannot fork.
     os.register_at_fork(after_in_child=_sender.forget)
