@@ -14,6 +14,7 @@ from django_outbox.databases import outbox_alias
 from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.messages.states import (
+    MessageState,
     state_of,
 )
 
@@ -22,12 +23,24 @@ def note_outcomes(messages: Iterable[OutboxMessage]) -> None:
     """Look up what has happened to these messages since they were published, for the functions below."""
     from django_outbox.deliveries.destinations import has_deliveries
     from django_outbox.operations.messages.failed import failures_among
-    from django_outbox.operations.messages.outcomes import MessageOutcome, outcomes_of
+    from django_outbox.operations.messages.outcomes import (
+        MessageOutcome,
+        has_outcomes,
+        held_in_outbox,
+        outcomes_of,
+    )
     from django_outbox.operations.messages.story import Progress
+    from django_outbox.pauses.state import Paused, read_pauses
 
-    published: list[Any] = [each for each in messages if each.status == Status.PUBLISHED]
+    listed: list[Any] = list(messages)
+    published = [each for each in listed if each.status == Status.PUBLISHED]
     ids, alias = [each.message_id for each in published], outbox_alias()
-    delivered = outcomes_of(ids, alias) if ids and has_deliveries(alias) else {}
+    paused = read_pauses(alias) if has_outcomes() else Paused()
+    held = held_in_outbox(paused)
+    for message in listed:
+        if message.topic in held and state_of(message) is MessageState.READY:
+            message.outcome = MessageState.PAUSED
+    delivered = outcomes_of(ids, alias, paused) if ids and has_deliveries(alias) else {}
     on_brokers = failures_among(published)
     succeeded = (MessageOutcome.HANDLED, MessageOutcome.PUBLISHED)
     for message in published:

@@ -36,7 +36,8 @@ from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.messages.story import running_time
 from django_outbox.operations.messages.task_names import all_calls_of, task_of
 from django_outbox.operations.monitoring.figures import COUNTED, Count
-from django_outbox.operations.monitoring.tallies import LABELS, TASK, due_since
+from django_outbox.operations.monitoring.tallies import LABELS, TASK
+from django_outbox.operations.monitoring.waits import due_since
 
 #: The number of deliveries on one page.
 PER_PAGE = 50
@@ -191,7 +192,7 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
     events = events_of(admin, request, (each.message_id for each in found))
     heading, column = _TIMES.get(state, _CREATED)
     times = {each.pk: getattr(each, column) for each in found}
-    if state == "due" and _has_calls(step):
+    if state == "due":
         times |= Delivery.objects.using(rows.db).filter(pk__in=times).values_list("pk", due_since())
     group = next((it for it in groups if (it.state, it.fault.key) == (state, key)), None)
     figure = step.figures.get(state)
@@ -250,7 +251,10 @@ def _calls_in_outbox(
     if not _has_calls(step) or state not in WITH_OUTBOX:
         return None
     selection = replace(_calls_of(step), state=WITH_OUTBOX[state])
-    rows = selection.messages(admin.get_queryset(request)).order_by(*selection.index_order)
+    calls = _calls_of(step).messages(admin.get_queryset(request))
+    rows = (
+        MessageOutcome(WITH_OUTBOX[state].value).unpublished(calls).order_by(*selection.index_order)
+    )
     if state == "discarded":  # A cancelled call may have a delivery, which is already listed.
         rows = rows.filter(~has_delivery(Q()))
     # Only the action on messages can restore the calls of one discard.

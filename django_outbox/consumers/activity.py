@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 
 from django_outbox.causes import Cause
 from django_outbox.consumers.policy import Postpone, RetryLater
-from django_outbox.logs.text import printable, shortened
+from django_outbox.logs.text import SHOWN_ERROR_LENGTH, printable, shortened
 from django_outbox.messages import Message
 
 #: The number of seconds that the recent counts of handled and failed messages cover.
@@ -24,8 +24,8 @@ WINDOW: Final = 60.0
 #: If more than this many seconds pass between two handler calls, the worker is assumed to have been
 #: idle.
 _IDLE_GAP: Final = 0.25
-#: The maximum number of characters of an error that a heartbeat stores.
-_ERROR_LENGTH: Final = 200
+#: The maximum number of characters of an id, a topic or a connection problem that a heartbeat stores.
+_TEXT_LENGTH: Final = 200
 #: The transport of a webhook sender. Its report names neither a queue nor a consumer.
 SENDER: Final = "outgoing-webhooks"
 #: The transport of the report with which a Celery worker says that it reads the relay task's queue.
@@ -166,7 +166,7 @@ def attempted(message_id: object, topic: str, attempt: int) -> Attempted:
 
 
 def _storable(text: str) -> str:
-    return shortened(printable(text), _ERROR_LENGTH)
+    return shortened(printable(text), _TEXT_LENGTH)
 
 
 @dataclass(slots=True)
@@ -243,7 +243,7 @@ class Activity:
         ends.
         """
         is_new = is_connected != self.is_connected or bool(problem) != bool(self.problem)
-        self.is_connected, self.problem = is_connected, shortened(problem, _ERROR_LENGTH)
+        self.is_connected, self.problem = is_connected, shortened(problem, _TEXT_LENGTH)
         if is_new:
             self.has_changed.set()
 
@@ -388,7 +388,7 @@ class Activity:
             streak=counters.streak,
             failing_for=round(now - counters.failing_since, 3) if counters.streak else 0.0,
             cause=counters.cause,
-            error=shortened(counters.error, _ERROR_LENGTH),
+            error=shortened(counters.error, SHOWN_ERROR_LENGTH),
             running_for=round(now - call.began, 3) if call else 0.0,
             last_result_ago=counters.last_result_at and round(now - counters.last_result_at, 3),
             busy_for=round(now - self._busy_since, 3) if is_busy else 0.0,

@@ -14,6 +14,8 @@ _SHORT_ESCAPES: Final = {"\n": r"\n", "\r": r"\r", "\t": r"\t"}
 _GAP: Final = " … "
 #: The maximum number of characters that are stored in a ``last_error`` column.
 LAST_ERROR_LENGTH: Final = 2000
+#: The maximum in a heartbeat or a summary. It leaves room for an error that ends with a command to run.
+SHOWN_ERROR_LENGTH: Final = 600
 
 
 def printable(text: str) -> str:

@@ -109,8 +109,10 @@ _ADVICE: dict[str, Promise] = {
         " requeue any dead messages."
     ),
     Cause.MISSING_KEY: _(
-        "The process lacks the key that the message was encrypted with. Add the key to its"
-        " keyring and restart the process, then requeue any dead messages."
+        "The process lacks the key that the message was encrypted with. If another service sent the"
+        " message, run manage.py outbox_keys export --topic TOPIC there, and add the output to"
+        " OUTBOX_ENCRYPTION['TOPIC_KEYS']. Otherwise, add the key to the keyring. Restart the process,"
+        " then requeue any dead messages."
     ),
     Cause.KEYS_UNREACHABLE: _(
         "The consumer cannot load its keyring. Check the key provider and the consumer's credentials."

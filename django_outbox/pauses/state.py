@@ -19,7 +19,7 @@ from django_outbox.databases.errors import ReadOnlyServer, is_unmigrated
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.parking import is_parked
 from django_outbox.logs.safety import get_logger
-from django_outbox.messages.routing import NO_TOPIC, TopicSelection
+from django_outbox.messages.routing import NO_TOPIC, TopicSelection, pattern_regex
 from django_outbox.models import Pause, PauseKind
 
 logger = get_logger("django_outbox.pauses")
@@ -47,6 +47,14 @@ class Paused:
     """
 
     @property
+    def has_topic(self) -> Q:
+        """Return a filter for the messages or deliveries of the paused topics.
+
+        Their due time shows the pause only once a running relay or worker has come across them.
+        """
+        return of_topics(self.topics)
+
+    @property
     def names(self) -> list[str]:
         """Return a text such as ``topic invoice.*`` for each paused topic, consumer and queue, for
         logs.
@@ -56,6 +64,16 @@ class Paused:
             *(f"consumer {name}" for name in sorted(self.consumers)),
             *(f"queue {name}" for name in sorted(self.queues)),
         ]
+
+
+def of_topics(topics: TopicSelection) -> Q:
+    """Return a filter for the messages or deliveries that match one of these paused patterns."""
+    found = Q(pk__in=[])
+    for pattern, _ in topics.rules:
+        # The prefix spares most rows the regular expression.
+        prefix = pattern.partition("*")[0].partition("#")[0].rstrip(".")
+        found |= Q(topic__startswith=prefix) & Q(topic__regex=pattern_regex(pattern))
+    return found
 
 
 def delete_pauses(alias: str, ids: Iterable[int]) -> None:

@@ -5,7 +5,14 @@ from __future__ import annotations
 import socket
 from typing import Final
 
+from django_outbox.logs.text import SHOWN_ERROR_LENGTH, shortened
+
 DATAGRAM_BYTES: Final = 8192
+
+
+def fitting_error(text: str) -> str:
+    """Shorten an error so that its datagram fits, even if JSON escapes every character."""
+    return shortened(text, SHOWN_ERROR_LENGTH if text.isascii() and text.isprintable() else 200)
 
 
 def datagram_pair() -> tuple[socket.socket, socket.socket]:

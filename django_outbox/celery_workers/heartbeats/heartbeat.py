@@ -13,7 +13,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from datetime import timedelta
 from time import monotonic
-from typing import Any, Final
+from typing import Any
 
 from celery import bootsteps, signals, states
 from celery.exceptions import Retry
@@ -23,7 +23,11 @@ from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
 from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.brokers.rabbitmq.topology import Binding, topology
 from django_outbox.causes import Cause
-from django_outbox.celery_workers.heartbeats.datagrams import DATAGRAM_BYTES, datagram_pair
+from django_outbox.celery_workers.heartbeats.datagrams import (
+    DATAGRAM_BYTES,
+    datagram_pair,
+    fitting_error,
+)
 from django_outbox.celery_workers.heartbeats.reading import Reading
 from django_outbox.conf import celery_app_path
 from django_outbox.consumers.activity import Activity, ActivityReport, Attempted, attempted
@@ -34,10 +38,6 @@ from django_outbox.history.recorder import Recorder
 from django_outbox.logs import class_name
 from django_outbox.signals import consumer_failed
 from django_outbox.transports.headers import still_to_wait
-
-#: The maximum length of a failure's reason. It is short enough to fit into a datagram even if every
-#: character is escaped.
-_REASON_LENGTH: Final = 200
 
 
 class _WorkerActivity(Activity):
@@ -159,7 +159,7 @@ class SendsHeartbeats(bootsteps.StartStopStep):
         self._running.close()
 
     def _note_failure(self, failed: Failed, **kwargs: Any) -> None:
-        self._failure.found = failed.cause, failed.reason[:_REASON_LENGTH]
+        self._failure.found = failed.cause, fitting_error(failed.reason)
 
     def _send_result(self, task: Any, state: str | None, retval: Any, **kwargs: Any) -> None:
         failure = vars(self._failure).pop("found", None)
@@ -174,7 +174,7 @@ class SendsHeartbeats(bootsteps.StartStopStep):
         if state == states.SUCCESS:
             failure = None, ""
         elif decided and not isinstance(decided, Ack):
-            failure = decided.cause, decided.reason[:_REASON_LENGTH]
+            failure = decided.cause, fitting_error(decided.reason)
             if isinstance(decided, RetryLater | Postpone):
                 delay = decided.delay.total_seconds()
         cause, error = failure or (

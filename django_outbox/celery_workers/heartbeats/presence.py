@@ -24,7 +24,11 @@ from django_outbox.brokers.celery.durable.compat import pool_name
 from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of
 from django_outbox.brokers.celery.wakeups.routes import queue_of, route_of
-from django_outbox.celery_workers.heartbeats.datagrams import DATAGRAM_BYTES, datagram_pair
+from django_outbox.celery_workers.heartbeats.datagrams import (
+    DATAGRAM_BYTES,
+    datagram_pair,
+    fitting_error,
+)
 from django_outbox.celery_workers.prefetching import passing_on_prefetched
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import RELAY_READER, SENDER, Activity, ActivityReport
@@ -42,7 +46,6 @@ from django_outbox.runtime.ticker import Ticker
 
 logger = get_logger("django_outbox.contrib.celery")
 
-_ERROR_LENGTH: Final = 200
 #: The key of a datagram about a lease, and the most deliveries that fit into it.
 _LEASE, _MOST_IDS = "lease", 400
 #: The seconds between two searches for the outboxes of new tenants, and after a failed one.
@@ -62,7 +65,7 @@ def report_attempts(
     for old, new in zip(before, after, strict=False):
         handled, failed = new.handled - old.handled, new.failed - old.failed
         if handled or failed:
-            streak, error = min(new.streak, failed), new.error[:_ERROR_LENGTH]
+            streak, error = min(new.streak, failed), fitting_error(new.error)
             rows.append([outbox, new.consumer, failed - streak, handled, streak, new.cause, error])
     # Each datagram wakes the main process, so the rows share one if they fit.
     fits = len(json.dumps(rows)) <= DATAGRAM_BYTES // 4  # macOS allows no more by default.

@@ -219,7 +219,7 @@ def _failures(stats: Stats) -> Iterator[str]:
 def _failure(group: FailureGroup) -> Iterator[str]:
     number = f"{group.count:,}{'+' if group.is_estimate else ''}"
     yield f"{number:>14}  {group.state:<10}  {group.topic}"[:_WIDTH]
-    yield from _wrapped(group.error or "no error was recorded", 16)
+    yield from _wrapped(group.text or "no error was recorded", 16)
 
 
 def _relays(stats: Stats) -> Iterator[str]:

@@ -204,8 +204,8 @@ def _overloaded(cause: str, rate: float, queue: str) -> tuple[str, str]:
     return cause % f"{max(round(rate), 1):,}", advice % queue
 
 
-def why_queue_is_behind(stats: Stats, queue: TaskQueue, lag: timedelta) -> tuple[str, str]:
-    """Return a sentence and advice about a queue whose calls wait. Each is empty if it is not known.
+def _rate_if_overloaded(stats: Stats, queue: TaskQueue, lag: timedelta) -> float:
+    """Return the calls that a queue's workers handle in a minute if that is too slow, or else 0.
 
     Only the queue's own workers count. If they have finished nothing lately, they are blocked.
     """
@@ -214,12 +214,28 @@ def why_queue_is_behind(stats: Stats, queue: TaskQueue, lag: timedelta) -> tuple
     working = [it for it in readers if (it.last_result_ago or 0) < patience]
     rate = sum(rate_per_minute(it.recently_handled, it) for it in working)
     succeeds = sum(it.recently_handled - it.recently_failed for it in working) > 0
-    if succeeds and queue.calls["due"].count.number > rate * _BACKLOG_MINUTES:
+    return rate if succeeds and queue.calls["due"].count.number > rate * _BACKLOG_MINUTES else 0.0
+
+
+def why_queue_is_behind(stats: Stats, queue: TaskQueue, lag: timedelta) -> tuple[str, str]:
+    """Return a sentence and advice about a queue whose calls wait. Each is empty if it is not known."""
+    if rate := _rate_if_overloaded(stats, queue, lag):
         cause = _(
             "Its Celery workers are overloaded, and handle %s calls a minute in all their queues."
         )
         return _overloaded(cause, rate, queue.name)
     return cause_if_busy(stats, queue=queue.name), advice_if_behind(stats, queue.calls, queue.name)
+
+
+def _share_overload(stats: Stats, readers: list[ActivityReport]) -> bool:
+    """Return whether another consumer or a queue of calls overloads a worker with one of these reports."""
+    workers = [each for each in stats.consumers if any(it in readers for it in each.reports)]
+    served = {name for each in workers for name in each.consumes}
+    queues = (it for it in stats.task_queues if any(w.reports_on_calls(it.name) for w in workers))
+    rows = (it for it in stats.flow if it.name in served and not (it.is_durable or it.paused))
+    return any(_rate_if_overloaded(stats, it, _STUCK) for it in queues) or any(
+        overload(stats, it) for it in rows
+    )
 
 
 def advice_if_behind(stats: Stats, consumer: Subject, queue: str = "") -> str:
@@ -234,6 +250,12 @@ def advice_if_behind(stats: Stats, consumer: Subject, queue: str = "") -> str:
         return advice
     if consumer.runs_tasks:
         return ""
+    if _share_overload(stats, readers):
+        advice = _(
+            "Its Celery workers are overloaded with other work. Add worker processes for the queue"
+            " '%s', or route this consumer to a queue of its own."
+        )
+        return advice % readers[0].celery_queue
     return _(
         "Its Celery workers have idle processes. Check whether the task's"
         " rate_limit is too low, or a handler hangs or fails."

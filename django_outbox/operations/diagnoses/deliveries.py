@@ -19,6 +19,7 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer, consumer_named, is_registered
 from django_outbox.deliveries.lifecycle import State
+from django_outbox.logs.text import SHOWN_ERROR_LENGTH, shortened
 from django_outbox.logs.times import in_words
 from django_outbox.messages.routing import TASK_CONSUMER
 from django_outbox.operations.advice import advice_for
@@ -69,7 +70,7 @@ def naming(tallies: Tallies, cohort: Cohort) -> dict[str, Any]:
             words = {"handler": _handler_of(tallies), "worker": example.worker}
             details += " " + _("Handler: %(handler)s, in the worker %(worker)s.") % words
         if error := example.error.partition("\n")[0]:
-            details += " " + _("Last error: %s") % error
+            details += " " + _("Last error: %s") % shortened(error, SHOWN_ERROR_LENGTH)
     return {
         "details": details,
         "consumer": tallies.consumer,

@@ -228,7 +228,7 @@ def missing_key(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             )
             summary = _("Messages cannot be decrypted, because a key is missing.")
             advice = advice_for(group.cause)
-            yield Diagnosis("missing_key", Level.ERROR, "", summary, advice, button, group.error)
+            yield Diagnosis("missing_key", Level.ERROR, "", summary, advice, button, group.text)
             return
 
 
@@ -318,7 +318,7 @@ def _stalled(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     selection = Selection(state=group.state, error=group.error)
     button = Button(_("View these messages"), selection=selection)
     advice = advice_for(group.cause)
-    yield Diagnosis("too_old", Level.ERROR, "", summary, advice, button, group.error)
+    yield Diagnosis("too_old", Level.ERROR, "", summary, advice, button, group.text)
 
 
 def retrying(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:

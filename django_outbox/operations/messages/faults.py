@@ -28,14 +28,13 @@ from django.db.models.functions import Coalesce, Concat, Left, StrIndex
 from django_outbox.databases import alias_for
 from django_outbox.databases.clock import as_utc
 from django_outbox.encryption.scanning.locations import has_table
+from django_outbox.logs.text import SHOWN_ERROR_LENGTH
 from django_outbox.models import Delivery, DestinationKind, ProcessedMessage, StoredFailure
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.monitoring.tallies import TASK
 
 #: How many errors of one consumer or task get a row of their own in the table of all dead letters.
 ERRORS_EACH: Final = 3
-#: The number of characters of an error that tell it from others.
-_COMPARED: Final = 300
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +85,7 @@ def with_fault(rows: QuerySet[Delivery]) -> QuerySet[Any]:
     The line is missing if the stored failures cannot be joined, because they are in another database
     or have the ids of tenants.
     """
-    fault: Any = _before(_before(Left("last_error", _COMPARED), "\n"), ", attempt ")
+    fault: Any = _before(_before(Left("last_error", SHOWN_ERROR_LENGTH), "\n"), ", attempt ")
     if alias_for(ProcessedMessage) == rows.db and has_table(StoredFailure, rows.db):
         # The stored failure is from an earlier attempt if, for example, the last one crashed.
         stored = StoredFailure.objects.exclude(exception="").filter(

@@ -18,22 +18,22 @@ from django.db.models.lookups import In
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import is_on_mongodb
+from django_outbox.databases import is_on_mongodb, outbox_alias
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.deliveries.lifecycle import State, has_none
-from django_outbox.messages.routing import Kind
+from django_outbox.messages.routing import TASK_CONSUMERS, Kind, TopicSelection
 from django_outbox.models import (
     DeadLetterStatus,
     Delivery,
     DeliveryStatus,
     DestinationKind,
     OutboxMessageQuerySet,
-    Pause,
-    PauseKind,
     StoredDeadLetter,
 )
 from django_outbox.operations.dead_letters.queues import uses_table
 from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.messages.task_names import all_calls_of
+from django_outbox.pauses.state import Paused, of_topics, read_pauses
 
 
 class MessageOutcome(TextChoices):
@@ -69,7 +69,13 @@ class MessageOutcome(TextChoices):
 
     def messages(self, among: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
         """Filter the messages to those with this outcome."""
-        own = _ranked().filter(message_id=OuterRef("message_id")).order_by("rank").values("rank")
+        paused = self._pauses(among.db)
+        own = (
+            _ranked(paused)
+            .filter(message_id=OuterRef("message_id"))
+            .order_by("rank")
+            .values("rank")
+        )
         # A durable call never leaves for a broker, so its delivery must have been pruned.
         default = Case(
             When(kind=Kind.DURABLE_TASK, then=-1), default=_rank(MessageOutcome.PUBLISHED)
@@ -79,9 +85,24 @@ class MessageOutcome(TextChoices):
             default=Coalesce(Subquery(own[:1]), default),
         )
         found = among.published().filter(In(worst, [_rank(each) for each in self.parts]))
+        return found | self.unpublished(among, paused)
+
+    def unpublished(
+        self, among: OutboxMessageQuerySet, paused: Paused | None = None
+    ) -> OutboxMessageQuerySet:
+        """Filter the messages to those that have this outcome and are not published."""
+        found = among.none()
         for state in self.in_outbox:
             found |= state.messages(among)
-        return found
+        is_held = of_topics(held_in_outbox(paused or self._pauses(among.db)))
+        if self is MessageOutcome.PAUSED:
+            return found | among.ready().filter(is_held)
+        return found.exclude(is_held) if self is MessageOutcome.READY else found
+
+    def _pauses(self, alias: str) -> Paused:
+        """Read the pauses, unless they make no difference to this outcome."""
+        matter = self in (MessageOutcome.READY, MessageOutcome.PAUSED)
+        return read_pauses(alias) if matter else Paused()
 
     def candidates(self) -> QuerySet[Delivery] | None:
         """Return the deliveries that may give a message this outcome, or None if most deliveries do."""
@@ -90,7 +111,8 @@ class MessageOutcome(TextChoices):
         if self in (MessageOutcome.DEAD, MessageOutcome.DISCARDED):
             return Delivery.objects.filter(status=self.value)
         is_open = Q(status=DeliveryStatus.PENDING) | Q(status=DeliveryStatus.BLOCKED)
-        return _ranked().filter(is_open, rank__in=[_rank(each) for each in self.parts])
+        rows = _ranked(self._pauses(outbox_alias()))
+        return rows.filter(is_open, rank__in=[_rank(each) for each in self.parts])
 
 
 _WAITING: Final = (
@@ -128,6 +150,12 @@ def has_outcomes() -> bool:
     return uses_deliveries(outbox_settings()) or (uses_table() and not is_on_mongodb())
 
 
+def held_in_outbox(paused: Paused) -> TopicSelection:
+    """Return the topics whose due outbox messages count as paused, although no relay has parked them."""
+    calls = (all_calls_of(each) for each in TASK_CONSUMERS if each in paused.consumers)
+    return TopicSelection.only([*(pattern for pattern, _is_taken in paused.topics.rules), *calls])
+
+
 def dead_letters() -> QuerySet[StoredDeadLetter]:
     """Return the rows of the table of dead letters that make their message dead."""
     return StoredDeadLetter.objects.filter(status=DeadLetterStatus.DEAD)
@@ -152,10 +180,10 @@ def _operable() -> QuerySet[Delivery]:
     return Delivery.objects.filter(destination__kind__in=DestinationKind.values)
 
 
-def _ranked() -> QuerySet[Any]:
+def _ranked(paused: Paused) -> QuerySet[Any]:
     """Annotate the deliveries with ``rank``, the position of their outcome in ``_WORST_FIRST``."""
     of_consumer = Q(destination__kind=DestinationKind.CONSUMER)
-    paused = Pause.objects.active().filter(kind=PauseKind.CONSUMER).values("name")
+    is_held = paused.has_topic | Q(of_consumer, destination__name__in=paused.consumers)
     cases = [
         (State.DONE.condition & of_consumer, MessageOutcome.HANDLED),
         (State.DONE.condition, MessageOutcome.PUBLISHED),
@@ -166,7 +194,7 @@ def _ranked() -> QuerySet[Any]:
         (State.RETRYING.condition, MessageOutcome.RETRYING),
         (State.POSTPONED.condition, MessageOutcome.SCHEDULED),
         (
-            State.PAUSED.condition | Q(of_consumer, destination__name__in=paused),
+            State.PAUSED.condition | is_held,
             MessageOutcome.PAUSED,
         ),
     ]
@@ -176,9 +204,10 @@ def _ranked() -> QuerySet[Any]:
 
 def has_delivery(condition: Q, outcome: MessageOutcome | None = None) -> Q:
     """Return a filter for the messages with a delivery that meets the condition, and has any given outcome."""
-    rows = (
-        _ranked().filter(rank__in=[_rank(it) for it in outcome.parts]) if outcome else _operable()
-    )
+    rows = _operable()
+    if outcome:
+        rows = _ranked(outcome._pauses(outbox_alias()))
+        rows = rows.filter(rank__in=[_rank(it) for it in outcome.parts])
     return ~has_none(rows.filter(condition, message_id=OuterRef("message_id")))
 
 
@@ -193,9 +222,16 @@ class AtDestination(NamedTuple):
     attempts: int
 
 
-def outcomes_of(ids: Collection[UUID], alias: str) -> dict[UUID, list[AtDestination]]:
+def outcomes_of(
+    ids: Collection[UUID], alias: str, paused: Paused | None = None
+) -> dict[UUID, list[AtDestination]]:
     """Return the outcomes of the deliveries of each message that has any, the worst first."""
-    rows = _ranked().using(alias).filter(message_id__in=ids).order_by("rank", "id")
+    rows = (
+        _ranked(paused or read_pauses(alias))
+        .using(alias)
+        .filter(message_id__in=ids)
+        .order_by("rank", "id")
+    )
     columns = (
         "message_id",
         "rank",

@@ -447,7 +447,8 @@ class Selection:
         if self.outcome is None or (deliveries := self.outcome.candidates()) is None:
             return []
         first, *others = self.outcome.in_outbox
-        own = Selection(statuses=frozenset({first.status}), state=None if others else first)
+        is_mixed = others or self.outcome is MessageOutcome.PAUSED  # Some may not be parked yet.
+        own = Selection(statuses=frozenset({first.status}), state=None if is_mixed else first)
         [unpublished] = own._sources(messages, is_tried=False)
         # Not a join: the planner misjudges the number of deliveries, and may read them for each message.
         pk = OutboxMessage.objects.filter(message_id=OuterRef("message_id")).values("pk")[:1]

@@ -47,7 +47,6 @@ def delivery_row(tallies: Tallies, relays: int = 0) -> FlowRow:
         states = (State.DUE, State.CLAIMED, State.BLOCKED, State.PAUSED)
         return each.state in states and not tallies.is_retrying(each)
 
-    due = tallies.tally(lambda each: each.state in (State.DUE, State.CLAIMED))
     unknown = tallies.tally(
         lambda each: each.is_unknown and each.state in WAITING and not is_publisher,
         is_estimate=is_capped,
@@ -59,7 +58,7 @@ def delivery_row(tallies: Tallies, relays: int = 0) -> FlowRow:
         backlog=tallies.tally(
             is_backlog, is_estimate=is_capped or "blocked" in tallies.capped
         ).count,
-        oldest=due.oldest or timedelta(0),
+        oldest=tallies["due"].oldest or timedelta(0),
         retrying=tallies.tally(tallies.is_retrying, is_estimate=is_capped).count,
         unknown_to_workers=unknown.count if unknown.count.number else None,
         dead=tallies["dead"].count,

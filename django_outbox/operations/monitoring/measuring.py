@@ -9,12 +9,12 @@ from itertools import chain
 from typing import Any, Final
 
 from django.db import connections
-from django.db.models import BooleanField, Case, QuerySet, When
+from django.db.models import BooleanField, Case, Q, QuerySet, When
 
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import database_for
 from django_outbox.databases.bounded import ScalarQuery
-from django_outbox.databases.clock import as_moment
+from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.features import uses_sql
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.history.figures import ANY_TASK, IDLE, RELAYS, TOTAL, UNKNOWN, Figures, Series
@@ -31,7 +31,8 @@ from django_outbox.operations.monitoring.flow import (
 )
 from django_outbox.operations.monitoring.stats import stats_of_due
 from django_outbox.operations.monitoring.status import with_flow
-from django_outbox.operations.monitoring.tallies import TASK, count_deliveries
+from django_outbox.operations.monitoring.tallies import TASK, count_deliveries, with_all_calls
+from django_outbox.operations.monitoring.waiting_calls import with_calls_in_outbox
 from django_outbox.operations.receivers import broker_queues
 from django_outbox.orm.tenancy import confined_tenant
 
@@ -48,10 +49,13 @@ def measure(alias: str) -> dict[Series, Figures]:
     """
     now, is_idle = _probe(alias)
     due, *deliveries = _unfinished(alias)
-    stats = stats_of_due(alias, [] if is_idle else _ids_if_few(alias, [due]), now)
+    due_ids = [] if is_idle else _ids_if_few(alias, [due])
+    stats = stats_of_due(alias, due_ids, now)
     if not is_idle:
         among = _ids_if_few(alias, deliveries)
         stats = replace(stats, tallies=count_deliveries(database=alias, among=among))
+        is_due = Q(available_at__lte=DatabaseNow()) if due_ids is None else Q(id__in=due_ids)
+        stats = with_calls_in_outbox(stats, alias, is_due)
     stats = replace(stats, consumers=consumer_processes(alias))
     try:
         # A broker's queues serve all tenants.
@@ -61,7 +65,12 @@ def measure(alias: str) -> dict[Series, Figures]:
     oldest = stats.oldest_due or timedelta(0)
     outbox = FlowRow(kind="outbox", name="", backlog=stats.counts["ready"], oldest=oldest)
     tasks = [delivery_row(each) for each in stats.tallies.values() if each.kind == TASK]
-    return _figures(outbox, list(map(_with_backlog, stats.flow)), tasks)
+    found = _figures(outbox, list(map(_with_backlog, stats.flow)), tasks)
+    for each in stats.tallies.values():
+        whole = with_all_calls(stats.tallies, each)
+        if whole != each:  # The total already has these calls, as messages in the outbox.
+            found[Series(CONSUMER, each.name)] = _sum([delivery_row(whole)]).merged(_NO_ATTEMPTS)
+    return found
 
 
 def _unfinished(alias: str) -> list[QuerySet[Any]]:

@@ -18,6 +18,7 @@ from django.db.models import BooleanField, Case, Min, Q, QuerySet, When
 from django.db.models import Count as CountOf
 from django.db.models.functions import Left
 
+from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.bounded import ScalarQuery, estimated_rows
@@ -27,7 +28,7 @@ from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.databases.parking import PARKED_FROM
 from django_outbox.databases.vacuum import VacuumHolder
 from django_outbox.idempotency.calls import unresolved_calls
-from django_outbox.messages.routing import MAIL, Kind, TopicSelection, pattern_regex
+from django_outbox.messages.routing import MAIL, Kind, TopicSelection
 from django_outbox.models import (
     BEAT_RELAY,
     IsBlocked,
@@ -51,6 +52,7 @@ from django_outbox.operations.monitoring.tallies import Tallies
 from django_outbox.operations.monitoring.task_queues import TaskQueue, task_queues
 from django_outbox.operations.pauses.targets import why_ignored
 from django_outbox.pauses.messages import held_back, rows_of
+from django_outbox.pauses.state import of_topics
 
 # How many messages are in which state.
 
@@ -163,6 +165,13 @@ class FailureGroup:
     """Whether only some failed messages were inspected, so that ``count`` is a lower bound."""
     cause: str = ""
     """The stored ``Cause``. It is empty if an older version recorded the failures."""
+    key_error: str = ""
+    """The whole error if a key is missing, because its end says where to get the key."""
+
+    @property
+    def text(self) -> str:
+        """Return the error to display. It ends with an ellipsis if it may have been cut."""
+        return self.key_error or self.error + "…" * (len(self.error) >= HEAD - 1)
 
 
 def failure_groups(messages: OutboxMessageQuerySet) -> tuple[FailureGroup, ...]:
@@ -199,7 +208,12 @@ def _groups(messages: OutboxMessageQuerySet, state: MessageState) -> Iterator[Fa
         merged[error, topic] = FailureGroup(
             error, topic, state, count, since, looked_at >= GROUPED, cause
         )
-    yield from merged.values()
+    for group in merged.values():
+        key_error = ""
+        if group.cause == Cause.MISSING_KEY:
+            same = rows.filter(topic=group.topic, last_error__startswith=group.error)
+            key_error = same.values_list("last_error", flat=True).first() or ""
+        yield replace(group, key_error=key_error.partition("\n")[0])
 
 
 # Throughput and latency, from the last published messages.
@@ -655,18 +669,27 @@ def _count_as_paused(
     """Move paused messages from ``ready`` and ``retrying`` to ``paused`` in ``counts``.
 
     This is needed for messages of the paused ``topics`` that no relay has marked as paused yet.
-    Only the first ``SAMPLE`` due messages are inspected, and if all are paused, as many of other topics.
+    Beyond the first ``SAMPLE`` due messages, only a message's own topic counts, and not its aggregate.
     Return the time at which the oldest that is not paused became due, or None if there is none.
     """
     due = messages.due().order_by("available_at", "id")
     rows = rows_of(due[:SAMPLE])
     held = held_back(messages.db, rows, topics)
-    if len(held) == SAMPLE:
-        is_free = (~Q(topic__regex=pattern_regex(pattern)) for pattern, _ in topics.rules)
-        rows = [*rows, *rows_of(due.filter(*is_free).exclude(id__in=held)[:SAMPLE])]
-        held = held_back(messages.db, rows, topics)
     tried = sum(row.was_tried for row in rows if row.id in held)
     changes = {"paused": len(held), "retrying": -tried, "ready": tried - len(held)}
+    if len(rows) == SAMPLE:
+        is_paused, rest = of_topics(topics), due.exclude(id__in=held)
+        parts = (rest.filter(it, attempts=0).values("id") for it in (is_paused, ~is_paused))
+        queries = [ScalarQuery(each[: COUNTED + 1]) for each in parts]
+        _now, paused, ready = database_for(messages.db).scalars(queries)
+        changes |= {"paused": len(held) + paused, "ready": -paused + changes["ready"]}
+        if paused > COUNTED:
+            counts["paused"] = replace(counts["paused"], is_estimate=True)
+        if ready <= COUNTED:
+            counts["ready"], changes["ready"] = Count(ready), 0
+        if len(held) == SAMPLE:
+            rows = [*rows, *rows_of(rest.filter(~is_paused)[:SAMPLE])]
+            held = held_back(messages.db, rows, topics)
     for state, change in changes.items():
         counts[state] = replace(counts[state], number=max(counts[state].number + change, 0))
     return _due_since(due.filter(id__in=[row.id for row in rows if row.id not in held]))

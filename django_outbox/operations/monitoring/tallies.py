@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
 
@@ -24,11 +25,10 @@ from django.db.models import (
     OuterRef,
     Q,
     QuerySet,
-    Subquery,
     Value,
     When,
 )
-from django.db.models.functions import Coalesce, Concat, Greatest, Least, Left
+from django.db.models.functions import Coalesce, Concat, Least
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
@@ -44,13 +44,11 @@ from django_outbox.models import (
     DeliveryStatus,
     Destination,
     DestinationKind,
-    OutboxMessage,
-    Pause,
-    PauseKind,
 )
-from django_outbox.operations.messages.task_names import is_call
 from django_outbox.operations.monitoring import figures
 from django_outbox.operations.monitoring.figures import Count, Subject, in_seconds
+from django_outbox.operations.monitoring.waits import due_since
+from django_outbox.pauses.state import Paused, read_pauses
 
 #: The states that operators see, by the names that URLs, JSON and metrics use.
 STATES: Final = {
@@ -84,9 +82,8 @@ _DONE: Final = 1_000
 _EXAMPLES: Final = 5_000
 #: Deliveries with at least this many attempts are in the same cohort.
 MANY_ATTEMPTS: Final = 3
-#: A delivery that was created this long after its message was published comes from a replay.
-_SETTLING: Final = timedelta(seconds=10)
 _KINDS: Final = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
+_IS_DUE: Final = State.DUE.condition | State.CLAIMED.condition
 _Rows: TypeAlias = QuerySet[Any, Any]
 
 
@@ -100,7 +97,7 @@ class Example(NamedTuple):
     worker: str
     """The process that claimed the delivery last."""
     error: str
-    """The beginning of the last error."""
+    """The last error."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -251,45 +248,23 @@ def deliveries_of(kind: str, name: str, state: str | None = None) -> QuerySet[De
         kind, names = DestinationKind.CONSUMER, TASK_CONSUMERS
     stored = Destination.objects.using(alias).filter(kind=kind, name__in=names)
     ids = dict(stored.values_list("name", "id"))
+    rows = rows.filter(destination_id__in=list(ids.values()))
     if state is None:
-        return rows.filter(destination_id__in=list(ids.values()))
-    paused = set[str]()
-    if kind == DestinationKind.CONSUMER and state in ("due", "paused"):
-        paused = set(_consumer_pauses(alias).filter(name__in=names).values_list("name", flat=True))
-    conditions = [
-        Q(each.condition, destination_id=pk)
-        for consumer, pk in ids.items()
-        for each in _states_of(state, is_paused=consumer in paused)
-    ]
-    return rows.filter(Q(*conditions, _connector=Q.OR)) if conditions else rows.none()
+        return rows
+    if state not in ("due", "paused"):
+        return rows.filter(STATES[state].condition)
+    paused = read_pauses(alias)
+    stopped = paused.consumers & ids.keys() if kind == DestinationKind.CONSUMER else ()
+    is_held = paused.has_topic | Q(destination_id__in=[ids[each] for each in stopped])
+    if state == "due":
+        return rows.filter(_IS_DUE, ~is_held)
+    return rows.filter(State.PAUSED.condition | (_IS_DUE & is_held))
 
 
 def task_name(topic: str, queue: str) -> str:
     """Return the name of the task that a delivery with this topic and task queue runs."""
     is_durable = topic.startswith(f"{DURABLE_TASKS}.")
     return topic.removeprefix(f"{DURABLE_TASKS}." if is_durable else f"{DJANGO_TASKS}.{queue}.")
-
-
-def due_in_outbox() -> Greatest:
-    """Return an expression for the time since which an outbox message has been due, and not paused."""
-    return Greatest("available_at", Coalesce("requeued_at", "available_at"))
-
-
-def due_since() -> Coalesce:
-    """Return an expression for a delivery's due time. A call's first wait began in the outbox.
-
-    The relay cannot store that time in ``available_at``, because workers search only from the last
-    due time that they have seen.
-    """
-    is_not_replayed = Q(published_at=None) | Q(published_at__gte=OuterRef("created_at") - _SETTLING)
-    message = OutboxMessage.objects.filter(is_not_replayed, message_id=OuterRef("message_id"))
-    earlier = Least("available_at", Subquery(message.values_list(due_in_outbox())[:1]))
-    is_new = Q(is_call(), started_at=None, requeues=None, available_at__lte=F("created_at"))
-    return Coalesce(Case(When(is_new, then=earlier)), "available_at")
-
-
-def _consumer_pauses(alias: str) -> QuerySet[Pause]:
-    return Pause.objects.using(alias).active().filter(kind=PauseKind.CONSUMER)
 
 
 def count_deliveries(
@@ -312,8 +287,8 @@ def count_deliveries(
     destinations = list(_with_sizes(stored, is_known=among is not None))
     if not destinations:
         return {}
-    paused = set(_consumer_pauses(alias).values_list("name", flat=True))
-    cohorts, blocked = _cohorts(alias, destinations, among)
+    paused = read_pauses(alias)
+    cohorts, blocked = _cohorts(alias, destinations, among, paused)
     found: dict[tuple[str, str], Tallies] = {}
     for each in destinations:
         capped = {"dead"} if each.many_dead else set()
@@ -323,7 +298,7 @@ def count_deliveries(
             capped.clear()
         if blocked >= _BLOCKED and (each.any_pending or each.any_dead):
             capped.add("blocked")
-        is_paused = each.kind == DestinationKind.CONSUMER and each.name in paused
+        is_paused = each.kind == DestinationKind.CONSUMER and each.name in paused.consumers
         by_task = cohorts[each.id]
         groups = {(TASK, task): own for task, own in by_task.items() if task}
         groups[each.kind, each.name] = [cohort for own in by_task.values() for cohort in own]
@@ -366,13 +341,15 @@ def _with_sizes(destinations: QuerySet[Destination], *, is_known: bool) -> _Rows
 
 
 def _parts(
-    alias: str, destinations: Sequence[Any], among: Sequence[int] | None
+    alias: str, destinations: Sequence[Any], among: Sequence[int] | None, paused: Paused
 ) -> tuple[list[_Rows], list[_Rows]]:
     """Return querysets that together select the deliveries to count: limited ones, and large ones."""
     tasks = [each.id for each in destinations if each.name in TASK_CONSUMERS]
-    deliveries = _described(Delivery.objects.using(alias), tasks)
+    describe = partial(_described, Delivery.objects.using(alias), tasks, paused)
+    # The true due time costs a lookup, so in a large backlog only each cohort's first row gets it.
+    deliveries, exact = describe(F("available_at")), describe(due_since())
     if among is not None:
-        return [deliveries.filter(id__in=among or [0])], []
+        return [exact.filter(id__in=among or [0])], []
     limited, large = [], []
     # Retries come after the backlog in the index, so they have a limit of their own.
     by_time = [Q(available_at__lte=DatabaseNow()), Q(available_at__gt=DatabaseNow())]
@@ -393,7 +370,8 @@ def _parts(
             elif getattr(each, f"any_{status}"):
                 few.append(each.id)
         if few:
-            limited.append(deliveries.filter(status=status, destination_id__in=few))
+            rows = deliveries if status == DeliveryStatus.DEAD else exact
+            limited.append(rows.filter(status=status, destination_id__in=few))
     # No index lists the blocked deliveries of one destination.
     blocked = deliveries.filter(status=DeliveryStatus.BLOCKED).order_by("finished_at")[:_BLOCKED]
     done = deliveries.filter(status=DeliveryStatus.DONE).order_by("-finished_at")[:_DONE]
@@ -404,10 +382,16 @@ _KEY: Final = (
     *("owner", "task_topic", "task_queue", "has_blocked_status", "state"),
     *("tries", "is_interrupted", "is_unknown", "is_blocking", "cause"),
 )
-_AGGREGATES: Final = ("count(*)", "min(started_at)", "max(last_attempted_at)")
+_AGGREGATES: Final = (
+    "count(*)",
+    "min(coalesce(started_at, unroutable_since))",
+    "max(last_attempted_at)",
+)
 
 
-def _described(deliveries: _Rows, task_destinations: Collection[int]) -> _Rows:
+def _described(
+    deliveries: _Rows, task_destinations: Collection[int], paused: Paused, due_at: F | Case
+) -> _Rows:
     def flag(condition: Q) -> Case:
         return Case(When(condition, then=True), default=False, output_field=BooleanField())
 
@@ -435,7 +419,10 @@ def _described(deliveries: _Rows, task_destinations: Collection[int]) -> _Rows:
         task_topic=of_task("topic"),
         task_queue=of_task("queue"),
         has_blocked_status=flag(Q(status=DeliveryStatus.BLOCKED)),
-        state=State.among(*states, State.RETRYING, default=State.POSTPONED),
+        state=Case(
+            When(paused.has_topic & _IS_DUE, then=Value(State.PAUSED.value)),
+            default=State.among(*states, State.RETRYING, default=State.POSTPONED),
+        ),
         tries=Least("attempts", MANY_ATTEMPTS, output_field=IntegerField()),
         is_interrupted=flag(Q(was_interrupted=True) | Q(~is_started, is_running=True)),
         is_unknown=flag(Q(unroutable_since__isnull=False)),
@@ -445,15 +432,15 @@ def _described(deliveries: _Rows, task_destinations: Collection[int]) -> _Rows:
             When(State.DEAD.condition, then=Coalesce("finished_at", "created_at")),
             When(is_started, then=Coalesce("last_attempted_at", "created_at")),
             When(State.PAUSED.condition, then="created_at"),
-            When(available_at__lte=DatabaseNow(), then="available_at"),
+            When(available_at__lte=DatabaseNow(), then=due_at),
             default=Coalesce("started_at", "created_at"),
         ),
     )
-    return rows.values("id", *_KEY, "since", "started_at", "last_attempted_at")
+    return rows.values("id", *_KEY, "since", "started_at", "unroutable_since", "last_attempted_at")
 
 
 def _cohorts(
-    alias: str, destinations: Sequence[Any], among: Sequence[int] | None
+    alias: str, destinations: Sequence[Any], among: Sequence[int] | None, paused: Paused
 ) -> tuple[dict[int, dict[str, list[Cohort]]], int]:
     """Return the cohorts by destination and task name, and the number of blocked rows that were read."""
     connection = connections[alias]
@@ -462,14 +449,19 @@ def _cohorts(
     def age(moment: Any) -> timedelta:
         return max(now - as_moment(moment, connection), timedelta(0)) if moment else timedelta(0)
 
-    parts, large = _parts(alias, destinations, among)
+    parts, large = _parts(alias, destinations, among, paused)
     columns = (*_KEY, "since", "id", "number", "first_attempt", "last_attempt")
     with database_for(alias).reading_many():
         groups = oldest_of_groups(connection, parts, _KEY, "since", _AGGREGATES, large)
     rows = [dict(zip(columns, row, strict=True)) for row in groups]
     tried = [row for row in rows if row["first_attempt"] or row["cause"] or row["tries"]]
     named = [row["id"] for row in tried if row["state"] != State.DONE]
-    due = {row["id"] for row in rows if row["task_topic"] and row["state"] == State.DUE}
+    waiting = (State.DUE, State.CLAIMED, State.BLOCKED)
+    due = {
+        row["id"]
+        for row in rows
+        if row["state"] in waiting or (row["state"] == State.POSTPONED and row["is_unknown"])
+    }
     examples, due_times = _details(alias, named, due)
     found: dict[int, dict[str, list[Cohort]]] = defaultdict(lambda: defaultdict(list))
     for row in rows:
@@ -497,7 +489,7 @@ def _details(
     """Return the examples with the ids in ``named``, and the due times of the deliveries in ``due``."""
     # The query runs even without ids, so that the number of queries never depends on the data.
     rows = Delivery.objects.using(alias).filter(id__in=[*named, *due][:_EXAMPLES] or [0])
-    columns = ("message_id", "topic", "attempts", "leased_by", Left("last_error", 200))
+    columns = ("message_id", "topic", "attempts", "leased_by", "last_error")
     found = {pk: rest for pk, *rest in rows.values_list("id", due_since(), *columns)}
     examples = {pk: Example(*found[pk][1:]) for pk in named if pk in found}
     return examples, {pk: found[pk][0] for pk in due if pk in found}

@@ -16,24 +16,27 @@ from django.db.models.fields.json import KT
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.parking import is_parked
 from django_outbox.deliveries.lifecycle import State
-from django_outbox.messages.routing import DJANGO_TASKS, TASK_CONSUMERS, Kind
+from django_outbox.messages.routing import DJANGO_TASKS, TASK_CONSUMERS, Kind, TopicSelection
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.messages.task_names import is_call, runner_of, task_of
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import Stats
-from django_outbox.operations.monitoring.tallies import TASK, Cohort, Tallies, due_in_outbox
+from django_outbox.operations.monitoring.tallies import TASK, Cohort, Tallies
+from django_outbox.operations.monitoring.waits import due_in_outbox
 
 
-def with_calls_in_outbox(stats: Stats, alias: str) -> Stats:
+def with_calls_in_outbox(stats: Stats, alias: str, *among: Q) -> Stats:
     """Return the statistics with these calls counted under their tasks, in at most one query.
 
     The consumers that run the tasks are unchanged, so that they and the outbox still add up.
+    ``among`` are conditions that limit which messages are read.
     """
     tallies = dict(stats.tallies)
     runners = {it: tallies[CONSUMER, it] for it in TASK_CONSUMERS if (CONSUMER, it) in tallies}
     if not runners:
         return stats
-    for topic, cohort in _cohorts(alias, is_call(*runners), stats.taken_at):
+    paused = TopicSelection.only(topic for each in stats.pauses for topic in each.topics)
+    for topic, cohort in _cohorts(alias, Q(is_call(*runners), *among), paused, stats.taken_at):
         if name := task_of(topic):
             runner = runners[runner_of(topic)]
             empty = Tallies(TASK, name, is_paused=runner.is_paused, run_by=runner.name)
@@ -42,7 +45,9 @@ def with_calls_in_outbox(stats: Stats, alias: str) -> Stats:
     return replace(stats, tallies=dict(sorted(tallies.items())))
 
 
-def _cohorts(alias: str, calls: Q, now: datetime) -> Iterator[tuple[str, Cohort]]:
+def _cohorts(
+    alias: str, calls: Q, paused: TopicSelection, now: datetime
+) -> Iterator[tuple[str, Cohort]]:
     is_due = Q(available_at__lte=DatabaseNow())
     pending = OutboxMessage.objects.using(alias).pending()
     rows = pending.filter(calls, Q(attempts=0) | is_parked()).annotate(
@@ -60,7 +65,7 @@ def _cohorts(alias: str, calls: Q, now: datetime) -> Iterator[tuple[str, Cohort]
     for topic, queue, state, number, oldest in groups:
         in_topic = topic.removeprefix(f"{DJANGO_TASKS}.").removesuffix(f".{task_of(topic)}")
         cohort = Cohort(
-            state=State(state),
+            state=State.PAUSED if state == State.DUE and topic in paused else State(state),
             attempts=0,
             task_queue=str(queue or in_topic),
             is_in_outbox=True,
