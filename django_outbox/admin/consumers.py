@@ -19,6 +19,7 @@ from django_outbox.admin.consumer_pauses import may_pause, own_pauses
 from django_outbox.admin.links import Links
 from django_outbox.admin.lists import SECONDS, query_string
 from django_outbox.admin.problems import problems
+from django_outbox.admin.queues import queue_rows
 from django_outbox.admin.running_times import times_of
 from django_outbox.admin.steps import (
     IN_OUTBOX,
@@ -36,6 +37,7 @@ from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.messages.routing import TASK_CONSUMERS, overlap
 from django_outbox.models import ProcessedMessage, StoredFailure
 from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.diagnoses.merging import by_cause
 from django_outbox.operations.messages.delivery_lists import GROUPED
 from django_outbox.operations.messages.faults import Fault
 from django_outbox.operations.messages.selection import Selection
@@ -64,6 +66,9 @@ def list_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     state, text = request.GET.get("state", ""), request.GET.get("q", "").strip()
     tasks = map(task_of, recent_topics(admin.get_queryset(request)))
     steps = steps_of(stats, diagnose(stats), links, {*tasks, *declared_durable_tasks()})
+    queue = request.GET.get("queue", "")
+    rows = queue_rows(stats, steps, links)[1:] if queue else []
+    queues = [each for each in rows if each.step.name == queue]
     if state in STATES:
         steps = sorted((it for it in steps if it.number(state)), key=lambda it: -it.number(state))
     elif state == "problems":
@@ -73,10 +78,8 @@ def list_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         if len(steps) > PER_PAGE:
             steps.sort(key=Step.urgency)
     steps = [each for each in steps if text.casefold() in each.name.casefold()]
-    queue = request.GET.get("queue", "")
-    queues = [each for each in stats.task_queues if each.name == queue]
     if queue:
-        own = {(TASK, task.name) for each in queues for task in each.tasks}
+        own = {member for each in queues for member in each.members}
         steps = sorted((it for it in steps if (it.kind, it.name) in own), key=Step.urgency)
     page = Paginator(steps, PER_PAGE).get_page(request.GET.get("page"))
     tabs = {"": _("all"), "problems": _("with problems"), **LABELS}
@@ -84,7 +87,7 @@ def list_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         "title": TITLE,
         "page": page,
         "steps": page.object_list,
-        "task_queues": queues,
+        "queues": queues,
         "is_nested": not (state or text or queue) and page.paginator.num_pages == 1,
         "state": state,
         "text": text,
@@ -121,7 +124,7 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
         "patterns": patterns,
         "problems": [
             replace(each, links=[link for link in each.links if not link[1].startswith(step.url)])
-            for each in problems(admin, links, step.problems)
+            for each in problems(admin, links, by_cause(step.problems))
         ],
         "pauses": [*own, *of_topics],
         "pauses_url": links.model("django_outbox.pause"),
@@ -137,7 +140,6 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
     }
     if kind == TASK:
         queues = [each for each in stats.task_queues if any(it.name == name for it in each.tasks)]
-        context["task_queues"] = queues
         if queues:
             readers = (
                 it for it in stats.consumers if any(it.reports_on_calls(q.name) for q in queues)
@@ -147,6 +149,8 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
         context["outbox_url"] = links.page("changelist", task=name)
         context["in_outbox"] = _in_outbox(admin, links, stats, step)
     if kind in (TASK, CONSUMER):
+        rows = queue_rows(stats, steps, links)
+        context["queues"] = [each for each in rows if (kind, name) in each.members]
         context["times"] = times_of(kind, name)
     if step.has_deliveries:
         context |= deliveries.context(admin, links, step)

@@ -1,4 +1,4 @@
-"""The dashboard: one status sentence, the current problems, and the flow from the outbox to the consumers.
+"""The dashboard: the problems, the counts, a chart, the queues, and the consumers and tasks.
 
 The page works without JavaScript. With JavaScript, dashboard.js refreshes it every few seconds while it is
 visible. Above the message list, the script loads the status sentence separately, so that it does not delay
@@ -18,8 +18,8 @@ from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.links import Links
 from django_outbox.admin.lists import query_string
 from django_outbox.admin.menu import other_pages
-from django_outbox.admin.outboxes import in_outbox
 from django_outbox.admin.problems import problems
+from django_outbox.admin.queues import QUEUE_KINDS, queue_rows
 from django_outbox.admin.steps import Step, problems_first, steps_of, totals, visible_status
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
@@ -28,7 +28,8 @@ from django_outbox.deliveries.destinations import database_publishers
 from django_outbox.logs.times import in_words
 from django_outbox.messages.routing import EVERY_TOPIC
 from django_outbox.operations.advice import advice_for
-from django_outbox.operations.diagnoses import Diagnosis, Level, diagnose, headline
+from django_outbox.operations.diagnoses import Diagnosis, diagnose
+from django_outbox.operations.diagnoses.merging import across_outboxes, verdict
 from django_outbox.operations.messages.changes import REQUEUE
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
@@ -48,7 +49,7 @@ SECONDS = 5
 #: The maximum number of processes that the dashboard lists. Relays and consumer processes also have
 #: admin lists of their own.
 _PROCESSES = 20
-#: The maximum number of queues, consumers and tasks that the dashboard lists.
+#: The maximum number of consumers and tasks that the dashboard lists.
 STEPS = 20
 
 
@@ -69,8 +70,8 @@ def panel(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     With the query parameter ``brief``, render only the status sentence that the message list shows.
     """
     if "brief" in request.GET:
-        level, sentence = _headline(diagnose(visible_status()), _other_outboxes())
-        context = {"level": level, "sentence": sentence, "is_brief": True}
+        level, sentence = verdict(across_outboxes(diagnose(visible_status()), _other_outboxes()))
+        context = {"level": level, "sentence": sentence}
         return admin.respond(request, "status.html", context)
     return admin.respond(request, "panel.html", _figures(admin, request))
 
@@ -78,28 +79,27 @@ def panel(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
 def _figures(admin: MessagesAdmin, request: HttpRequest) -> dict[str, Any]:
     stats, links = visible_status(), Links(admin.admin_site, request)
     diagnoses = diagnose(stats)
-    others = _other_outboxes()
-    level, sentence = _headline(diagnoses, others)
-    outbox, *steps = steps_of(stats, diagnoses, links)
+    found = across_outboxes(diagnoses, _other_outboxes())
+    level, sentence = verdict(found)
+    every = steps_of(stats, diagnoses, links)
+    # The queues already sum up the stored calls of all tasks.
+    steps = [
+        replace(each, is_part=False)
+        for each in every
+        if each.kind not in QUEUE_KINDS and (each.is_part or not each.runs_tasks)
+    ]
     return {
         "stats": stats,
-        "other_outboxes": [
-            (alias, in_outbox(admin.admin_site, links.page("dashboard"), alias), *headline(found))
-            for alias, found in others.items()
-        ],
         "level": level,
         "sentence": sentence,
         "diagnoses": diagnoses,
-        "problems": problems(admin, links, diagnoses),
-        "totals": totals([outbox, *steps], links),
-        "outbox": outbox,
-        "relay_level": next((it.level for it in diagnoses if it.code in _OF_THE_RELAYS), None),
-        "relays_url": links.model("django_outbox.relayprocess"),
+        "problems": problems(admin, links, found),
+        "totals": totals(every, links),
+        "queues": queue_rows(stats, every, links),
         "processes_url": links.model("django_outbox.consumerprocess"),
         "brokers": _brokers(stats),
         "steps": _most_urgent(steps),
         "every_step": len(steps),
-        "is_nested": len(steps) <= STEPS,
         "states": [
             {
                 "state": state,
@@ -126,19 +126,6 @@ def _other_outboxes() -> dict[str, list[Diagnosis]]:
         alias: [unreadable(alias, each)] if isinstance(each, Exception) else each
         for alias, each in found.items()
     }
-
-
-def _headline(own: list[Diagnosis], others: dict[str, list[Diagnosis]]) -> tuple[Level | None, str]:
-    text = _("In %(alias)s: %(problem)s")
-    named = [
-        replace(each, summary=text % {"alias": alias, "problem": each.summary})
-        for alias, found in others.items()
-        for each in found
-    ]
-    return headline(sorted([*own, *named], key=lambda each: list(Level).index(each.level)))
-
-
-_OF_THE_RELAYS = ("no_relay", "relay_missing")
 
 
 def _most_urgent(steps: list[Step]) -> list[Step]:

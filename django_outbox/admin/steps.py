@@ -1,4 +1,4 @@
-"""The rows of the flow table: the outbox, and each queue, consumer, task and publisher after it.
+"""The rows of the tables of figures: the outbox, and each queue, consumer, task and publisher after it.
 
 The dashboard, the list of consumers and a consumer's page all show these rows, so their figures agree.
 """
@@ -25,6 +25,7 @@ from django_outbox.models import HistoryInterval, PauseKind
 from django_outbox.operations.dead_letters.queues import IN_TABLE
 from django_outbox.operations.diagnoses import Diagnosis, Level
 from django_outbox.operations.diagnoses.merging import LEFTOVERS
+from django_outbox.operations.diagnoses.workers import OF_WORKERS
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.messages.task_names import (
@@ -46,7 +47,7 @@ from django_outbox.operations.monitoring.tallies import (
 from django_outbox.orm.tenancy import confined_tenant
 
 OUTBOX: Final = "outbox"
-_LETTERS: Final = "dead_letters"
+LETTERS: Final = "dead_letters"
 #: The kinds of step that have a page.
 KINDS: Final = {
     CONSUMER: _("Consumer"),
@@ -54,7 +55,7 @@ KINDS: Final = {
     QUEUE: _("Queue"),
     PUBLISHER: _("Forwarding to"),
 }
-_OTHER_KINDS: Final = {OUTBOX: "", "outgoing": _("Outgoing"), _LETTERS: _("Dead-letter queue")}
+_OTHER_KINDS: Final = {OUTBOX: "", "outgoing": _("Outgoing"), LETTERS: _("Dead-letter queue")}
 #: The state of outbox messages that corresponds to each state of deliveries.
 IN_OUTBOX: Final = {
     "due": MessageState.READY,
@@ -93,7 +94,7 @@ class Figure:
 
 @dataclass(slots=True)
 class Step(Subject):
-    """One row of the flow table."""
+    """One row of a table of queues, consumers or tasks."""
 
     kind: str
     name: str
@@ -127,8 +128,13 @@ class Step(Subject):
 
     @property
     def level(self) -> Level | None:
-        """Return the level of the step's most urgent problem."""
-        return self.problems[0].level if self.problems else None
+        """Return the level of the step's most urgent problem, other than those of its queue."""
+        return next((each.level for each in self.problems if not self._inherits(each)), None)
+
+    def _inherits(self, problem: Diagnosis) -> bool:
+        if self.kind == TASK:
+            return problem.code in OF_WORKERS
+        return self.kind == CONSUMER and not self.runs_tasks and problem.cause is not None
 
     @property
     def held(self) -> list[Figure]:
@@ -285,7 +291,8 @@ def _outbox(stats: Stats, links: Links) -> Step:
         for state, own in IN_OUTBOX.items()
     }
     row = FlowRow(kind=OUTBOX, name="", oldest=stats.oldest_due or timedelta(0))
-    return Step(OUTBOX, str(_("Outbox")), url, figures, row)
+    relays = links.model("django_outbox.relayprocess")
+    return Step(OUTBOX, str(_("Outbox")), url, figures, row, processes_url=relays)
 
 
 def _of_flow(row: FlowRow, stats: Stats, links: Links) -> Step:
@@ -302,7 +309,7 @@ def _of_flow(row: FlowRow, stats: Stats, links: Links) -> Step:
         step.processes_url = links.model("django_outbox.consumerprocess")
         step.failures_url = links.model("django_outbox_webhooks.attempt")
     url = links.consumer(row.kind, row.name) if row.kind in KINDS else step.url
-    letters = links.page(_LETTERS, queue=row.dead_letter_queue) if row.dead_letter_queue else url
+    letters = links.page(LETTERS, queue=row.dead_letter_queue) if row.dead_letter_queue else url
     step.figures = {
         "due": Figure("due", row.backlog, url),
         "retrying": Figure("retrying", row.retrying, url),
@@ -343,8 +350,8 @@ def _unclaimed_letters(stats: Stats, links: Links) -> Iterator[Step]:
     counted = {row.dead_letter_queue for row in stats.flow}
     for queue, number in stats.dead_letters.items():
         if number and queue.removesuffix(IN_TABLE) not in counted:
-            url = links.page(_LETTERS, queue=queue)
-            yield Step(_LETTERS, queue, url, {"dead": Figure("dead", Count(number), url)})
+            url = links.page(LETTERS, queue=queue)
+            yield Step(LETTERS, queue, url, {"dead": Figure("dead", Count(number), url)})
 
 
 def _by_step(diagnoses: Sequence[Diagnosis]) -> dict[tuple[str, str], list[Diagnosis]]:
@@ -389,7 +396,7 @@ def totals(steps: Sequence[Step], links: Links) -> list[Figure]:
         is_unknown = not number and any(each.count is None for each in own)
         url = filled[0].url if len(filled) == 1 else ""
         count = None if is_unknown else Count(number, is_estimate)
-        several = links.page(_LETTERS) if state == "dead" else links.page("consumers", state=state)
+        several = links.page(LETTERS) if state == "dead" else links.page("consumers", state=state)
         found.append(Figure(state, count, url or several))
     return found
 

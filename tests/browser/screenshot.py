@@ -128,8 +128,8 @@ def photograph() -> None:
         context.add_cookies([{"name": session.key, "value": session.value, "url": server.url}])
         page = context.new_page()
         page.goto(f"{server.url}{LIST}dashboard/", timeout=120_000)
-        # The picture ends below the charts of the last hour.
-        end = page.get_by_text("Last hour as a table").bounding_box()
+        # The picture ends below the table of consumers.
+        end = page.get_by_role("heading", name="Publishing").bounding_box()
         page.screenshot(path=PICTURE, clip={"x": 0, "y": 0, "width": 1280, "height": end["y"]})
         browser.close()
     server.stop()

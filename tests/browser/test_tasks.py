@@ -63,8 +63,9 @@ def test_the_daily_questions(sit_down, busy_day, width, monkeypatch):
 
     # Which queue is behind?
     queue = page.locator("[data-queue]").first
-    expect(queue.get_by_role("link")).to_have_text("mail")
-    figures = ["1,230", re.compile("min"), "2", "7 scheduled", "celery@web-1, celery@web-2"]
+    expect(queue.locator("th a")).to_have_text(["mail", "7 scheduled"])
+    figures = ["1,230", re.compile("min"), "2", "0", "0", "2"]
+    expect(queue.get_by_title("celery@web-1, celery@web-2")).to_be_visible()
     expect(queue.locator("td")).to_have_text(figures)
     look("dashboard")
     if folder and width == 1280:

@@ -41,7 +41,7 @@ def test_the_numbers_are_the_real_ones() -> None:
     assert f"more than {actions.MOST:,} matches" in text
     assert (CHUNK, "a thousand messages at a time" in text) == (1_000, True)
     assert f"the {dashboard.STEPS} that most need attention" in text
-    assert (problems.ALIKE, "names the first four" in text) == (3, True)
+    assert (problems.ALIKE, "names up to ten" in text) == (10, True)
     assert (ERRORS_EACH, "its three most frequent errors" in text) == (3, True)
     assert f"up to {GROUPED:,} retrying and due" in text
     assert f"latest {SEARCHED:,} of all consumers" in text

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import textwrap
 from argparse import ArgumentParser
+from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import timedelta
@@ -26,10 +27,12 @@ from django_outbox.management.output import OutboxCommand, Verbatim, lines
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import diagnose, headline, overdue
 from django_outbox.operations.diagnoses.merging import by_cause
+from django_outbox.operations.diagnoses.workers import affected_by
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.backlog import delivery_row
-from django_outbox.operations.monitoring.flow import FlowRow
+from django_outbox.operations.monitoring.flow import CONSUMER, FlowRow
 from django_outbox.operations.monitoring.outboxes import left_out, left_out_note, unreadable
+from django_outbox.operations.monitoring.queue_table import stored_queues
 from django_outbox.operations.monitoring.stats import FailureGroup, Stats
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.monitoring.tallies import LABELS, with_all_calls
@@ -189,8 +192,17 @@ def _problems(stats: Stats, max_age: timedelta | None) -> Iterator[str]:
         first, *rest = _wrapped(f"{each.summary} [{each.code}]", 11)
         yield f"  {problem.level:<9}{first.lstrip()}"
         yield from (*rest, *_wrapped(each.details, 11), *_wrapped(each.advice, 11))
+        affected = defaultdict[str, list[str]](list)
         for other in problem.others:
-            yield from _wrapped(f"Also: {other.summary} [{other.code}] {other.details}", 11)
+            if other.cause is each:  # Its summary would say the same again.
+                affected[other.code].append(affected_by(other))
+            else:
+                yield from _wrapped(f"Also: {other.summary} [{other.code}] {other.details}", 11)
+        if names := [
+            ", ".join(dict.fromkeys(own)) + (f" [{code}]" if code != each.code else "")
+            for code, own in affected.items()
+        ]:
+            yield from _wrapped(f"Affects: {', '.join(names)}", 11)
 
 
 def _counts(stats: Stats) -> Iterator[str]:
@@ -272,16 +284,19 @@ def _figures(row: FlowRow) -> Iterator[str]:
 
 
 def _queues(stats: Stats) -> Iterator[str]:
-    if queues := stats.task_queues:
+    if queues := stored_queues(stats):
         yield ""
         yield "Task queues"
     for each in queues:
-        due, running = (each.calls[state].count for state in ("due", "running"))
+        due, running = (each.tally(state).count for state in ("due", "running"))
         wait = f", the oldest for {in_words(each.wait)}" if due.number else ""
         yield from _wrapped(f"{each.name}: {running} running, {due} due{wait}", 2)
-        if held := [f"{count} {label}" for label, count in each.not_due]:
+        if (events := each.tally("due", CONSUMER).count).number:
+            yield f"    events among the due: {events}"
+        counts = {it: each.tally(it).count for it in ("retrying", "blocked", "postponed", "paused")}
+        if held := [f"{count} {LABELS[it]}" for it, count in counts.items() if count.number]:
             yield from _wrapped(f"also waiting: {', '.join(held)}", 4)
-        yield from _wrapped(f"workers: {', '.join(each.workers) or 'none'}", 4)
+        yield from _wrapped(f"workers: {', '.join(sorted(each.workers)) or 'none'}", 4)
 
 
 def _deliveries(stats: Stats) -> Iterator[str]:

@@ -8,9 +8,6 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from django.utils.translation import gettext as _
-from django.utils.translation import ngettext
-
 from django_outbox.conf import outbox_settings
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.diagnoses import (
@@ -26,7 +23,8 @@ from django_outbox.operations.diagnoses import (
 )
 from django_outbox.operations.diagnoses.base import Button, Condition, Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.limits import at_limit
-from django_outbox.operations.diagnoses.merging import LEFTOVERS, by_cause
+from django_outbox.operations.diagnoses.merging import LEFTOVERS, by_cause, verdict
+from django_outbox.operations.diagnoses.workers import with_causes
 from django_outbox.operations.monitoring.extensions import extensions
 from django_outbox.operations.monitoring.stats import Stats
 
@@ -97,7 +95,7 @@ def diagnose(
     settings = outbox_settings()
     age = settings.alert_age if max_age is None else max_age
     limits = Limits(age=age, lag=min(settings.alert_lag, age), dead=max_dead)
-    return _diagnose(stats, limits)
+    return with_causes(_diagnose(stats, limits), stats)
 
 
 def overdue(stats: Stats, max_age: timedelta) -> list[Diagnosis]:
@@ -125,11 +123,4 @@ def headline(diagnoses: list[Diagnosis]) -> tuple[Level | None, str]:
     ``diagnoses`` must be sorted as ``diagnose()`` returns them. If it is empty, the level is None
     and the text says that nothing is stuck.
     """
-    problems = [each for each in by_cause(diagnoses) if each.level is not Level.INFO]
-    if not problems:
-        if diagnoses:
-            return Level.INFO, diagnoses[0].summary
-        return None, _("Nothing is stuck.")
-    first, more = problems[0].first, len(problems) - 1
-    others = ngettext("There is %d more problem.", "There are %d more problems.", more) % more
-    return diagnoses[0].level, f"{first.summary} {others}" if more else first.summary
+    return verdict(by_cause(diagnoses))

@@ -69,6 +69,12 @@ class Diagnosis:
     """The id of the message to look at first. It is not public."""
     affected_tasks: tuple[str, ...] = field(default=(), kw_only=True)
     """The tasks that share the problem, such as those whose calls wait in one queue."""
+    queues: tuple[str, ...] = field(default=(), kw_only=True)
+    """The Celery queues whose workers are missing or slow."""
+    cause: Diagnosis | None = field(default=None, kw_only=True)
+    """The problem that explains this one and others, under which people see them."""
+    database: str = field(default="", kw_only=True)
+    """The alias of the problem's outbox, if it is shown on the dashboard of another one."""
 
     def as_json(self) -> dict[str, str]:
         """Return the diagnosis, without its button, as a JSON-serialisable dictionary."""

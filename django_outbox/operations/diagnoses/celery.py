@@ -6,6 +6,7 @@ The causes need different actions: no worker reads the queue, the workers are bu
 from __future__ import annotations
 
 import shlex
+from collections.abc import Sequence
 from datetime import timedelta
 from typing import Final
 
@@ -72,6 +73,14 @@ def advice_for_unread_calls(stats: Stats, queue: str) -> str:
         " Changing task_routes affects only new calls."
     )
     return advice % _worker_command(queue)
+
+
+def advice_for_unread_queues(stats: Stats, queues: Sequence[str]) -> str:
+    """Return what to do if calls and events wait in these queues, which no worker reads."""
+    is_cut_off = any(each.state == "disconnected" for each in stats.consumers)
+    if not queues or is_cut_off or on_use("brokers.celery.project.is_eager")():
+        return advice_without_worker(stats)
+    return _("Start one with: %s. No messages are lost.") % _worker_command(*queues)
 
 
 def _worker_command(*queues: str) -> str:

@@ -49,6 +49,7 @@ def queue_unread(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             task=tasks[0] if len(tasks) == 1 else "",
             state="due",
             affected_tasks=tuple(tasks),
+            queues=(queue,),
         )
 
 
@@ -77,6 +78,7 @@ def queue_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             _button(queue.name),
             consumer=DURABLE_CONSUMER,
             task=task,
+            queues=(queue.name,),
             affected_tasks=tuple(it.name for it in queue.tasks if it["due"].count.number),
             state="due",
         )

@@ -12,9 +12,8 @@ from datetime import timedelta
 from typing import Any
 
 from django_outbox.messages.routing import DURABLE_CONSUMER
-from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import CONSUMER, ConsumerSeen
-from django_outbox.operations.monitoring.tallies import LABELS, Tallies, tasks_of
+from django_outbox.operations.monitoring.tallies import Tallies, tasks_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,12 +31,6 @@ class TaskQueue:
     def wait(self) -> timedelta:
         """Return how long the oldest due call has waited."""
         return self.calls["due"].oldest or timedelta(0)
-
-    @property
-    def not_due(self) -> list[tuple[str, Count]]:
-        """Return the label and the number of each other state in which calls wait."""
-        counts = {it: self.calls[it].count for it in ("retrying", "blocked", "postponed", "paused")}
-        return [(str(LABELS[state]), count) for state, count in counts.items() if count.number]
 
     def as_json(self) -> dict[str, Any]:
         """Return the figures as a JSON-serialisable dictionary."""

@@ -30,9 +30,11 @@
       const active = document.activeElement;
       const key = active && figures.contains(active) ? keyOf(active) : null;
       const opened = [...figures.querySelectorAll("details[open][id]")];
+      const chosen = [...figures.querySelectorAll("input[id]:checked")];
       const scrolled = [...figures.querySelectorAll(".outbox-scrolled[id]")].map((each) => [each.id, each.scrollLeft]);
       figures.innerHTML = html; // the HTML comes from this server, which escapes every value
       opened.forEach(({ id }) => document.getElementById(id)?.setAttribute("open", ""));
+      chosen.forEach(({ id }) => document.getElementById(id)?.click());
       scrolled.forEach(([id, left]) => document.getElementById(id)?.scrollTo({ left }));
       if (key) {
         const again = [...figures.querySelectorAll(active.tagName)].find((each) => keyOf(each) === key);

@@ -252,9 +252,10 @@ def test_one_cause_is_one_problem_and_missing_workers_come_first(browse, outbox_
         page = browse("view").get(DASHBOARD)
         call_command("outbox_stats")
     workers, dead = page.context["problems"]
-    assert (workers.diagnosis.code, workers.level, workers.more) == ("no_consumer", "warning", 2)
+    assert (workers.diagnosis.code, workers.level) == ("no_consumer", "warning")
+    assert (workers.diagnosis.summary, len(workers.affected)) == ("No worker is running.", 6)
     assert (dead.diagnosis.subject, dead.links[0][1]) == ("task-5", f"{LIST}dead-letters/")
     assert page.context["sentence"] == f"{workers.diagnosis.summary} There is 1 more problem."
     assert page.context["level"] == "error"
-    assert page.text.index("outbox-tiles") < page.text.index('class="outbox-problems"')
+    assert page.text.count(workers.diagnosis.summary) == 1
     assert " ".join(capsys.readouterr().out.split()).count(dead.diagnosis.advice) == 1

@@ -189,7 +189,8 @@ def test_a_queue_shows_every_call_that_waits(browse):
     delivered(number=2, attempts=1, available_at=timezone.now() + HOUR)
     in_outbox(number=3, is_paused=True)
     assert "also waiting: 2 retrying, 3 paused" in run("outbox_stats")
-    assert "<div>2 retrying</div>" in browse("view").get(f"{LIST}dashboard/").text
+    mail = browse("view").get(f"{LIST}dashboard/").context["queues"][1].step
+    assert (mail.number("retrying"), [each.number for each in mail.held]) == (2, [3])
 
 
 def test_all_durable_tasks_add_up_and_no_call_is_in_a_total_twice(browse, monkeypatch):
@@ -199,7 +200,9 @@ def test_all_durable_tasks_add_up_and_no_call_is_in_a_total_twice(browse, monkey
     stats = replace(stats, flow=(*stats.flow, with_one_plain_call))
     monkeypatch.setattr(admin_steps, "collect_status", lambda **options: stats)
     page = client.get(f"{LIST}dashboard/").context
-    [due] = [each.figures["due"] for each in page["steps"] if each.runs_tasks]
+    assert [(it.step.name, it.step.number("due")) for it in page["queues"][1:]] == [("mail", 6)]
+    steps = client.get(f"{LIST}consumers/").context["steps"]
+    [due] = [each.figures["due"] for each in steps if each.runs_tasks]
     assert (due.number, page["totals"][0].number) == (5, 6)
     assert stats_text(stats).partition("celery-tasks (database)")[2].split()[0] == "5"
     page = client.get(due.url).context
@@ -227,14 +230,14 @@ def test_a_list_says_how_far_it_has_looked_without_another_query(browse, monkeyp
 
 
 @pytest.mark.parametrize("problem", [{"queue": "unread"}, {"queue": "mail"}, {"status": "dead"}])
-def test_a_shared_problem_marks_each_of_its_tasks(browse, problem):
+def test_a_shared_problem_lists_its_tasks_but_they_inherit_no_badge_from_a_queue(browse, problem):
     worker("celery@one", "mail")
     delivered("shop.fine", status="done")
     for task in ("shop.a", "shop.b"):
         delivered(task, available_at=timezone.now() - HOUR, **problem)
     steps = browse("view").get(f"{LIST}consumers/?state=problems").context["steps"]
     levels = {each.name: each.level for each in steps if each.kind == "task"}
-    assert levels == {"shop.a": "error", "shop.b": "error"}
+    assert levels == dict.fromkeys(["shop.a", "shop.b"], None if "queue" in problem else "error")
     if queue := problem.get("queue"):
         first = browse("view").get(f"{LIST}dashboard/").context["problems"][0]
         assert first.links == [("View the queue", f"{LIST}consumers/?queue={queue}")]

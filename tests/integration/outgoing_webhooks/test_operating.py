@@ -96,10 +96,10 @@ def test_the_links_in_the_row_of_the_flow_have_targets(endpoint, receiver, clien
     page = client.get(reverse("admin:django_outbox_outboxmessage_dashboard")).text
     row = page.partition('data-step="outgoing webhooks"')[2].partition("</tr>")[0]
 
-    links = dict(re.findall(r'data-label="(Attached|Failed per minute)"><a href="(.*?)"', row))
+    links = dict(re.findall(r'data-label="(Workers|Failed per minute)"><a href="(.*?)"', row))
 
     assert links == {
-        "Attached": reverse("admin:django_outbox_consumerprocess_changelist"),
+        "Workers": reverse("admin:django_outbox_consumerprocess_changelist"),
         "Failed per minute": reverse("admin:django_outbox_webhooks_attempt_changelist"),
     }
 

@@ -103,10 +103,15 @@ def queue_of(app: Any, job: Job) -> str:
     return route_of(app, job).queue
 
 
-def queue_names(consumer: str = "") -> list[str]:
-    """Return the Celery queues that get the wake-ups of a consumer, or of the relay, if they are known."""
+def queue_names(consumer: str = "", task_queue: str = "") -> list[str]:
+    """Return the Celery queues that get the wake-ups of a consumer, or of the relay, if they are known.
+
+    With ``task_queue``, only the wake-ups for that queue of Django tasks count.
+    """
     try:
         jobs = jobs_of(consumer) if consumer else [Job(Work.RELAY)]
+        if task_queue:
+            jobs = [Job(Work.CONSUMER, name=consumer, queue=task_queue)]
         return sorted({queue_of(project_app(), job) for job in jobs} - {""})
     except Exception:  # The app cannot be imported.
         return []

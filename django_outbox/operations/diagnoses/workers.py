@@ -1,0 +1,130 @@
+"""Find the cause that several diagnoses share: workers that are missing, or that do not keep up.
+
+Each queue and consumer keeps its own diagnosis for alerts. People see only its ``cause``.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from django_outbox.consumers.registry import is_registered
+from django_outbox.messages.routing import TASK_CONSUMERS
+from django_outbox.operations.diagnoses import celery
+from django_outbox.operations.diagnoses.absence import fate
+from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level
+from django_outbox.operations.diagnoses.merging import LATE_SCHEDULES
+from django_outbox.operations.monitoring.flow import QUEUE
+from django_outbox.operations.monitoring.queue_table import stored_queues
+from django_outbox.operations.monitoring.stats import Stats
+
+#: The problems that belong to a queue's workers, and not to the tasks and consumers in the queue.
+OF_WORKERS: Final = ("no_consumer", "consumer_behind")
+#: The other work that stops with the workers, if those are woken through Celery.
+_ALSO_BY_CELERY: Final = ("no_relay", "no_webhook_sender", *LATE_SCHEDULES)
+
+
+def with_causes(diagnoses: list[Diagnosis], stats: Stats) -> list[Diagnosis]:
+    """Return the same diagnoses, with their ``queues`` and their ``cause``."""
+    if any(each.code in OF_WORKERS for each in diagnoses):
+        diagnoses = _with_queues(diagnoses, stats)
+    causes = {**_of_slow_queues(diagnoses), **_of_missing_workers(diagnoses, stats)}
+    return [replace(it, cause=causes[id(it)]) if id(it) in causes else it for it in diagnoses]
+
+
+def affected_by(symptom: Diagnosis) -> str:
+    """Return the name of what a diagnosis with a ``cause`` is about, such as "queue 'mail'"."""
+    others = {
+        "no_relay": _("the relay"),
+        "no_webhook_sender": _("outgoing webhooks"),
+        **dict.fromkeys(LATE_SCHEDULES, _("schedule '%s'") % symptom.subject),
+    }
+    if symptom.code in others:
+        return others[symptom.code]
+    if symptom.consumer in TASK_CONSUMERS:
+        return ", ".join(_("queue '%s'") % each for each in symptom.queues) or _("tasks")
+    return (_("consumer '%s'") if symptom.consumer else _("queue '%s'")) % symptom.subject
+
+
+def _with_queues(diagnoses: list[Diagnosis], stats: Stats) -> list[Diagnosis]:
+    """Add the Celery queues whose workers are missing or slow."""
+    found = defaultdict[tuple[str, str], set[str]](set)
+    for queue in stored_queues(stats) if celery.wakes_workers() else ():
+        code = "consumer_behind" if queue.workers else "no_consumer"
+        for part in queue.parts:
+            if part["due"].count.number or not queue.workers:
+                found[code, part.consumer].add(queue.name)
+    for row in stats.flow:
+        for code in OF_WORKERS if (row.kind, row.transport) == (QUEUE, "celery") else ():
+            found[code, row.name].add(row.name)
+    return [
+        replace(each, queues=each.queues or tuple(sorted(found[each.code, each.subject])))
+        for each in diagnoses
+    ]
+
+
+def _of_slow_queues(diagnoses: Sequence[Diagnosis]) -> dict[int, Diagnosis]:
+    """Map the calls, the events and the broker's backlog of one slow queue to one diagnosis."""
+    slow = [each for each in diagnoses if each.code == "consumer_behind" and each.queues]
+    # A single consumer may be slow for its own reasons, but calls wait only for the workers.
+    of_calls = {each.queues: each for each in slow if each.task}
+    return {id(it): of_calls[it.queues] for it in slow if it.queues in of_calls and not it.task}
+
+
+def _of_missing_workers(diagnoses: Sequence[Diagnosis], stats: Stats) -> dict[int, Diagnosis]:
+    codes = ("no_consumer", *(_ALSO_BY_CELERY if celery.wakes_workers() else ()))
+    found = [each for each in diagnoses if each.code in codes and _needs_only_a_worker(each, stats)]
+    states = {each.state for each in stats.consumers}
+    is_read = any(row.kind == QUEUE and row.attached for row in stats.flow)
+    if has_workers := "running" in states or is_read:
+        found = [each for each in found if each.queues]
+    if len(found) < 2:
+        return {}
+    queues = sorted({name for each in found for name in each.queues})
+    summary, advice = _("No worker is running."), _advice(found, queues, stats)
+    if has_workers:
+        summary = ngettext(
+            "No Celery worker reads the queue %s.",
+            "No Celery worker reads the queues %s.",
+            len(queues),
+        ) % ", ".join(f"'{each}'" for each in queues)
+    elif "disconnected" in states:
+        summary = _("No worker is connected.")
+        advice = _("Check the broker and the workers' logs. No messages are lost.")
+    last = next((each for each in stats.consumers if each.state != "running"), None)
+    cause = Diagnosis(
+        "no_consumer",
+        min((each.level for each in found), key=list(Level).index),
+        "",
+        summary,
+        advice,
+        Button(_("View the waiting messages"), view="consumers", query={"state": "due"}),
+        fate(last) if last and not has_workers else "",
+    )
+    if "disconnected" in states and not has_workers:
+        brokers = (it for it in diagnoses if it.code in ("broker_down", "broker_unreachable"))
+        cause = next(brokers, cause)
+    return dict.fromkeys(map(id, found), cause)
+
+
+def _needs_only_a_worker(diagnosis: Diagnosis, stats: Stats) -> bool:
+    """Return False for a renamed or removed consumer, whose own advice must stay visible."""
+    name = diagnosis.consumer
+    is_renamed = any(name in (each.old, each.new) for each in stats.renames)
+    return name in ("", *TASK_CONSUMERS) or (is_registered(name) and not is_renamed)
+
+
+def _advice(found: Sequence[Diagnosis], queues: Sequence[str], stats: Stats) -> str:
+    sentences = []
+    if celery.wakes_workers():
+        sentences.append(celery.advice_for_unread_queues(stats, queues))
+        found = [each for each in found if each.code == "no_consumer" and not each.queues]
+    sentences += dict.fromkeys(each.advice for each in found if each.consumer)
+    if any(not each.consumer for each in found):
+        sentences.append(_("Start manage.py outbox_consume, or the workers that read the queues."))
+    return " ".join(dict.fromkeys(sentences))

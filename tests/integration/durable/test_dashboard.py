@@ -1,0 +1,116 @@
+"""The dashboard and ``outbox_stats`` show each cause once, and all that waits in each queue."""
+
+import json
+from dataclasses import replace
+
+import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+
+from django_outbox.models import BEAT_RELAY, ConsumerProcess, Delivery, RelayProcess
+from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.diagnoses.merging import across_outboxes, by_cause
+from django_outbox.operations.monitoring.figures import Count
+from django_outbox.operations.monitoring.flow import FlowRow
+from django_outbox.operations.monitoring.status import collect_status
+from tests.integration.admin.conftest import LIST, browse
+from tests.support.status import ago, deliver, process
+from tests.support.stopped_workers import QUEUES, TASKS, store_backlog
+from tests.support.stored_calls import in_outbox, run, worker
+
+__all__ = ["browse"]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("durable")]
+DASHBOARD = f"{LIST}dashboard/"
+
+
+@pytest.fixture
+def backlog(durable):
+    """Two calls in each queue, and three events in ``billing``."""
+    durable.shop.task(queue="billing")(lambda message: None)
+    deliver("ledger", 3, available_at=ago(3))
+    for queue in QUEUES:
+        in_outbox(f"shop.{queue}", 2, queue, available_at=ago(2))
+
+
+def diagnoses():
+    return diagnose(collect_status(with_brokers=False))
+
+
+def causes():
+    return [each.first.summary for each in by_cause(diagnoses())]
+
+
+def test_no_worker_is_one_problem_in_the_text_but_not_in_json(backlog):
+    text = " ".join(run("outbox_stats").split())
+    assert causes() == ["No worker is running."]
+    assert (text.count("[no_consumer]"), text.count("Start one"), "Also:" in text) == (1, 1, False)
+    assert all(f"queue '{each}'" in text for each in QUEUES)
+    found = json.loads(run("outbox_stats", "--json"))["problems"]
+    assert [each["code"] for each in found] == ["no_relay", *["no_consumer"] * 6]
+
+
+def test_unread_queues_are_one_problem_and_a_slow_one_is_another(backlog):
+    RelayProcess.objects.create(name=BEAT_RELAY, features="deliveries")
+    worker("celery@one", "billing")
+    process("host:9", celery_queue="billing")
+    unread, slow = causes()
+    assert unread == "No Celery worker reads the queues 'celery', 'mail', 'reports', 'search'."
+    assert "'billing' is falling behind" in slow
+
+
+def test_workers_without_a_connection_are_not_called_stopped(backlog):
+    worker("celery@one", *QUEUES)
+    ConsumerProcess.objects.update(is_connected=False)
+    assert causes() == ["No worker is connected."]
+
+
+def test_a_consumer_that_no_worker_would_run_is_a_problem_of_its_own(backlog):
+    deliver("removed", available_at=ago(3))
+    assert sum("does not declare" in each.first.advice for each in by_cause(diagnoses())) == 1
+
+
+def test_several_outboxes_without_workers_are_one_problem(backlog):
+    own = diagnoses()
+    in_outbox(queue="another", available_at=ago(2))
+    [problem] = across_outboxes(own, {"eu": diagnoses()})
+    assert problem.others[-1].summary == "In eu: No worker is running."
+
+
+def test_a_queue_counts_events_and_calls_and_leads_to_both(backlog, browse):
+    client = browse("view")
+    page = client.get(DASHBOARD).context
+    billing = page["queues"][1]
+    assert (billing.step.name, billing.step.number("due")) == ("billing", 5)
+    assert [text for text, _ in billing.contents] == ["2 calls", "3 events"]
+    assert not any(each.level for each in page["steps"])
+    steps = client.get(billing.step.figures["due"].url).context["steps"]
+    assert [each.name for each in steps] == ["ledger", "shop.billing"]
+    assert "billing: 0 running, 5 due" in run("outbox_stats")
+
+
+def test_without_celery_the_table_has_the_queues_of_brokers_and_django_tasks(
+    browse, settings, monkeypatch
+):
+    settings.OUTBOX = {key: it for key, it in settings.OUTBOX.items() if key != "CELERY"}
+    RelayProcess.objects.create(name="relay:1", features="deliveries")
+    deliver("django-tasks", 2, queue="images", available_at=ago(2))
+    Delivery.objects.update(topic="django-task.images.shop.resize")
+    unread = {"kind": "queue", "transport": "rabbitmq", "backlog": Count(7), "attached": 0}
+    stats = collect_status(with_brokers=False)
+    stats = replace(stats, flow=(*stats.flow, *(FlowRow(name=it, **unread) for it in "ab")))
+    monkeypatch.setattr("django_outbox.admin.steps.collect_status", lambda **options: stats)
+    page = browse("view").get(DASHBOARD).context
+    rows = [(it.step.name, it.step.number("due"), it.workers) for it in page["queues"]]
+    assert rows == [("Outbox", 0, 1), ("images", 2, 0), ("a", 7, 0), ("b", 7, 0)]
+    assert page["sentence"] == "No worker is running."
+
+
+def test_the_queries_do_not_grow_with_tasks_queues_or_rows(browse):
+    client, numbers = browse("view"), []
+    for tasks in (dict(list(TASKS.items())[:13]), TASKS):
+        store_backlog(tasks)
+        client.get(DASHBOARD)
+        with CaptureQueriesContext(connection) as queries:
+            client.get(DASHBOARD)
+        numbers.append(len(queries))
+    assert numbers[0] == numbers[1]
