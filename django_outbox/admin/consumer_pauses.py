@@ -17,6 +17,7 @@ from django_outbox.admin.pause_pages import PauseTermsForm, ResumeForm, create_p
 from django_outbox.admin.pause_scope import ScopedForm
 from django_outbox.admin.steps import KINDS
 from django_outbox.exceptions import PauseRefused
+from django_outbox.logs.names import shown_name
 from django_outbox.models import Pause, PauseKind
 from django_outbox.operations.messages.task_names import patterns_of_task, task_of
 from django_outbox.operations.monitoring.stats import PauseSeen
@@ -71,7 +72,7 @@ def selected_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> Http
     context = {
         "title": _("Pause") if name == "pause" else _("Resume"),
         "is_pause": name == "pause",
-        "selected": [(f"{kind}:{own}", KINDS[kind], own) for kind, own in selected],
+        "selected": [(f"{kind}:{own}", KINDS[kind], shown_name(own)) for kind, own in selected],
         "form": form,
         "back": back,
     }
@@ -97,7 +98,7 @@ def _pause_selected(
         except PauseRefused as error:
             admin.message_user(request, str(error), messages.ERROR)
     if done:
-        names = ", ".join(each.partition(":")[2] for each in done)
+        names = ", ".join(shown_name(each.partition(":")[2]) for each in done)
         admin.message_user(request, _("Paused: %s.") % names, messages.SUCCESS)
         form.repeat_elsewhere(
             request, lambda: [create_pause(request, *each, terms) for each in accepted]
@@ -126,8 +127,8 @@ def _resume_selected(
     resumed = set[tuple[str, str]]()
     resume()
     form.repeat_elsewhere(request, resume)
-    if done := [name for kind, name in selected if (kind, name) in resumed]:
+    if done := [shown_name(name) for kind, name in selected if (kind, name) in resumed]:
         admin.message_user(request, _("Resumed: %s.") % ", ".join(done), messages.SUCCESS)
-    if others := [name for kind, name in selected if (kind, name) not in resumed]:
+    if others := [shown_name(name) for kind, name in selected if (kind, name) not in resumed]:
         text = _("These have no pause of their own, so nothing was changed for them: %s.")
         admin.message_user(request, text % ", ".join(others), messages.WARNING)

@@ -15,6 +15,7 @@ from django.utils.translation import gettext_lazy as _
 from django_outbox.admin.base import ReadOnlyAdmin, Row
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
+from django_outbox.logs.names import shown_name
 from django_outbox.messages import event_identity
 from django_outbox.models import (
     AggregateCursor,
@@ -89,7 +90,7 @@ class ConsumerProcessAdmin(ReadOnlyAdmin[ConsumerProcess]):
         """Return the names of the process's queues and consumers."""
         from django_outbox.operations.monitoring.flow import process_seen
 
-        return ", ".join(process_seen(row).consumes)
+        return ", ".join(map(shown_name, process_seen(row).consumes))
 
     @admin.display(description=_("last errors"), empty_value="-")
     def last_errors(self, row: ConsumerProcess) -> str:

@@ -18,6 +18,7 @@ from django_outbox.admin.pause_scope import ScopedForm
 from django_outbox.admin.pauses import PauseAdmin
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.exceptions import PauseRefused
+from django_outbox.logs.names import shown_name
 from django_outbox.models import Pause, PauseKind
 from django_outbox.operations.audit import Actor
 from django_outbox.operations.messages.task_names import task_of
@@ -103,7 +104,9 @@ def pause_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
         except PauseRefused as error:
             form.add_error("name", forms.ValidationError(str(error), code=error.code))
         else:
-            site.message_user(request, _("'%s' is paused.") % stored.name, messages.SUCCESS)
+            site.message_user(
+                request, _("'%s' is paused.") % shown_name(stored.name), messages.SUCCESS
+            )
             form.repeat_elsewhere(request, create)
             for warning in pause_warnings(stored):
                 site.message_user(request, warning, messages.WARNING)
@@ -123,10 +126,17 @@ def resume_page(site: PauseAdmin, request: HttpRequest, pk: int) -> HttpResponse
     if form.is_valid():
         end = partial(end_pause, request, stored, form.cleaned_data["reason"])
         end()
-        site.message_user(request, _("'%s' is resumed.") % stored.name, messages.SUCCESS)
+        site.message_user(
+            request, _("'%s' is resumed.") % shown_name(stored.name), messages.SUCCESS
+        )
         form.repeat_elsewhere(request, end)
         return HttpResponseRedirect(site.list_address())
-    context = {"title": _("Resume"), "subtitle": stored.name, "form": form, "pause": stored}
+    context = {
+        "title": _("Resume"),
+        "subtitle": shown_name(stored.name),
+        "form": form,
+        "pause": stored,
+    }
     return site.respond(request, "form.html", context)
 
 

@@ -23,6 +23,7 @@ from django_outbox.consumers.failures import failures_of, traceback_in
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.exceptions import MalformedMessage
+from django_outbox.logs.names import shown_name
 from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredFailure
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.dead_letters.actions import read
@@ -153,7 +154,7 @@ def name_of(receiver: Receiver) -> str:
     """Return the display name of a publisher, consumer or webhook endpoint."""
     if receiver.kind == "webhook":
         return _("endpoint %(id)s") % {"id": receiver.destination}
-    return receiver.name or _("(no consumer)")
+    return shown_name(receiver.name) or _("(no consumer)")
 
 
 def _shown(

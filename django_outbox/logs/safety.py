@@ -12,6 +12,7 @@ from typing import Final
 
 from django_outbox.logs import Traceback, package_loggers
 from django_outbox.logs.error_details import error_traceback, shows_details
+from django_outbox.logs.names import shown_name
 from django_outbox.logs.text import printable
 
 #: The attributes of every record. The others come from ``extra``.
@@ -52,7 +53,10 @@ def _escape_record(record: logging.LogRecord) -> bool:
     if not record.args:
         record.msg = _escaped(record.msg)
     elif isinstance(record.args, tuple):
-        record.args = tuple(map(_escaped, record.args))
+        # The record's attributes keep the stored name, for programs.
+        names = getattr(record, "consumer", None), getattr(record, "queue", None)
+        args = (shown_name(it) if isinstance(it, str) and it in names else it for it in record.args)
+        record.args = tuple(map(_escaped, args))
     else:
         record.args = {name: _escaped(value) for name, value in record.args.items()}
     for name in vars(record).keys() - _STANDARD:

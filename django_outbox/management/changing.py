@@ -16,6 +16,7 @@ from django.db.models import Count, Q
 from django_outbox.conf import outbox_settings, task_backends
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries, uses_deliveries
+from django_outbox.logs.names import shown_name
 from django_outbox.management.arguments import (
     LEFT_ALONE,
     ActionCommand,
@@ -25,7 +26,7 @@ from django_outbox.management.arguments import (
     not_empty,
 )
 from django_outbox.management.dead_deliveries import order_warning, requeue_warnings
-from django_outbox.messages.routing import fitting_topic
+from django_outbox.messages.routing import DURABLE_CONSUMER, fitting_topic
 from django_outbox.models import Delivery, Destination, Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
@@ -76,7 +77,7 @@ class ChangingCommand(ActionCommand):
             type=not_empty,
             metavar="NAME",
             help="Change this consumer's deliveries on the database transport, instead of outbox"
-            " messages. For Django tasks, the name is django-tasks, and for durable tasks celery-tasks."
+            " messages. For tasks, use --consumer django-tasks or --consumer celery-tasks."
             " To include a task's calls that are still in the outbox, use --task without this option."
             " For a publisher of a route with several, it is publisher:ALIAS.",
         )
@@ -116,7 +117,9 @@ class ChangingCommand(ActionCommand):
         if selection.tasks and not selection.topics:
             which = f"of {', '.join(selection.tasks)} ({replace(selection, tasks=()).describe()})"
         elif options["consumer"]:
-            which = f"of {options['consumer'].strip().removeprefix('consumer:')} {which}"
+            which = (
+                f"of {shown_name(options['consumer'].strip().removeprefix('consumer:'))} {which}"
+            )
         if options["consumer"]:
             logged += f", only for {option_value(destinations[0].kind, destinations[0].name)}"
         if self.action is not DISCARD:
@@ -261,14 +264,17 @@ class ChangingCommand(ActionCommand):
         )
         if numbers := list(by_name.order_by("-number", "destination__name")):
             listed = [
-                f"{option_value(kind, name)} ({number:,})"
+                f"{shown_name(option_value(kind, name))} ({number:,})"
                 for kind, name, number in numbers[:_NAMED]
             ]
+            has_calls = any(name == DURABLE_CONSUMER for _kind, name, _number in numbers)
             if len(numbers) > _NAMED:
                 listed.append(f"and {len(numbers) - _NAMED:,} more")
             self.stderr.write(
                 f"Deliveries to these consumers also match: {', '.join(listed)}. To"
                 f" {self.action.name} them, add --consumer NAME."
+                + f" For durable tasks, add --consumer {DURABLE_CONSUMER}."
+                * has_calls
             )
         # Dead letters, which include those of publishers, cannot be selected by these filters.
         of_message = selection.aggregate_type or selection.correlation_id

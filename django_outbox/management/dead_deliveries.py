@@ -9,6 +9,7 @@ from django.db.models import QuerySet
 
 from django_outbox.deliveries.lifecycle import count_passed
 from django_outbox.logs import message_count_text
+from django_outbox.logs.names import shown_name, with_kind
 from django_outbox.logs.times import shown
 from django_outbox.models import Delivery, DeliveryStatus
 from django_outbox.operations.audit import entries
@@ -28,7 +29,7 @@ def table(groups: Sequence[FaultGroup], *, is_complete: bool) -> Iterator[str]:
     for each in groups if is_complete else summarised(groups):
         error = f"{each.other_errors:,} other errors" if each.other_errors else each.fault
         since = f"  since {shown(each.since)}" if each.since else ""
-        yield f"{each.number:>10,}  {each.kind} {each.name}  {error}{since}"
+        yield f"{each.number:>10,}  {with_kind(each.kind, each.name)}  {error}{since}"
 
 
 def aggregates_of(ids: Collection[UUID]) -> dict[UUID, str]:
@@ -41,7 +42,7 @@ def aggregates_of(ids: Collection[UUID]) -> dict[UUID, str]:
 def history(message_id: UUID) -> Iterator[str]:
     """Yield a line for each requeue or discard that has included the message."""
     for change, entry in changes_of([message_id], entries()):
-        place = f" for {change.place}" if change.place else ""
+        place = f" for {shown_name(change.place)}" if change.place else ""
         reason = f": {entry.reason}" if entry.reason else ""
         yield f"  {change.change:<9} {shown(change.changed_at)}, by {entry.actor}{place}{reason}"
 

@@ -22,6 +22,7 @@ from django_outbox.deliveries.destinations import (
     uses_deliveries,
 )
 from django_outbox.exceptions import OutboxError
+from django_outbox.logs.names import with_kind
 from django_outbox.models import (
     Delivery,
     DeliveryQuerySet,
@@ -181,14 +182,14 @@ def check_removal(stored: Stored, *, with_deliveries: bool) -> None:
     destination = stored.destination
     if stored.is_in_use:
         raise RemovalRefused(
-            f"The {destination.kind} {destination.name!r} is still in use, so it would be stored again."
+            f"The {with_kind(destination.kind, destination.name, quoted=True)} is still in use, so it would be stored again."
             " Remove it from the code or from OUTBOX['ROUTES'], and deploy that first."
         )
     if not with_deliveries:
         waiting, dead = stored.deliveries.open().count(), stored.deliveries.dead().count()
         if waiting or dead:
             raise RemovalRefused(
-                f"The {destination.kind} {destination.name!r} has {waiting:,} open and {dead:,} dead"
+                f"The {with_kind(destination.kind, destination.name, quoted=True)} has {waiting:,} open and {dead:,} dead"
                 " deliveries. Let a worker handle them first, or delete them too (--delete-deliveries)."
             )
 

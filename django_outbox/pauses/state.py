@@ -18,6 +18,7 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.errors import ReadOnlyServer, is_unmigrated
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.parking import is_parked
+from django_outbox.logs.names import with_kind
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import NO_TOPIC, TopicSelection, pattern_regex
 from django_outbox.models import Pause, PauseKind
@@ -61,7 +62,7 @@ class Paused:
         """
         return [
             *(f"topic {pattern}" for pattern, _ in self.topics.rules),
-            *(f"consumer {name}" for name in sorted(self.consumers)),
+            *(with_kind("consumer", name) for name in sorted(self.consumers)),
             *(f"queue {name}" for name in sorted(self.queues)),
         ]
 

@@ -20,6 +20,7 @@ from django.utils.translation import gettext as _
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import current_outbox, outbox_alias
 from django_outbox.databases.outboxes import has_tables_of, listed_aliases
+from django_outbox.logs.names import shown_name
 from django_outbox.logs.times import as_element, in_words
 
 if TYPE_CHECKING:
@@ -38,6 +39,12 @@ register.filter("outbox_duration", in_words)
 def outbox_number(number: float) -> str:
     """Round a number and add thousands separators, even if ``USE_THOUSAND_SEPARATOR`` is off."""
     return formats.number_format(round(number), force_grouping=True)
+
+
+@register.filter
+def outbox_name(names: str | list[str]) -> str:
+    """Return the name of a consumer, or a list of such names, for people to read."""
+    return ", ".join(map(shown_name, [names] if isinstance(names, str) else names))
 
 
 @register.filter

@@ -48,6 +48,7 @@ from django_outbox.consumers.policy import (
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.exceptions import MalformedMessage, PostponeMessage
 from django_outbox.history.recorder import count_attempt, count_running_time
+from django_outbox.logs.names import with_kind
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.routing import overlap
@@ -565,9 +566,9 @@ class Handlers:
 def log_dead_letter(message_id: str, queue: str, reason: str) -> None:
     """Log that a message has been dead-lettered."""
     logger.error(
-        "Message %r from the queue %r is dead-lettered: %s",
+        "Message %r from the %s is dead-lettered: %s",
         message_id,
-        queue,
+        with_kind("queue", queue, quoted=True),
         reason,
         extra={
             "event": "delivery_set_aside",

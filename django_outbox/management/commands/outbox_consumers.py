@@ -10,6 +10,7 @@ from django.core.management.base import CommandError
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import store_consumers, unstored_patterns
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.logs.names import shown_name
 from django_outbox.management.arguments import (
     ProgressLine,
     add_database_argument,
@@ -186,7 +187,7 @@ class Command(OutboxCommand):
             self.stdout.write("No consumer is stored.")
         for name, missing in unstored_patterns(alias).items():
             self.stdout.write(
-                f"Not stored yet: {' '.join(missing)} of {name!r}. Run migrate, or this command"
+                f"Not stored yet: {' '.join(missing)} of {shown_name(name)!r}. Run migrate, or this command"
                 " with --store."
             )
         for line in rename_warnings(alias):
@@ -207,7 +208,7 @@ class Command(OutboxCommand):
                 ) as entry:
                     remove_patterns(stored, patterns)
                     entry.count = len(patterns)
-            self.stdout.write(f"{verb} {' '.join(patterns)} from {name}.")
+            self.stdout.write(f"{verb} {' '.join(patterns)} from {shown_name(name)}.")
             return
         check_removal(stored, with_deliveries=with_deliveries)
         kept = 0 if with_deliveries else stored.standing_discards().count()
@@ -222,11 +223,11 @@ class Command(OutboxCommand):
                 entry.count = number
         if kept:
             self.stdout.write(
-                f"{verb} the patterns of {name} and its deliveries that are not needed ({number:,}). {kept_text(kept)}"
+                f"{verb} the patterns of {shown_name(name)} and its deliveries that are not needed ({number:,}). {kept_text(kept)}"
                 " To lift the discards now, add --delete-deliveries."
             )
         else:
-            self.stdout.write(f"{verb} {name} and its deliveries ({number:,}).")
+            self.stdout.write(f"{verb} {shown_name(name)} and its deliveries ({number:,}).")
         for pause in active_pauses():
             if pause.name == stored.destination.name and (problem := why_ignored(pause)):
                 self.stdout.write(f"Warning: {problem}")

@@ -21,6 +21,7 @@ from django_outbox.conf import has_durable_setting
 from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.logs import message_count_text
+from django_outbox.logs.names import shown_name
 from django_outbox.logs.times import in_words, shown
 from django_outbox.management import dead_deliveries
 from django_outbox.management.arguments import (
@@ -212,7 +213,9 @@ class Command(OutboxCommand):
         if self._has_written and options["dry_run"]:
             self.stdout.write(f"Selected: {selection.describe()}.")
         if not self._has_written:
-            self.stdout.write(f"No dead letters in {', '.join(queues)} ({selection.describe()}).")
+            self.stdout.write(
+                f"No dead letters in {', '.join(map(shown_name, queues))} ({selection.describe()})."
+            )
             for line in _why_none(selection, has_deliveries=bool(of_deliveries)):
                 self.stdout.write(lines([line]))
 
@@ -313,7 +316,9 @@ class Command(OutboxCommand):
                 entry.count += done
                 entry.skipped += visit.refused.total() + visit.forgotten
                 if done:
-                    self._write(f"{_DONE[decision]} {message_count_text(done)} from {queue}.")
+                    self._write(
+                        f"{_DONE[decision]} {message_count_text(done)} from {shown_name(queue)}."
+                    )
                 self._explain_unsent(queue, visit, "Removed", "Skipped")
                 return shortfall(queue, visit)
             is_shown = bool(selection.message_ids) and decision is None
@@ -335,7 +340,7 @@ class Command(OutboxCommand):
                 visit = replace(found.visit, forgotten=0) if include else found.visit
                 changed = found.matching - visit.forgotten - visit.handled
                 number = "at least " * found.is_cut + message_count_text(changed)
-                self._write(f"Would {decision.name.lower()} {number} from {queue}.")
+                self._write(f"Would {decision.name.lower()} {number} from {shown_name(queue)}.")
                 self._explain_unsent(queue, visit, "Would remove", "Would skip")
             self._write(lines(_list(found, sys.maxsize if verbosity > 1 else _NAMED, aggregates)))
             if decision is None and found.visit.handled:
@@ -344,7 +349,7 @@ class Command(OutboxCommand):
                 )
         if found.is_cut and (decision is not None or not found.letters):
             self._write(
-                f"Only the first {found.visit.seen:,} of {found.visit.total:,} dead letters in {queue}"
+                f"Only the first {found.visit.seen:,} of {found.visit.total:,} dead letters in {shown_name(queue)}"
                 " were inspected. A requeue or a discard reads all of them, and may find more."
             )
         return shortfall(queue, found.visit)
@@ -352,10 +357,12 @@ class Command(OutboxCommand):
     def _explain_unsent(self, queue: str, visit: Visit, removed: str, skipped: str) -> None:
         if visit.handled:
             number = message_count_text(visit.handled)
-            self._write(f"{removed} {number} from {queue} that all consumers have handled since.")
+            self._write(
+                f"{removed} {number} from {shown_name(queue)} that all consumers have handled since."
+            )
         if visit.forgotten:
             self._write(
-                f"{skipped} {message_count_text(visit.forgotten)} in {queue}."
+                f"{skipped} {message_count_text(visit.forgotten)} in {shown_name(queue)}."
                 f" {forgotten_text(visit.forgotten)} To accept that, add --include-forgotten."
             )
 
@@ -478,7 +485,7 @@ def _page(queue: str, letter: DeadLetter, facts: Sequence[str]) -> Iterator[str]
     yield f"{letter.id}  {letter.topic}"
     yield f"  in        {queue}"
     yield f"  died      {_age(letter.given_up_at)}" + (
-        f", by {letter.queue}" if letter.queue else ""
+        f", by {shown_name(letter.queue)}" if letter.queue else ""
     )
     yield f"  because   {letter.reason}"
     yield from facts

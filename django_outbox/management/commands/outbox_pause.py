@@ -8,6 +8,7 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_outbox.databases import outbox_alias
+from django_outbox.logs.names import with_kind
 from django_outbox.logs.times import duration, moment_or_age, with_zone
 from django_outbox.management.pausing import PauseCommand
 from django_outbox.models import PauseKind
@@ -69,6 +70,6 @@ class Command(PauseCommand):
             raise CommandError("Say why, with --reason. Other operators will see it.")
         stored = pause(**target, by=by, reason=options["reason"], until=until)
         end = with_zone(stored.ends_at) if stored.ends_at else "it is resumed"
-        self.stdout.write(f"Paused the {stored} until {end}.")
+        self.stdout.write(f"Paused the {with_kind(stored.kind, stored.name)} until {end}.")
         for warning in pause_warnings(stored):
             self.stderr.write(f"Warning: {warning}")

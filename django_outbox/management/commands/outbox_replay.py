@@ -13,6 +13,7 @@ from django_outbox.conf import has_durable_setting
 from django_outbox.consumers.registry import is_registered
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.base import chunks
+from django_outbox.logs.names import shown_name
 from django_outbox.management.arguments import (
     ActionCommand,
     MessageGroup,
@@ -138,7 +139,7 @@ class Command(ActionCommand):
     def describe(self, selection: Selection, options: dict[str, Any]) -> str:
         which = super().describe(selection, options)
         if name := options["new_consumer"]:
-            which += f", only to {name}" + ", forced" * options["force"]
+            which += f", only to {shown_name(name)}" + ", forced" * options["force"]
         return f"{which}, including forgotten ones" if options["include_forgotten"] else which
 
     def takes(self, selection: Selection, options: dict[str, Any]) -> Q:
@@ -215,7 +216,9 @@ class Command(ActionCommand):
 
     def _say_not_taken(self, number: int, name: str) -> None:
         if number:
-            self.stderr.write(f"Skipped {number:,} with topics that {name!r} does not handle.")
+            self.stderr.write(
+                f"Skipped {number:,} with topics that {shown_name(name)!r} does not handle."
+            )
 
 
 def _included(options: dict[str, Any]) -> Include:

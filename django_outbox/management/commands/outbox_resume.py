@@ -6,6 +6,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
+from django_outbox.logs.names import with_kind
 from django_outbox.management.pausing import PauseCommand
 from django_outbox.operations.audit import Actor
 from django_outbox.operations.pauses import resume
@@ -25,9 +26,9 @@ class Command(PauseCommand):
             raise CommandError("Say what to resume, with --topic, --consumer, --queue or --task.")
         [(kind, name)] = target.items()
         if resume(**target, by=by, reason=options["reason"] or ""):
-            self.stdout.write(f"Resumed the {kind} {name}.")
+            self.stdout.write(f"Resumed the {with_kind(kind, name)}.")
         else:
-            self.stdout.write(f"The {kind} {name} was not paused.")
+            self.stdout.write(f"The {with_kind(kind, name)} was not paused.")
 
     def finish(self) -> None:
         """List the remaining pauses, because they may still block the same messages."""

@@ -20,6 +20,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias, serving
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.libraries.commands import Tuning
+from django_outbox.logs.names import shown_name, with_kind
 from django_outbox.logs.text import printable
 from django_outbox.logs.times import duration, in_words, with_zone
 from django_outbox.management.arguments import database_errors_in_words
@@ -256,7 +257,7 @@ def _flow(stats: Stats) -> Iterator[str]:
         )
     for row in stats.flow:
         where = f"on the queue {row.queue}" if row.queue else row.transport
-        yield from _wrapped(f"{row.kind} {row.name} ({where}) {row.paused}", 2)
+        yield from _wrapped(f"{with_kind(row.kind, row.name)} ({where}) {row.paused}", 2)
         yield _COLUMNS.format(*_figures(_with_all_calls(row, stats)))
     if any(row.failed_per_minute for row in stats.flow):
         yield "  failed/min is the recent rate of failed attempts, including retried ones."
@@ -324,5 +325,5 @@ def _consumers(stats: Stats) -> Iterator[str]:
         yield f"Consumer processes: {len(alive) or 'none'} running"
     for each in alive:
         name = f"{each.celery_name} ({each.name})" if each.celery_name else each.name
-        yield from _wrapped(f"{name}, {each.state}: {', '.join(each.consumes)}", 2)
+        yield from _wrapped(f"{name}, {each.state}: {', '.join(map(shown_name, each.consumes))}", 2)
         yield f"    {each.handled:,} handled, {each.failed:,} failed since {with_zone(each.started_at)}"

@@ -144,6 +144,10 @@ def cause_if_busy(stats: Stats, consumer: str = "", queue: str = "") -> str:
     name = max(running, key=running.__getitem__, default="")
     if running.get(name, 0) >= _BRIEFLY:
         cause = _("All Celery workers are busy, and '%(name)s' has been running for %(time)s.")
+        if name == DURABLE_CONSUMER:
+            cause = _(
+                "All Celery workers are busy, and a durable task has been running for %(time)s."
+            )
         return cause % {"name": name, "time": in_words(timedelta(seconds=running[name]))}
     if min(each.busy_for for each in readers) >= _BRIEFLY:
         return _("All Celery workers are busy.")

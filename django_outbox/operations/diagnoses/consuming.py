@@ -14,6 +14,7 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import is_registered
 from django_outbox.deliveries.lifecycle import State
+from django_outbox.logs.names import shown_name
 from django_outbox.logs.times import in_words, with_zone
 from django_outbox.messages.routing import matches
 from django_outbox.operations.advice import advice_for
@@ -84,7 +85,7 @@ def subscription_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 " the service that publishes them: manage.py outbox_replay --new-consumer NAME"
                 " --queue %s --since TIME."
             )
-        summary %= {"name": row.name, "topics": ", ".join(row.unsubscribed)}
+        summary %= {"name": shown_name(row.name), "topics": ", ".join(row.unsubscribed)}
         yield Diagnosis("subscription_missing", Level.ERROR, row.name, summary, advice % row.name)
 
 
@@ -468,7 +469,7 @@ def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             "'%(name)s' has %(number)s dead letters.",
             count.number,
         )
-        words = {"name": tallies.name if tallies else name, "number": count}
+        words = {"name": shown_name(tallies.name if tallies else name), "number": count}
         tasks = tasks_of(stats.tallies, name) if tallies and tallies.runs_tasks else []
         worst = tallies
         if tasks := [it for it in tasks if it["dead"].count.number and not _expires(it)]:

@@ -8,7 +8,9 @@ from typing import Final
 
 from django.utils.translation import gettext as _
 
+from django_outbox.logs.names import shown_name
 from django_outbox.logs.times import in_words, with_zone
+from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import PauseKind
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.operations.monitoring.flow import QUEUE
@@ -31,6 +33,8 @@ def paused(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         if each.ends_at is not None:
             advice = _("Its messages wait until %s. None are lost.") % with_zone(each.ends_at)
         summary = summaries.get(each.kind, summaries[PauseKind.TOPIC]) % words
+        if (each.kind, each.name) == (PauseKind.CONSUMER, DURABLE_CONSUMER):
+            summary = _("All durable tasks have been paused for %(time)s.") % words
         yield Diagnosis("paused", Level.INFO, each.name, summary, advice, _button(), each.note)
 
 
@@ -38,7 +42,7 @@ def pause_ignored(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report the running processes that do not obey a pause."""
     for seen in stats.pauses:
         if seen.problem:
-            summary = _("'%s' does not obey its pause.") % seen.name
+            summary = _("'%s' does not obey its pause.") % shown_name(seen.name)
             yield Diagnosis(
                 "pause_ignored", Level.WARNING, seen.name, summary, seen.problem, _button()
             )

@@ -11,6 +11,7 @@ from django.db import connections
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter, as_utc, read_clock
 from django_outbox.exceptions import PauseRefused
+from django_outbox.logs.names import with_kind
 from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import storable_text
 from django_outbox.logs.times import with_zone
@@ -78,10 +79,9 @@ def pause(
         stored = database.retrying(write)
         entry.count = 1
     logger.info(
-        "%s paused the %s %s%s.",
+        "%s paused the %s%s.",
         actor.name,
-        kind.value,
-        name,
+        with_kind(kind.value, name),
         f" until {with_zone(stored.ends_at)}" if stored.ends_at else "",
         extra={"event": "paused", "target": str(stored)},
     )
@@ -126,8 +126,9 @@ def resume(
     if not ended:
         return False
     logger.info(
-        "%s resumed the %s %s.",
-        *(actor.name, kind.value, name),
+        "%s resumed the %s.",
+        actor.name,
+        with_kind(kind.value, name),
         extra={"event": "resumed", "target": f"{kind.value} {name}"},
     )
     return True

@@ -17,6 +17,7 @@ from django_outbox.deliveries.destinations import (
     stored_consumers,
 )
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, PauseRefused
+from django_outbox.logs.names import shown_name
 from django_outbox.messages.routing import (
     Kind,
     Route,
@@ -78,7 +79,7 @@ def why_ignored(pause: Pause) -> str:
         if set(topics) <= set(pause.topics.split()):
             return ""
         reason = _("The consumer now runs inside the relay. Pause it again.")
-    return _("The pause of '%s' has no effect.") % pause.name + f" {reason}"
+    return _("The pause of '%s' has no effect.") % shown_name(pause.name) + f" {reason}"
 
 
 def queue_names() -> set[str]:

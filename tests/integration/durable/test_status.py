@@ -204,7 +204,7 @@ def test_all_durable_tasks_add_up_and_no_call_is_in_a_total_twice(browse, monkey
     steps = client.get(f"{LIST}consumers/").context["steps"]
     [due] = [each.figures["due"] for each in steps if each.runs_tasks]
     assert (due.number, page["totals"][0].number) == (5, 6)
-    assert stats_text(stats).partition("celery-tasks (database)")[2].split()[0] == "5"
+    assert stats_text(stats).partition("durable tasks (database)")[2].split()[0] == "5"
     page = client.get(due.url).context
     assert [line["event"] for line in page["lines"]] == own
     asked = client.post(f"{LIST}act/discard/", {"filters": page["message_filters"]})
