@@ -11,7 +11,6 @@ not show their variables.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -70,8 +69,9 @@ from django_outbox.encryption.subjects import fields as subject_fields
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.fields import Owned
 from django_outbox.encryption.subjects.ids import subject_column
+from django_outbox.libraries.loggers import lasting_logger
 
-logger = logging.getLogger("django_outbox.encryption")
+logger = lasting_logger("django_outbox.encryption")
 
 
 class OwnContext(str):

@@ -7,7 +7,6 @@ through its index. A lookup decrypts them, or is refused if there are too many.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection
 from typing import Any
 
@@ -22,8 +21,9 @@ from django_outbox.encryption.guards.queries import label_of, stored_text
 from django_outbox.encryption.masking import Undecryptable, searched_values
 from django_outbox.encryption.scanning.locations import all_rows
 from django_outbox.encryption.subjects import Erased
+from django_outbox.libraries.loggers import lasting_logger
 
-logger = logging.getLogger("django_outbox.encryption")
+logger = lasting_logger("django_outbox.encryption")
 
 #: The maximum number of values without a tag that one lookup decrypts.
 LIMIT = 1000

@@ -1,1 +1,4 @@
-"""Private names of other libraries, and what happens when a new version lacks one that this package uses."""
+"""Private names of other libraries, and what happens when a new version lacks one that this package uses.
+
+It also adapts the loggers and commands that the core and the encryption app share.
+"""

@@ -5,7 +5,6 @@ Most commands run the checks, so a module is imported only if its source does no
 
 from __future__ import annotations
 
-import logging
 import re
 import sys
 from collections.abc import Iterable, Iterator
@@ -18,9 +17,10 @@ from typing import Final
 
 from django.core import checks
 
+from django_outbox.libraries.loggers import lasting_logger
 from django_outbox.libraries.names import Feature
 
-logger = logging.getLogger("django_outbox.libraries")
+logger = lasting_logger("django_outbox.libraries")
 
 _ADVICE: Final = "Install the previous version of that library, or upgrade django_outbox."
 #: The ways in which source code shows that it has a name.

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from typing import Final
 
+from django_outbox.libraries.loggers import lasting_logger
 from django_outbox.logs import Traceback, package_loggers
 from django_outbox.logs.error_details import error_traceback, shows_details
 from django_outbox.logs.names import shown_name
@@ -29,7 +30,7 @@ def get_logger(name: str) -> logging.Logger:
     Each logger needs its own filter, because a filter does not see the records of a logger's children,
     and the handlers belong to the project.
     """
-    logger = logging.getLogger(name)
+    logger = lasting_logger(name)
     logger.addFilter(_escape_record)
     return logger
 
@@ -46,7 +47,7 @@ def install() -> None:
     ):
         get_logger(name)
     for logger in package_loggers():
-        logger.addFilter(_escape_record)
+        get_logger(logger.name)
 
 
 def _escape_record(record: logging.LogRecord) -> bool:

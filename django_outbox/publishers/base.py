@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -12,6 +11,7 @@ from uuid import UUID
 
 from django_outbox.causes import Cause
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.libraries.loggers import lasting_logger
 from django_outbox.logs import Traceback
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
@@ -245,7 +245,7 @@ def _wrong_choice(alias: str, options: Mapping[str, Any]) -> list[tuple[str, str
 
 # Receipts for a publisher that raised an unexpected exception.
 
-logger = logging.getLogger(__name__)
+logger = lasting_logger(__name__)
 
 
 def unexpected_error(

@@ -10,7 +10,6 @@ survives a restore. The module ``restores`` applies it.
 from __future__ import annotations
 
 import json
-import logging
 from base64 import b64encode
 from collections import Counter
 from contextlib import suppress
@@ -41,8 +40,9 @@ from django_outbox.encryption.subjects.columns import (
     refuse_impossible_id,
     subject_fields,
 )
+from django_outbox.libraries.loggers import lasting_logger
 
-logger = logging.getLogger("django_outbox.encryption")
+logger = lasting_logger("django_outbox.encryption")
 
 #: Sent inside the transaction of an erasure before anything is erased, so receivers can still read
 #: the person's values. An exception in a receiver cancels the erasure. Arguments: ``subject``

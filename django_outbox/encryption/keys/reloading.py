@@ -8,7 +8,6 @@ that already have their keys.
 
 from __future__ import annotations
 
-import logging
 import math
 import os
 import threading
@@ -22,8 +21,9 @@ from weakref import WeakSet
 from django.db import connections
 
 from django_outbox.encryption.exceptions import EncryptionError, provider_outage
+from django_outbox.libraries.loggers import lasting_logger
 
-logger = logging.getLogger("django_outbox.encryption")
+logger = lasting_logger("django_outbox.encryption")
 
 Keys = TypeVar("Keys")
 
