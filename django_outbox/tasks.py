@@ -36,7 +36,8 @@ except ModuleNotFoundError as error:
         current_task = None
         shared_task = _plain_function
 else:
-    import django_outbox.brokers.celery.events.queues  # noqa: F401 - keeps expired calls out of the dead letters
+    import django_outbox.brokers.celery.events.queues  # Keeps expired calls out of the dead letters.
+    import django_outbox.brokers.celery.state  # noqa: F401 - notices the start of a worker
     from django_outbox.celery_workers.own_task import OwnTask
 
 

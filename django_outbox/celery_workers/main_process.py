@@ -22,6 +22,7 @@ from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.durable.compat import pool_name
 from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, MARKER, Envelope
 from django_outbox.brokers.celery.names import PRUNE_INTERVAL, PRUNE_TASK
+from django_outbox.brokers.celery.spawning import inherit
 from django_outbox.brokers.celery.state import periodic_apps
 from django_outbox.brokers.celery.wakeups.jobs import WakeUp, Work
 from django_outbox.brokers.celery.wakeups.routes import destination_of
@@ -66,7 +67,7 @@ class MainProcess:
 
     def share_connections(self) -> None:
         """Limit the connections of this process's own threads, and of the processes that it forks."""
-        share_connections(_CONNECTIONS if self.keeper.pool == "prefork" else _WITH_THREADS)
+        inherit(share_connections, _CONNECTIONS if self.keeper.pool == "prefork" else _WITH_THREADS)
 
     def connect(self, consumer: Any) -> None:
         """Begin to search, because the worker has connected to its broker."""

@@ -1,4 +1,4 @@
-"""The base class of this package's Celery tasks, and the bootsteps that their workers need.
+"""The base class of this package's Celery tasks.
 
 This module can be imported before Django has its settings.
 """
@@ -7,15 +7,10 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from celery import Task, signals
-from django.apps import apps
+from celery import Task
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
-from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.wakeups.other_apps import (
-    warn_of_second_app,
-)
 from django_outbox.conf import celery_app_path
 from django_outbox.observers import untraced
 
@@ -81,16 +76,3 @@ class OwnTask(Task):  # type: ignore[type-arg] # generic in the stubs only
             options.setdefault("router", router_of(self.app))
         with untraced():
             return super().apply_async(*args, **options)
-
-
-@signals.worker_init.connect
-def _add_worker_steps(sender: Any, **kwargs: Any) -> None:
-    if not (apps.ready and apps.is_installed("django_outbox") and celery_app_path()):
-        return
-    signals.worker_ready.connect(warn_of_second_app)
-    # A second app with another broker gets no wake-ups, so its worker must not be listed for any job.
-    if sender.app.conf.broker_url == project_app().conf.broker_url:
-        steps = sender.app.steps
-        steps["worker"].add("django_outbox.celery_workers.heartbeats.presence:ReportsJobs")
-        steps["worker"].add("django_outbox.celery_workers.steps:KeepsWork")
-        steps["consumer"].add("django_outbox.celery_workers.steps:FindsWork")

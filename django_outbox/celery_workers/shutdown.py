@@ -12,10 +12,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from mmap import mmap
-from time import monotonic, sleep
+from time import monotonic
 from typing import Any, Final
 
+from billiard.connection import Pipe
 from celery import signals
 
 from django_outbox.brokers.celery import compat
@@ -28,11 +28,15 @@ _HEAD_START: Final = 1.0
 _LAG: Final = 0.5
 
 
-class _Shutdown:
+class Shutdown:
+    """The state of one worker. Each of its processes has a copy."""
+
     def __init__(self, default_limit: float | None) -> None:
         self._default_limit = default_limit
         self._deadline = inf
-        self._stopping = mmap(-1, 1)  # Forked processes share this byte.
+        self._is_signalled = False
+        # Nobody reads from the pipe, so every process sees that it is no longer empty.
+        self._stopping, self._announcing = Pipe(duplex=False)
 
     def watch_signals(self, **kwargs: Any) -> None:
         """Wrap Celery's signal handlers, which end the tasks before ``worker_shutting_down``."""
@@ -43,32 +47,27 @@ class _Shutdown:
                     signal.signal(number, partial(self._on_signal, handler))
 
     def _on_signal(self, handler: Callable[..., object], *args: Any) -> None:
-        self._stopping[0] = 1
+        self._is_signalled = True
+        self._announcing.send_bytes(b"stop")
         handler(*args)
 
-    def _is_stopping(self) -> bool:
-        until = monotonic() + _LAG
-        while not self._stopping[0] and monotonic() < until:
-            sleep(0.01)
-        return bool(self._stopping[0])
-
     def note_start(self, sender: Any, **kwargs: Any) -> None:
+        """Note when the task's hard time limit ends."""
         if not sender.request.is_eager:
             of_call, _ = sender.request.timelimit or (None, None)
             limit = of_call or sender.time_limit or self._default_limit or inf
             self._deadline = monotonic() + limit - _HEAD_START
 
     def has_raised(self, error: BaseException) -> bool:
+        """Return whether a shutdown has caused this error."""
         if isinstance(error, SystemExit) and compat.has_exit_signal():
-            return monotonic() < self._deadline and self._is_stopping()
+            return monotonic() < self._deadline and bool(self._stopping.poll(_LAG))
         if class_name(error) == "greenlet.GreenletExit":
-            return bool(self._stopping[0])
+            return self._is_signalled
         return compat.is_from_cold_shutdown(error)
 
 
-def recognise_shutdowns(worker: Any) -> None:
-    """Make this worker's processes postpone a message whose handler is ended by a shutdown."""
-    shutdown = _Shutdown(worker.time_limit)
+def recognise_shutdowns(shutdown: Shutdown) -> None:
+    """Make this process postpone a message whose handler is ended by a shutdown."""
     signals.task_prerun.connect(shutdown.note_start)
-    signals.worker_ready.connect(shutdown.watch_signals)
     process.is_shutdown = shutdown.has_raised

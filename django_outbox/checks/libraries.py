@@ -1,7 +1,7 @@
 """Check that the libraries in use have the private names that this package needs.
 
 The check reads a library's source instead of importing it, which keeps start-up fast. Reading
-source can be wrong, so it never turns a feature off. Only a failed call does.
+source can be wrong, so the check never turns a feature off.
 """
 
 from __future__ import annotations

@@ -20,7 +20,8 @@ def needs(
 
     The function must not call the project's code, whose errors would be blamed on the library.
 
-    :param otherwise: Called instead, with the same arguments. Without it, the error is raised.
+    :param otherwise: Called instead, with the same arguments. Without it, the error is raised, or
+        ``ImproperlyConfigured`` if an essential feature lacks a name.
     """
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
@@ -31,6 +32,10 @@ def needs(
             except (AttributeError, ImportError, TypeError) as error:
                 _log(feature, error)
                 if otherwise is None:
+                    if feature.is_essential:
+                        from django_outbox.libraries.missing import require
+
+                        require(feature)
                     raise
             result: T = otherwise(*args, **kwargs)
             return result

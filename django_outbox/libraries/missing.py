@@ -12,10 +12,12 @@ from contextlib import suppress
 from functools import cache
 from importlib import import_module
 from importlib.util import find_spec
+from inspect import isfunction, signature
 from pathlib import Path
 from typing import Final
 
 from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
 
 from django_outbox.libraries.loggers import lasting_logger
 from django_outbox.libraries.names import Feature
@@ -31,6 +33,7 @@ _DEFINITIONS: Final = (
     "self.{} = ",
     "self.{}.",
     "    {} = ",
+    " {}=None,",
     "\n{} = ",
     "\n{}: ",
     "\n    {},\n",
@@ -48,6 +51,13 @@ def check_features(features: Iterable[Feature]) -> list[checks.CheckMessage]:
         for feature in features
         if (problem := _problem_of(feature))
     ]
+
+
+@cache
+def require(*features: Feature) -> None:
+    """Raise ``ImproperlyConfigured`` with the library's version if one of the features lacks a name."""
+    if problems := [problem for each in features if (problem := _problem_of(each))]:
+        raise ImproperlyConfigured(" ".join([*problems, _ADVICE]))
 
 
 def log_features(features: Iterable[Feature]) -> None:
@@ -99,7 +109,9 @@ def _missing(path: str, names: list[str]) -> list[str]:
         return [each for each in names if not hasattr(owner, each)]
     if not hasattr(owner, class_name):
         return names
-    return list(_missing_attributes(getattr(owner, class_name), names))
+    if isfunction(found := getattr(owner, class_name)):
+        return [each for each in names if each not in signature(found).parameters]
+    return list(_missing_attributes(found, names))
 
 
 def _missing_attributes(cls: type, names: list[str]) -> Iterator[str]:

@@ -17,6 +17,7 @@ class Feature:
 
         :param loss: What happens without it, as the end of a sentence.
         :param names: For each ``"module"`` or ``"module:Class"``, its names, separated by spaces.
+            Those of a ``"module:function"`` are its parameters.
         :param is_essential: Whether messages stop or data is at risk without it.
         """
         self.loss = loss
@@ -107,6 +108,7 @@ CELERY: Final = (
     TASK_DISCOVERY,
     ANNOTATIONS,
     REDIS_AND_SQS,
+    Feature("a spawned pool process is not set up", {"billiard.context": "get_spawning_popen"}),
     Feature("consumer tasks with pydantic=True fail", {"celery.app.base": "pydantic_wrapper"}),
     Feature(
         "a router in task_routes that raises an exception blocks wake-ups",
@@ -137,7 +139,7 @@ STORED_CALLS: Final = Feature(
         "amqp.basic_message:Message": "PROPERTIES",
         "amqp.serialization": "dumps",
         "celery.app.amqp:AMQP": "send_task_message",
-        "celery.app.base:Celery": "_tasks amqp_cls task_cls",
+        "celery.app.base:Celery": "_tasks amqp_cls control_cls task_cls",
         "kombu.messaging:Producer": "__connection__",
     },
     is_essential=True,
@@ -156,14 +158,16 @@ CELERY_CALLS: Final = (STORED_CALLS, LATE_SUBSCRIPTION)
 DURABLE_RUNS: Final = Feature(
     "durable tasks cannot run",
     {
-        "celery.app.base:Celery": "control_cls",
         "celery.app.trace": "build_tracer task_has_custom fast_trace_task",
+        "celery.app.trace:fast_trace_task": "_loc",
+        "celery.app.task:Task": "__trace__",
         "celery.backends.base:Backend": "_call_task_errbacks",
         "celery.worker.request:Request": (
             "_context _eta _already_revoked _announce_revoked request_dict maybe_expire revoked"
         ),
         "celery.worker.state": "revoked requests reserved_requests active_requests task_ready",
         "celery.worker.strategy": "default hybrid_to_proto2",
+        "kombu.serialization": "prepare_accept_content",
         _CONSUMER: "pool hub timer disable_rate_limits event_dispatcher",
     },
     is_essential=True,

@@ -10,12 +10,11 @@ import traceback
 from functools import partial
 from typing import Any
 
-from celery import Celery, current_app
+from celery import Celery
 from celery.app.amqp import AMQP
-from celery.signals import task_postrun, task_prerun, worker_init, worker_process_init
+from celery.signals import task_postrun, task_prerun
 from django.apps import apps
 from django.core import checks
-from kombu.utils.imports import symbol_by_name
 from kombu.utils.objects import cached_property
 
 from django_outbox.brokers.celery import compat
@@ -23,7 +22,7 @@ from django_outbox.brokers.celery.calls.origin import enter_origin, leave_origin
 from django_outbox.brokers.celery.calls.task_classes import OutboxTask, adapt, uses_outbox
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
 from django_outbox.brokers.celery.state import durable_apps
-from django_outbox.conf import add_route, celery_app_path, outbox_settings
+from django_outbox.conf import add_route
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.policies import PublisherConfig
 from django_outbox.messages.routing import CELERY_TASKS, Kind, Route
@@ -71,13 +70,12 @@ def send_through_outbox(app: Celery) -> None:
             )
     _installed.clear()
     _installed[app] = caller
-    anything: Any = app  # The type stubs lack the class attributes that are set below.
-    anything.amqp_cls = _extended(symbol_by_name(anything.amqp_cls), _SendsThroughOutbox)
-    if anything.task_cls in _STOCK_TASKS:
+    anything: Any = app  # The type stubs lack the class attribute that is set below.
+    compat.replace_class(app, "amqp", partial(_extended, mixin=_SendsThroughOutbox))
+    if compat.task_class(app) in _STOCK_TASKS:
         anything.task_cls = OutboxTask
     compat.forget_cached_classes(app)
     intercept_sending(app)
-    send_heartbeats()
     checks.register(_check_app_is_installed, "django_outbox")
     add_route(
         Route(f"{CELERY_TASKS}.#", publisher=CELERY_TASKS, kind=Kind.CELERY_TASK),
@@ -90,45 +88,8 @@ def intercept_sending(app: Any) -> None:
     compat.replace_class(app, "amqp", partial(_extended, mixin=_Intercepts))
     compat.for_every_task(app, adapt)
     compat.for_every_backend(app, compat.subscribe_late)
-    _follow_origins()
-
-
-def _follow_origins() -> None:
     task_prerun.connect(enter_origin)
     task_postrun.connect(leave_origin)
-
-
-def send_heartbeats() -> None:
-    """Make Celery workers that start in this process send heartbeats for the dashboard.
-
-    If the setting ``DEAD_LETTERS_IN`` is ``"table"``, these workers also move dead letters from the
-    broker to the database.
-    """
-    worker_init.connect(_add_heartbeat_steps)
-
-
-def _add_heartbeat_steps(sender: Any, **kwargs: Any) -> None:
-    if apps.ready and apps.is_installed("django_outbox") and _has_messages_in_broker(sender.app):
-        sender.app.steps["worker"].add(
-            "django_outbox.celery_workers.heartbeats.heartbeat:SendsHeartbeats"
-        )
-        sender.app.steps["consumer"].add(
-            "django_outbox.celery_workers.heartbeats.heartbeat:ReportsConnection"
-        )
-        sender.app.steps["worker"].add(
-            "django_outbox.celery_workers.events.dead_letters:MovesDeadLetters"
-        )
-
-
-def _has_messages_in_broker(app: Any) -> bool:
-    """Return whether the app's queues may hold events or task calls, and not only wake-ups."""
-    if (
-        not celery_app_path()
-        or uses_outbox(app)
-        or outbox_settings().consumers.dead_letters_in == "table"
-    ):
-        return True
-    return any("TASKS" in each.options for each in outbox_settings().publishers.values())
 
 
 def _caller(app: Celery) -> tuple[str, int]:
@@ -166,6 +127,7 @@ class OutboxAMQP(_SendsThroughOutbox, DurableAMQP):
 
 
 def _extended(amqp_cls: Any, mixin: type) -> Any:
+    AMQP.send_task_message  # noqa: B018 - without it, every call would silently bypass the mixin
     if issubclass(amqp_cls, mixin):
         return amqp_cls
     if amqp_cls in (AMQP, DurableAMQP):  # A spawned process must be able to import the class.
@@ -197,17 +159,6 @@ def _store_or_send(
 
             return send_task_message(app, send, producer, name, message, **options)
     return send(producer, name, message, **options)
-
-
-@worker_process_init.connect
-def _adapt_copied_app(**kwargs: Any) -> None:
-    """Add the outbox's task methods in a worker process that was spawned instead of forked.
-
-    Such a process has a copy of the app, whose tasks are registered again without those methods.
-    """
-    if uses_outbox(current_app):
-        compat.for_every_task(current_app, adapt)
-        _follow_origins()
 
 
 def _check_app_is_installed(**kwargs: Any) -> list[checks.Warning]:

@@ -24,8 +24,6 @@ from django_outbox.libraries.guards import needs, skip
 from django_outbox.libraries.names import (
     ANNOTATIONS,
     BUSY_WORKERS,
-    CELERY,
-    DJANGO,
     LATE_SUBSCRIPTION,
     MESSAGE_GUARD,
     QUEUE_LENGTHS,
@@ -41,14 +39,6 @@ from django_outbox.libraries.names import (
 _importing = threading.local()
 
 
-@signals.celeryd_after_setup.connect
-def _log_missing_names(**kwargs: Any) -> None:
-    """Log the missing names when a worker starts, because Celery does not show the checks' results."""
-    from django_outbox.libraries.missing import log_features
-
-    log_features((*CELERY, *DJANGO))
-
-
 # The app.
 
 
@@ -58,6 +48,22 @@ def forget_cached_classes(app: Any) -> None:
         app.__dict__.pop(name, None)
 
 
+@needs(STORED_CALLS)
+def task_class(app: Any) -> Any:
+    """Return the base class of the app's tasks, or its path."""
+    return app.task_cls
+
+
+def when_spawning(app: Any, reduce: Callable[[], Any]) -> None:
+    """Use ``reduce`` instead of ``app.__reduce__`` while billiard pickles the app for a new process."""
+    from billiard import context
+
+    untyped: Any = context
+    is_spawning = untyped.get_spawning_popen
+    app.__reduce_ex__ = lambda protocol: reduce() if is_spawning() else app.__reduce__()
+
+
+@needs(STORED_CALLS)
 def replace_class(app: Any, part: str, extend: Callable[[Any], Any]) -> None:
     """Give ``app.amqp`` or ``app.control`` the class that ``extend`` returns for its present one."""
     cls = extend(symbol_by_name(getattr(app, f"{part}_cls")))

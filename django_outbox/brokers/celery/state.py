@@ -95,27 +95,22 @@ def is_worker() -> bool:
     return _is_worker
 
 
-def _on_program_start(signal: Any, **kwargs: Any) -> None:
+def mark_as_worker() -> None:
+    """Note that this process belongs to ``celery worker``."""
     global _is_worker_or_beat, _is_worker
-    _is_worker_or_beat = True
-    _is_worker |= signal is signals.celeryd_init
+    _is_worker_or_beat = _is_worker = True
 
 
-# worker_init is not used, because a worker that is embedded in a project's tests also sends it.
-signals.celeryd_init.connect(_on_program_start)
-signals.beat_init.connect(_on_program_start)
+signals.celeryd_init.connect(on_use("celery_workers.installing.note_command"))
+signals.worker_init.connect(on_use("celery_workers.installing.install_worker"))
 
 
 @signals.beat_init.connect
 def _on_beat_start(sender: Any, **kwargs: Any) -> None:
+    global _is_worker_or_beat
+    _is_worker_or_beat = True
     if sender.app in durable_apps:
         on_use("brokers.celery.durable.beat.verify_keys")(sender)
-
-
-@signals.worker_init.connect
-def _on_worker_start(sender: Any, **kwargs: Any) -> None:
-    on_use("celery_workers.shutdown.recognise_shutdowns")(sender)
-    on_use("brokers.celery.early_calls.watch_calls")()
 
 
 @cache

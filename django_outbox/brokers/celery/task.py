@@ -27,7 +27,6 @@ from celery.exceptions import Ignore, MaxRetriesExceededError, Reject, Retry
 from celery.utils.time import maybe_make_aware
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.app import send_heartbeats
 from django_outbox.brokers.celery.early_calls import watch_calls
 from django_outbox.brokers.celery.events.republishing import (
     copied_headers,
@@ -68,7 +67,6 @@ _SAFE_OPTIONS = {
     "acks_on_failure_or_timeout": (False, "a message that fails would be acknowledged"),
     "retry_on_worker_lost": (False, "a message that crashes its process would be retried forever"),
 }
-_LOSE_NO_MESSAGE = "django_outbox.celery_workers.events.worker:LoseNoMessage"
 
 
 class _NoRetriesLeft(RejectMessage, MaxRetriesExceededError):
@@ -194,9 +192,7 @@ class ConsumerMixin:
                 f"Task {getattr(cls, 'name', cls.__name__)!r}: on_give_up needs the database"
                 " transport. Give the task topics and set OUTBOX['CELERY']['APP'], or remove it."
             )
-        app.steps["consumer"].add(_LOSE_NO_MESSAGE)
         guard_hooks(cls, ConsumerMixin)
-        send_heartbeats()
         watch_calls()
         parent: Any = super()
         parent.on_bound(app)

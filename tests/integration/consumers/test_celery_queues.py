@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from contextlib import closing
-from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
@@ -48,11 +47,10 @@ def start(rabbitmq, name, outbox_settings):
         )
         app = Celery(broker=rabbitmq.url, set_as_current=False)
         add_consumer_queue(app, name)
-        worker = SimpleNamespace(app=app)
         assert app.conf.task_queues
-        queues._note_requested_queues(worker, {"queues": option})
+        queues.note_requested_queues(app, {"queues": option})
         app.amqp.queues.select(option)
-        queues._prepare_worker(worker)
+        queues.choose_queues(app)
         return app
 
     return start

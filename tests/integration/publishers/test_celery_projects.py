@@ -10,7 +10,7 @@ from unittest import mock
 from uuid import uuid4
 
 import pytest
-from celery import Celery, Task, chord, current_app, signals
+from celery import Celery, Task, chord, signals
 from celery.app.trace import trace_task
 from celery.contrib.django.task import DjangoTask
 from django.db import transaction
@@ -18,6 +18,7 @@ from prometheus_client import CollectorRegistry
 
 from django_outbox.brokers.celery import state
 from django_outbox.brokers.celery.calls import bypass
+from django_outbox.brokers.celery.spawning import copy_app
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.contrib import prometheus
 from django_outbox.contrib.celery import OutboxCelery, OutboxTask, send_through_outbox
@@ -141,14 +142,8 @@ def test_a_retry_or_replacement_survives_the_rollback_that_it_causes(base, how):
 
 
 def test_the_tasks_of_a_spawned_pool_process_are_adapted():
-    before = current_app._get_current_object()
-    copy = pickle.loads(pickle.dumps(make_app()))
+    copy = copy_app(*pickle.loads(pickle.dumps(make_app().__reduce__())))
     task = make_task(copy, base=TheirTask)
-    copy.set_current()
-    try:
-        signals.worker_process_init.send(sender=None)
-    finally:
-        before.set_current()
     assert isinstance(task, OutboxTask)
 
 

@@ -6,7 +6,8 @@ from celery import Celery, Task, signals
 from django_outbox import observers
 from django_outbox.brokers.celery import state
 from django_outbox.brokers.celery.names import PRUNE_TASK, RELAY_TASK, WAKE_UP_TASK
-from django_outbox.celery_workers import own_task, periodic
+from django_outbox.brokers.celery.wakeups.other_apps import warn_of_second_app
+from django_outbox.celery_workers import installing, periodic
 from django_outbox.consumers.celery import ConsumerTask
 from tests.support.deliveries import book
 from tests.support.small_project import small_project
@@ -118,14 +119,14 @@ def test_a_worker_imports_the_passes_before_its_pool_forks(tmp_path, no_forks):
 
 def test_the_worker_of_a_second_app_names_its_tasks_that_get_no_events(shop, caplog):
     shop.task(name="in_both")(book)
-    second = new_app()
+    second, steps = new_app(), {}
     for name in ("in_both", "tally"):
         second.task(base=ConsumerTask, name=name, topics=["order.*"], shared=False)(book)
     for app in (shop.app, second):
         worker = type("Worker", (), {"app": app})
-        own_task._add_worker_steps(worker)
-        signals.worker_ready.send(sender=worker)
+        steps[app] = str(list(installing._bootsteps(app)))
+        warn_of_second_app(worker)
     [warning] = logged(caplog, "tasks_of_other_app")
     assert ": tally." in warning
-    assert "ReportsJobs" in str(shop.app.steps["worker"])
-    assert "ReportsJobs" not in str(second.steps["worker"])
+    assert "ReportsJobs" in steps[shop.app]
+    assert "ReportsJobs" not in steps[second]

@@ -41,6 +41,8 @@ from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.exceptions import InvalidIdentifier, InvalidKey, UnsendableMessage
+from django_outbox.libraries.missing import require
+from django_outbox.libraries.names import STORED_CALLS
 from django_outbox.messages import JSON_CONTENT_TYPE, HeaderValue, Message, read_json
 from django_outbox.messages.cloudevents import TRACE_HEADERS
 from django_outbox.messages.routing import (
@@ -120,6 +122,7 @@ def capture(
     send: Callable[..., Any], producer: Any, name: str, message: Any, options: Mapping[str, Any]
 ) -> Captured:
     """Let Celery's ``send`` build the message and send its signals, and return the message unsent."""
+    require(STORED_CALLS)
     kept = _CapturingProducer(
         producer.connection, is_mandatory=not isinstance(options.get("queue"), Broadcast)
     )

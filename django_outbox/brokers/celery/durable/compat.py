@@ -58,7 +58,7 @@ def pool_arguments(request: Any) -> tuple[Any, ...]:
 
 
 def trace(app: Any, *arguments: Any) -> Any:
-    """Call the function of Celery's pool, but for this app's task. A spawned process has a copy of the app."""
+    """Call the function of Celery's pool, but for this app's task, and even without a worker."""
     __traceback_hide__ = True
     worker = app.tasks, prepare_accept_content(app.conf.accept_content), arguments[2]["hostname"]
     return _trace.fast_trace_task(*arguments, _loc=worker)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from celery import Celery, signals
+from celery import Celery
 from celery.app.control import Control
 from django.apps import apps
 
@@ -44,7 +44,6 @@ def intercept_calls(app: Any) -> None:
     compat.for_every_task(app, _surround_if_atomic)
     compat.for_every_backend(app, on_use("brokers.celery.durable.chords.watch_chords"))
     compat.for_every_backend(app, on_use("brokers.celery.durable.results.guard_waiting"))
-    signals.worker_init.connect(on_use("brokers.celery.durable.revoking.hear_revokes"))
 
 
 def _surround_if_atomic(task: Any) -> None:

@@ -200,7 +200,7 @@ def _revoke_heard(
     _revoke(task_ids, terminate=terminate, revoked_at=revoked_at)
 
 
-def hear_revokes(**kwargs: Any) -> None:
+def hear_revokes() -> None:
     """Make this worker revoke stored calls too, when Flower or ``celery control`` asks it to revoke."""
     untyped: Any = control
     known = untyped.Panel.meta["revoke"]

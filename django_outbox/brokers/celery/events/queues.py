@@ -47,6 +47,8 @@ class AddedQueues:
     """The quorum queues that a worker reads only if its option ``-Q`` names them."""
     requested: Collection[str] = ()
     """The queues that ``-Q`` names for the worker in this process."""
+    has_consumer_queue: bool = False
+    """Whether ``add_consumer_queue()`` was called."""
     reads_default: bool = False
     """Whether the workers read the app's default queue before any queue was added."""
     imposed_quorum: list[str] = field(default_factory=list)
@@ -96,8 +98,7 @@ def add_consumer_queue(app: Celery, name: str) -> None:
         _set_queues(app, list((known | {each.name: each for each in queues}).values()))
 
     _when_configured(app, add)
-    signals.celeryd_init.connect(_note_requested_queues)
-    signals.worker_init.connect(_prepare_worker)
+    added[app].has_consumer_queue = True
 
 
 def use_topology_queues(app: Celery, *, default: str = "") -> None:
@@ -199,16 +200,16 @@ def _topology() -> Topology:
 # The start of a worker.
 
 
-def _note_requested_queues(instance: Any, options: Mapping[str, Any], **kwargs: Any) -> None:
-    if changes := added.get(instance.app):
+def note_requested_queues(app: Any, options: Mapping[str, Any]) -> None:
+    """Remember the queues that the worker's option ``-Q`` names."""
+    if changes := added.get(app):
         names = options.get("queues") or ()
         changes.requested = names.split(",") if isinstance(names, str) else names
 
 
-def _prepare_worker(sender: Any, **kwargs: Any) -> None:
+def choose_queues(app: Any) -> None:
     """Leave out the queues that would harm the worker's other tasks."""
-    app = sender.app
-    if (changes := added.get(app)) is None:
+    if (changes := added.get(app)) is None or not changes.has_consumer_queue:
         return
     quiet_own_connections()
     queues = app.amqp.queues

@@ -1,0 +1,141 @@
+"""Install this package in a Celery worker. This is the only place that decides what a worker gets.
+
+It runs in the main process, before the pool starts. Whatever the pool's processes need is set up through
+``inherit()``, because they may be spawned instead of forked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from functools import partial
+from typing import Any
+
+import celery
+import click
+from celery import signals
+from django.apps import apps
+
+from django_outbox.brokers.celery import compat, state
+from django_outbox.brokers.celery.calls.task_classes import uses_outbox
+from django_outbox.brokers.celery.early_calls import watch_calls
+from django_outbox.brokers.celery.events.queues import choose_queues, note_requested_queues
+from django_outbox.brokers.celery.names import WAKE_UP_TASK
+from django_outbox.brokers.celery.project import project_app
+from django_outbox.brokers.celery.spawning import copy_app, inherit, inherited, load_app
+from django_outbox.brokers.celery.task import ConsumerMixin
+from django_outbox.brokers.celery.wakeups.other_apps import warn_of_second_app
+from django_outbox.celery_workers.shutdown import Shutdown, recognise_shutdowns
+from django_outbox.conf import celery_app_path, has_durable_setting, outbox_settings
+from django_outbox.libraries.missing import log_features, require
+from django_outbox.libraries.names import CELERY, DJANGO, DURABLE_CALLS
+from django_outbox.logs.safety import get_logger
+from django_outbox.startup.lazy import on_use
+
+logger = get_logger("django_outbox.contrib.celery")
+
+
+def note_command(instance: Any, options: Mapping[str, Any], **kwargs: Any) -> None:
+    """Note that ``celery worker`` is starting. A worker inside a project's tests does not call this."""
+    inherit(state.mark_as_worker)
+    note_requested_queues(instance.app, options)
+    signals.celeryd_after_setup.connect(_log_missing_names)
+
+
+def install_worker(sender: Any, **kwargs: Any) -> None:
+    """Install everything, or log why that has failed. A worker with durable tasks then exits."""
+    is_durable = _is_in_project() and has_durable_setting()
+    try:
+        if is_durable:
+            require(*CELERY, *DURABLE_CALLS, *(each for each in DJANGO if each.is_essential))
+            on_use("brokers.celery.durable.revoking.hear_revokes")()
+        _install(sender)
+    except Exception as error:
+        text = f"django_outbox cannot be installed in this worker of Celery {celery.__version__}"
+        text += ", so it does not start." if is_durable else ", so it may handle no events."
+        if hasattr(sender, "setup_logging"):  # Celery has not opened its --logfile yet.
+            sender.setup_logging()
+        logger.critical(
+            "%s %s", text, error, exc_info=True, extra={"event": "worker_not_installed"}
+        )
+        if is_durable:  # Celery's signal would swallow an Exception.
+            raise SystemExit(f"{text} {error}") from error
+
+
+def _install(worker: Any) -> None:
+    app = worker.app
+    shutdown = Shutdown(worker.time_limit)
+    signals.worker_ready.connect(shutdown.watch_signals)
+    inherit(recognise_shutdowns, shutdown)
+    inherit(watch_calls)
+    choose_queues(app)
+    for blueprint, step in _bootsteps(app):
+        app.steps[blueprint].add(f"{__package__}.{step}")
+    if _is_in_project() and (celery_app_path() or app in state.periodic_apps or _has_tasks(app)):
+        signals.worker_ready.connect(warn_of_second_app)
+        compat.when_spawning(app, partial(_reduce, app, _path_of(app)))
+
+
+def _bootsteps(app: Any) -> Iterator[tuple[str, str]]:
+    """Yield the blueprint and the path of each bootstep that the app's worker needs."""
+    if _has_consumer_tasks(app):
+        yield "consumer", "events.worker:LoseNoMessage"
+    if not _is_in_project():
+        return
+    if _has_tasks(app) and _has_messages_in_broker(app):
+        yield "worker", "heartbeats.heartbeat:SendsHeartbeats"
+        yield "consumer", "heartbeats.heartbeat:ReportsConnection"
+        yield "worker", "events.dead_letters:MovesDeadLetters"
+    # A second app with another broker gets no wake-ups, so its worker must not be listed for any job.
+    is_woken = celery_app_path() and app.conf.broker_url == project_app().conf.broker_url
+    if is_woken and WAKE_UP_TASK in app.tasks:
+        yield "worker", "heartbeats.presence:ReportsJobs"
+        yield "worker", "steps:KeepsWork"
+        yield "consumer", "steps:FindsWork"
+
+
+def _is_in_project() -> bool:
+    return apps.ready and apps.is_installed("django_outbox")
+
+
+def _has_consumer_tasks(app: Any) -> bool:
+    return any(isinstance(each, ConsumerMixin) for each in app.tasks.values())
+
+
+def _has_tasks(app: Any) -> bool:
+    """Return whether the app has consumer tasks, or tasks whose calls go through the outbox."""
+    return uses_outbox(app) or _has_consumer_tasks(app)
+
+
+def _has_messages_in_broker(app: Any) -> bool:
+    """Return whether the app's queues may hold events or task calls, and not only wake-ups."""
+    return (
+        not celery_app_path()
+        or uses_outbox(app)
+        or outbox_settings().consumers.dead_letters_in == "table"
+        or any("TASKS" in each.options for each in outbox_settings().publishers.values())
+    )
+
+
+def _path_of(app: Any) -> str:
+    """Return the path from which a spawned process can import the app, or an empty string."""
+    command = click.get_current_context(silent=True)
+    if command and isinstance(path := command.find_root().params.get("app"), str):
+        return path
+    return celery_app_path() if celery_app_path() and app is project_app() else ""
+
+
+def _reduce(app: Any, path: str) -> Any:
+    """Return how pickle passes the app to a spawned process."""
+    if path:
+        return load_app, (path, dict(app.conf.changes), inherited)
+    logger.warning(
+        "A spawned process cannot import this worker's app, so it gets a copy, and reports nothing to"
+        " the dashboard. Start the worker with celery --app.",
+        extra={"event": "app_not_importable"},
+    )
+    return copy_app, app.__reduce__()
+
+
+def _log_missing_names(**kwargs: Any) -> None:
+    """Log the missing names once logging is set up, because Celery does not show the checks' results."""
+    log_features((*CELERY, *DJANGO))
