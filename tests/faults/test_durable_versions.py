@@ -1,4 +1,4 @@
-"""Workers and callers of version 0.6.0 beside those of the working tree, on the migrated tables."""
+"""Workers and callers of versions 0.6.0 and 0.7.0 beside those of the working tree, on the migrated tables."""
 
 from datetime import timedelta
 
@@ -21,14 +21,16 @@ __all__ = ["workers"]
 
 #: The commit of version 0.6.0, in which one wake-up runs many calls.
 OLD = "2e2aa74"
+#: The commit of version 0.7.0, in which each call has its envelope.
+WITH_ENVELOPES = "ec5b3b31"
 #: The length of each sequence of effects that ``versions_app.traffic`` causes.
 SEQUENCES = {"nested": 2, "chain": 3, "order": 3}
 
 
 @pytest.fixture(scope="module")
-def versions(tmp_path_factory):
+def versions(request, tmp_path_factory):
     """The environment of a process, for each version."""
-    folder = shared_release(tmp_path_factory, OLD)
+    folder = shared_release(tmp_path_factory, getattr(request, "param", OLD))
     return {"old": {"PYTHONPATH": python_path(folder, ROOT), "PYTHONSAFEPATH": "1"}, "new": {}}
 
 
@@ -51,6 +53,14 @@ def effects():
 
 def names():
     return [name for name, _ in effects()]
+
+
+def traffic_of(caller):
+    """Yield each sequence of effects that ``versions_app.traffic`` causes."""
+    for kind in versions_app.KINDS:
+        yield [f"{caller} {kind} countdown"]
+        for what, length in SEQUENCES.items():
+            yield [f"{caller} {kind} {what} {n}" for n in range(length)]
 
 
 def has_ended(count):
@@ -80,10 +90,7 @@ def test_each_call_has_its_effect_once_and_in_order(project, versions, callers, 
     sequences = []
     for caller in callers.split("+"):
         call(project, versions[caller], "traffic")
-        for kind in versions_app.KINDS:
-            sequences.append([f"{caller} {kind} countdown"])
-            for what, length in SEQUENCES.items():
-                sequences.append([f"{caller} {kind} {what} {n}" for n in range(length)])
+        sequences += traffic_of(caller)
     count = sum(map(len, sequences))
 
     if "old" in runners:
@@ -112,6 +119,28 @@ def test_a_chain_and_an_order_pass_from_one_version_to_the_other_and_back(projec
     for what in ("chain", "order"):
         expected = [(f"{what} {n}", version) for n, version in enumerate(queues)]
         assert [each for each in effects() if each[0].startswith(what)] == expected
+
+
+@on_postgresql
+@pytest.mark.parametrize("versions", [WITH_ENVELOPES], indirect=True)
+def test_workers_of_both_versions_share_calls_and_events_without_beat(project, versions):
+    for name, version in versions.items():
+        project.worker("--queues", f"{project.queue},{name}", **version)
+    sequences = [[f"{what} {n}" for n in range(3)] for what in ("chain", "order")]
+    call(project, versions["new"], "alternate", "old", "new", "old")
+    for name, version in versions.items():
+        call(project, version, "everything")
+        sequences += traffic_of(name)
+        sequences += [[f"{name} to {to} {n}" for n in range(5)] for to in ("any", *versions)]
+    count = sum(map(len, sequences))
+
+    wait_until(lambda: has_ended(count), "the calls and events have ended", every=0.3)
+
+    booked, runners = names(), dict(effects())
+    assert [[name for name in booked if name in each] for each in sequences] == sequences
+    assert len(booked) == Delivery.objects.done().count() == count
+    crossing = ["chain 0", "chain 1", "order 0", "order 1", "new to old 0", "old to new 0"]
+    assert [runners[each] for each in crossing] == ["old", "new"] * 3
 
 
 def leave_calls_in_every_state(project, old):

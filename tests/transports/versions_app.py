@@ -1,4 +1,4 @@
-"""A Celery app that runs with version 0.6.0 and with the working tree.
+"""A Celery app that runs with versions 0.6.0 and 0.7.0, and with the working tree.
 
 As a program, it makes the calls of the function that its first argument names.
 """
@@ -13,7 +13,7 @@ from celery import Celery
 from django.db import transaction
 
 import django_outbox
-from django_outbox.contrib.celery import add_periodic_tasks
+from django_outbox.contrib.celery import ConsumerTask, add_periodic_tasks
 
 PATH = "tests.transports.versions_app:app"
 VERSION = "new" if Path(django_outbox.__file__).parents[1] == Path(__file__).parents[2] else "old"
@@ -40,6 +40,12 @@ def work(self, name, *, retry_in=None, if_old="", then=""):
         self.delay(then)
 
 
+def consume(message):
+    from tests.testapp.models import LedgerEntry
+
+    LedgerEntry.objects.create(account=f"{message.payload['name']}@{VERSION}")
+
+
 def make_app(broker, **conf):
     app = Celery("versions", broker=broker, set_as_current="CHILD_BROKER" in os.environ)
     app.conf.update(worker_hijack_root_logger=False, **conf)
@@ -52,6 +58,9 @@ def make_app(broker, **conf):
         "paused": {},
     }.items():
         app.task(name=name, bind=True, shared=False, **options)(work)
+    for name in ("any", "old", "new"):
+        route = {} if name == "any" else {"queue": name}
+        app.task(name=name, base=ConsumerTask, topics=[f"{name}.*"], shared=False, **route)(consume)
     add_periodic_tasks(app)
     return app
 
@@ -75,6 +84,22 @@ def traffic():
         with transaction.atomic():
             call(kind, f"{name} rolled back").delay()
             transaction.set_rollback(True)
+
+
+def events():
+    """Enqueue ordered events for the shared queue, and for the queue of each version."""
+    for n in range(5):
+        for queue in ("any", "old", "new"):
+            name = f"{VERSION} to {queue}"
+            with transaction.atomic():
+                django_outbox.enqueue(
+                    f"{queue}.happened", {"name": f"{name} {n}"}, aggregate=("test", name)
+                )
+
+
+def everything():
+    traffic()
+    events()
 
 
 def alternate(*queues):
