@@ -35,11 +35,14 @@ from django_outbox.conf import (
     outbox_settings,
     settings_problems,
 )
+from django_outbox.logs.safety import get_logger
 from django_outbox.startup.installation import check_app_is_installed
 from django_outbox.startup.lazy import on_use
 
+logger = get_logger("django_outbox.contrib.celery")
 
-def add_periodic_tasks(app: Celery) -> None:
+
+def add_periodic_tasks(app: Celery, *, ticks: bool = True) -> None:
     """Make Celery beat run the relay at every tick, and delete old rows every ten minutes.
 
     ``OUTBOX["CELERY"]["TICK"]`` is the time between two ticks, which is five seconds by default.
@@ -48,9 +51,14 @@ def add_periodic_tasks(app: Celery) -> None:
     then run all consumers. They also tick and prune without beat, which only schedules need.
 
     :param app: The project's Celery app. Call this function in the module that creates the app.
+    :param ticks: Pass False to make beat only prune. With ``APP``, only schedules and scaling from zero
+        workers need beat's ticks.
     """
     import_module("django_outbox.tasks")
     state.periodic_apps.add(app)
+    if not ticks:
+        state.apps_without_ticks.add(app)
+        signals.beat_init.connect(_start_without_ticks)
     if apps.models_ready and has_durable_setting():
         on_use("brokers.celery.durable.installing.follow_setting")()
     add = partial(_add_entries, app)
@@ -72,13 +80,23 @@ def _add_entries(app: Any, **kwargs: Any) -> None:
     # celery.py may run before the settings exist. Beat calls this again after it has set Django up.
     settings = outbox_settings() if apps.ready and not settings_problems() else OutboxSettings()
     tick = settings.celery.tick.total_seconds()
-    entries = [
-        (RELAY_TASK, tick, min(0.8 * tick, 50.0)),
-        (PRUNE_TASK, PRUNE_INTERVAL, PRUNE_SECONDS),
-    ]
+    entries = [(PRUNE_TASK, PRUNE_INTERVAL, PRUNE_SECONDS)]
+    if app not in state.apps_without_ticks:
+        entries.insert(0, (RELAY_TASK, tick, min(0.8 * tick, 50.0)))
     for task, interval, max_seconds in entries:
         call = app.signature(task, kwargs={"max_seconds": max_seconds})
         app.add_periodic_task(interval, call, name=task)
+
+
+def _start_without_ticks(sender: Any, **kwargs: Any) -> None:
+    """Remove the entry that django-celery-beat has stored earlier, and log what needs the ticks."""
+    if sender.app not in state.apps_without_ticks or RELAY_TASK in sender.app.conf.beat_schedule:
+        return
+    if row := getattr(sender.scheduler.schedule.pop(RELAY_TASK, None), "model", None):
+        row.delete()  # A disabled row would stay disabled if the project wanted the ticks back.
+    for each in on_use("brokers.celery.wakeups.checks.check_ticks")(sender.app):
+        if not each.is_silenced():
+            logger.warning("%s %s", each.msg, each.hint, extra={"event": "ticks_needed"})
 
 
 def _warn_of_purge(command: click.Context) -> None:

@@ -57,7 +57,7 @@ if "CHILD_BROKER" in os.environ:
         task_default_queue=os.environ["CHILD_QUEUE"],
         **json.loads(os.environ.get("CHILD_CONF", "{}")),
     )
-    add_periodic_tasks(app)
+    add_periodic_tasks(app, ticks="CHILD_NO_TICKS" not in os.environ)
     if "CHILD_PRUNE_SLICE" in os.environ:
         from django_outbox.celery_workers.passes import pruning
 

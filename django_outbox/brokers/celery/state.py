@@ -79,6 +79,8 @@ def is_resending() -> bool:
 
 #: The apps for which ``add_periodic_tasks()`` was called.
 periodic_apps: Final = WeakSet[Any]()
+#: Those of them that have passed ``ticks=False``.
+apps_without_ticks: Final = WeakSet[Any]()
 #: The apps whose tasks can be durable.
 durable_apps: Final = WeakSet[Any]()
 

@@ -134,6 +134,7 @@ def _advice_to_start() -> str:
     if outbox_settings().celery.app:
         return _(
             "Start celery beat and a worker for the relay's queue, or a relay, with this version of the code."
+            " Beat starts no schedules if add_periodic_tasks() has ticks=False."
         )
     return _("Start a relay with this version of the code.")
 

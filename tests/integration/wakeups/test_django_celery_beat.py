@@ -44,7 +44,7 @@ def test_the_database_scheduler_of_django_celery_beat_runs_the_relay_task(
 
     beat.kill()
     woken.outbox["CELERY"]["TICK"] = 40
-    woken.beat(scheduler, **more)
+    beat = woken.beat(scheduler, **more)
     intervals = """
         SELECT every FROM django_celery_beat_periodictask
         JOIN django_celery_beat_intervalschedule AS schedule ON schedule.id = interval_id
@@ -56,3 +56,8 @@ def test_the_database_scheduler_of_django_celery_beat_runs_the_relay_task(
             "the entry has the new tick",
             every=0.1,
         )
+
+        beat.kill()
+        woken.beat(scheduler, CHILD_NO_TICKS="1", **more)
+        wait_until(lambda: not stored.execute(intervals).fetchall(), "the entry is gone", every=0.1)
+        assert stored.execute(intervals.replace("tasks.relay", "tasks.prune")).fetchall()

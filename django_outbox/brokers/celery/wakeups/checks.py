@@ -11,10 +11,12 @@ from django.core import checks
 from django.core.checks import CheckMessage
 
 from django_outbox.brokers.celery.ignored_options import check_task
-from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings
+from django_outbox.brokers.celery.names import RELAY_TASK
+from django_outbox.conf import DATABASE_PUBLISHER, celery_app_path, outbox_settings
 from django_outbox.consumers.registry import registry_problems
 from django_outbox.deliveries.destinations import routed_consumers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.startup.lazy import on_use
 
 
 def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -36,6 +38,7 @@ def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
         return
     if app not in periodic_apps:
         yield no_periodic_tasks()
+    yield from check_ticks(app)
     yield from map(tasks_not_loaded, found.problems)
     yield from map(invalid_task, found.invalid)
     tasks = dict(sorted(app.tasks.items()))
@@ -62,6 +65,7 @@ def check_without_setting(app: Any) -> Iterator[CheckMessage]:
     """Warn about tasks with ``topics`` if the app calls ``add_periodic_tasks()``, but ``APP`` is not set."""
     from django_outbox.brokers.celery import compat
 
+    yield from check_ticks(app)
     if _has_celery_publisher():
         return
     with suppress(Exception):  # A worker reports a task module that cannot be imported.
@@ -70,6 +74,20 @@ def check_without_setting(app: Any) -> Iterator[CheckMessage]:
         if getattr(task, "topics", None):
             problem = "has topics, but OUTBOX['CELERY']['APP'] is not set"
             yield no_events(name, problem, 'Add "CELERY": {"APP": "shop.celery:app"} to OUTBOX.')
+
+
+def check_ticks(app: Any) -> Iterator[CheckMessage]:
+    """Warn if the app omits beat's ticks, although the relay or a schedule needs them."""
+    from django_outbox.brokers.celery.state import apps_without_ticks
+
+    if app not in apps_without_ticks or any(
+        each.get("task") == RELAY_TASK for each in app.conf.beat_schedule.values()
+    ):
+        return
+    if not celery_app_path():
+        yield no_ticks("publishes no messages, because OUTBOX['CELERY']['APP'] is not set")
+    elif schedules := on_use("schedules.registry.all_schedules")():
+        yield no_ticks(f"does not start these schedules: {', '.join(it.name for it in schedules)}")
 
 
 def _has_celery_publisher() -> bool:
@@ -87,6 +105,14 @@ def no_periodic_tasks() -> checks.Warning:
         hint="Add to the end of celery.py: from django_outbox.contrib.celery import"
         " add_periodic_tasks; add_periodic_tasks(app)",
         id="django_outbox.W211",
+    )
+
+
+def no_ticks(loss: str) -> checks.Warning:
+    return checks.Warning(
+        f"With add_periodic_tasks(ticks=False), Celery {loss}.",
+        hint="Remove ticks=False. If you run manage.py outbox_relay, silence django_outbox.W215.",
+        id="django_outbox.W215",
     )
 
 
