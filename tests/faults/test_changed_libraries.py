@@ -1,4 +1,4 @@
-"""A real Celery worker keeps handling events when a library has renamed private names."""
+"""If a library has renamed private names, events are still handled, but durable tasks refuse to start."""
 
 from importlib.metadata import version
 from pathlib import Path
@@ -41,3 +41,15 @@ def test_events_are_handled_and_each_name_is_logged(woken, tmp_path, packages, n
         assert f"{package} {version(package)} has no {package}." in worker.text
     errors = "".join(line for line in worker.text.splitlines() if "ERROR/" in line)
     assert [name for name in names.split() if f".{name}, " not in errors] == []
+
+
+def test_a_worker_with_durable_tasks_exits_and_names_the_version(woken, tmp_path):
+    names = "_loc __trace__ hybrid_to_proto2 _announce_revoked task_buckets"
+    rename(tmp_path, "celery", names)
+    woken.outbox["CELERY"]["DURABLE"] = ["#"]
+    log, path = tmp_path / "worker.log", python_path(tmp_path, Path(__file__).parents[2])
+    worker = woken.worker(f"--logfile={log}", ready="does not start", PYTHONPATH=path)
+    assert worker.wait() == 1
+    for text in (worker.text, log.read_text()):
+        assert f"celery {version('celery')} has no" in text
+        assert [name for name in names.split() if f".{name}, " not in text] == []

@@ -11,6 +11,7 @@ from functools import partial
 import pytest
 from celery import chord
 
+from tests.support.celery_versions import can_spawn
 from tests.support.databases import on_postgresql
 from tests.support.observed import fail_for, open_site, stored_statuses, wait_until
 
@@ -263,16 +264,22 @@ ON_PREFORK = {
 }
 SCENARIOS = {
     "prefork": ON_PREFORK | EXCEPT_ON_THREADS | ON_EVERY_POOL,
+    # Each spawned process loads the project, so only one scenario ends its process.
+    "spawn": {"lost": loses_its_process, "sigusr1": is_interrupted_softly} | ON_EVERY_POOL,
     "threads": ON_EVERY_POOL,
     "gevent": EXCEPT_ON_THREADS | ON_EVERY_POOL,
 }
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
+@pytest.mark.parametrize(
+    "pool", ["prefork", pytest.param("spawn", marks=can_spawn), "threads", "gevent"]
+)
 def test_celery_reports_the_same_about_each_call(open_site, pool):
     def observe(site):
         with monitor(site.app) as events:
-            site.worker(pool, 8 if pool == "prefork" else 30, "--prefetch-multiplier", "10")
+            site.worker(
+                pool, {"prefork": 8, "spawn": 2}.get(pool, 30), "--prefetch-multiplier", "10"
+            )
             site.call("warm-up").send().wait_for("task_postrun")
             seen, failures = site.run_together(SCENARIOS[pool])
             if not failures:

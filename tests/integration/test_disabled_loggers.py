@@ -26,7 +26,8 @@ for name, loggers in {
     ours.error(name)
     theirs.error("theirs")
     for key, each in logging.root.manager.loggerDict.items():
-        assert not (key.startswith("django_outbox.") and getattr(each, "disabled", False)), key
+        if key.startswith("django_outbox.") and isinstance(each, logging.Logger):
+            assert not each.disabled, key
 ours.disabled = True
 assert not ours.isEnabledFor(logging.CRITICAL)
 """

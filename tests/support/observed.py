@@ -159,6 +159,8 @@ class Site:
         return self.calls.setdefault(task_id, Call(self, task_id))
 
     def worker(self, pool, concurrency, *arguments, **more):
+        if pool == "spawn":
+            pool, more["CHILD_START_METHOD"] = "prefork", pool
         given = ["--pool", pool, "--concurrency", str(concurrency), *arguments]
         more |= {"CHILD_LOG": "", "PGSSLMODE": "disable"}
         url = self.app.conf.broker_url

@@ -19,4 +19,4 @@ def rename(folder, packages, names):
             text = file.read_text("utf-8")
             if any(name in text for name in names.split()):
                 file.unlink()  # It is a link to the installed file.
-                file.write_text(pattern.sub(r"\1_renamed", text), "utf-8")
+                file.write_text(pattern.sub(r"renamed_\1", text), "utf-8")

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import django
-from celery import Celery
+from celery import Celery, current_app
 from celery.exceptions import SoftTimeLimitExceeded
 from django.db import connection
 from django.db.backends.signals import connection_created
@@ -74,6 +74,15 @@ def retry_once(self):
         raise self.retry(countdown=1)
 
 
+def book_and_call(self):
+    """Call a task through the current app, as ``shared_task`` does, and roll that back twice."""
+    book("booking")
+    current_app.tasks["plain"].delay("receipt")
+    if self.request.retries < 2:
+        raise self.retry(countdown=0)
+    current_app.tasks["plain"].apply_async(["revoked"], countdown=3600, task_id="later").revoke()
+
+
 def make_app(broker, **conf):
     app = Celery("durable", broker=broker, set_as_current="CHILD_BROKER" in os.environ)
     app.conf.update(worker_lost_wait=1, worker_hijack_root_logger=False, **conf)
@@ -85,6 +94,7 @@ def make_app(broker, **conf):
         ("stuck", ignore_interruptions, {"acks_late": True, "time_limit": 1}),
         ("session", use_session, {}),
         ("loop", call_from_loop, {"bind": True}),
+        ("booking", book_and_call, {"bind": True, "atomic": True}),
         ("retry", retry_once, {"bind": True}),
     ]:
         app.task(name=name, shared=False, **options)(function)

@@ -38,7 +38,7 @@ IS_WORKER = "CHILD_BROKER" in os.environ
 #: For how many seconds the result backend or the database is down.
 OUTAGE = 0.4
 
-_main_pid = os.getpid()
+_main_pid = os.getppid() if "FORKED_BY_MULTIPROCESSING" in os.environ else os.getpid()
 _connections = WeakSet()
 
 
@@ -226,6 +226,7 @@ def make_app(broker, *, is_durable, **conf):
         task_send_sent_event=True,
         task_track_started=True,
         worker_lost_wait=1,
+        worker_pool_start_method=os.environ.get("CHILD_START_METHOD", "fork"),
         worker_proc_alive_timeout=60,
         worker_send_task_events=True,
         **conf,

@@ -75,6 +75,27 @@ def test_check_names_the_library_and_its_version(tmp_path, no_forks):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("package", "name"),
+    [
+        ("kombu", "__connection__"),
+        ("celery", "send_task_message"),
+        pytest.param("celery", "_tasks", marks=pytest.mark.deep),
+        pytest.param("celery", "amqp_cls", marks=pytest.mark.deep),
+        pytest.param("celery", "control_cls", marks=pytest.mark.deep),
+    ],
+)
+def test_a_caller_that_cannot_store_its_call_is_told_why(tmp_path, no_forks, package, name):
+    rename(tmp_path, package, name)
+    with small_project(tmp_path, "sqlite", "django_outbox") as project:
+        project.write("tasks_app.py", f"{APP}@app.task\ndef pay(): ...")
+        project.write("settings.py", f"{WITH_CELERY}\nOUTBOX['CELERY']['DURABLE'] = ['#']")
+        error = project.run("import tasks_app; tasks_app.pay.delay()", fails=True).splitlines()[-1]
+    assert f"ImproperlyConfigured: {package} {version(package)} has no" in error
+    assert name in error
+
+
+@pytest.mark.slow
 @pytest.mark.django_db(databases=["postgresql"])
 def test_without_djangos_list_of_wrappers_only_encryption_is_refused(tmp_path, no_forks):
     rename(tmp_path, "django", "execute_wrappers")
