@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from django.conf import settings
 from django.db import connections
-from django.db.models import DateTimeField, F, Func, Q
+from django.db.models import DateTimeField, F, Func, Q, Value
 
 #: The number of years that are added to the due time of a paused row. The calendar repeats every
 #: 400 years, so only the year changes. Do not change this number, because stored rows depend on it.
@@ -65,11 +65,16 @@ POSTGRESQL_PARKED_WORDS: Final = PARKED_WORDS | {
 }
 
 
+class _Bound(Value):
+    """A time that reads ``USE_TZ`` when a query is built, so that its filter can be a constant."""
+
+    def resolve_expression(self, *args: Any, **kwargs: Any) -> Any:
+        return self.value if settings.USE_TZ else self.value.replace(tzinfo=None)
+
+
 def is_parked() -> Q:
     """Return a filter for the messages or deliveries whose due time a pause has moved far ahead."""
-    zone = UTC if settings.USE_TZ else None
-    first, end = (each.replace(tzinfo=zone) for each in (PARKED_FROM, PARKED_UNTIL))
-    return Q(available_at__gte=first, available_at__lt=end)
+    return Q(available_at__gte=_Bound(PARKED_FROM), available_at__lt=_Bound(PARKED_UNTIL))
 
 
 def is_parked_time(due: datetime) -> bool:

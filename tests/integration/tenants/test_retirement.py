@@ -30,7 +30,7 @@ from django_outbox.relay.loop import Relay
 from django_outbox.runtime.stop import StopFlag, stop_on_signals
 from django_outbox.runtime.threads import in_parallel, start_thread
 from django_outbox.tenants import TENANT_HEADER, current_tenant
-from tests.support.databases import WITH_MONGODB, needs_postgresql, on_every_database
+from tests.support.databases import WITH_MONGODB, on_every_database
 from tests.support.messages import received
 from tests.support.tenants import HOOK, OWN_TABLES, SharedTables, active, retire, tenant
 from tests.support.threads import wait_for
@@ -57,7 +57,6 @@ def now_in(name, **changes):
     list(product(WITH_MONGODB, [True, False])),
     indirect=["database"],
 )
-@needs_postgresql
 def test_waiting_messages_stay_dead_and_block_nothing(settings, use_tz, caplog):
     settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Tokyo"
     backend = {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"}
