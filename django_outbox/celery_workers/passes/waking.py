@@ -119,7 +119,7 @@ class Waker:
         """
         by_route, soon = defaultdict[WakeUpRoute, list[Lane]](list), self.soon_due(lanes)
         if calls := [each for each in soon if each.is_durable]:
-            self._offer(calls)
+            self._offer(sorted(calls, key=lambda it: it.niceness))
         for lane in (each for each in soon if each not in calls):
             by_route[self._route(Work.CONSUMER, lane.name, lane.queue)].append(lane)
         for same in by_route.values():

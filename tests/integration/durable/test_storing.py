@@ -19,7 +19,7 @@ from django_outbox.exceptions import CallNotCommitted, MessageTooLarge, NotInTra
 from django_outbox.keys import Cancellation
 from django_outbox.models import Delivery, OutboxMessage
 from tests.support.celery_apps import no_app_stays
-from tests.support.databases import needs_postgresql, on_every_database, on_postgresql
+from tests.support.databases import on_every_database, on_postgresql
 from tests.support.durable_shop import book, booked, outcomes
 
 __all__ = ["no_app_stays"]
@@ -144,7 +144,7 @@ def test_a_broadcast_is_not_stored(durable, task, caplog):
     assert "broadcast" in events(caplog, "task_bypassed")[0]
 
 
-@needs_postgresql
+@on_every_database
 def test_a_higher_priority_goes_first(durable, task):
     with transaction.atomic():
         for priority in (1, 9, 5):
