@@ -24,6 +24,9 @@ from django.utils.module_loading import import_string
 class UnknownTenant(LookupError):
     """There is no tenant of this name. Nothing was run."""
 
+    # Task results store this path, and workers of earlier releases can import it too.
+    __module__ = "django_outbox.tenants"
+
     def __init__(self, name: str) -> None:
         super().__init__(name)
         self.name = name
