@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 from contextlib import ExitStack, closing
-from typing import Any, Final
+from typing import Any
 
 from celery import bootsteps
-from django.utils.module_loading import import_string
 
 from django_outbox.brokers.celery.events.redis_dead_letters import (
     RedisDeadLetters,
     keeps_dead_letters,
 )
-
-#: Imported by name, because it belongs to a higher layer of this package.
-_MOVING: Final = "django_outbox.operations.dead_letters.mover.moving_in_background"
-_STOP: Final = "django_outbox.runtime.stop.StopFlag"
+from django_outbox.operations.dead_letters.mover import moving_in_background
+from django_outbox.runtime.stop import StopFlag
 
 
 class MovesDeadLetters(bootsteps.StartStopStep):
@@ -32,14 +29,14 @@ class MovesDeadLetters(bootsteps.StartStopStep):
         self._running = ExitStack()
 
     def start(self, worker: Any) -> None:
-        stop = import_string(_STOP)()
+        stop = StopFlag()
         self._running.callback(stop.close)
         on_redis = None
         if keeps_dead_letters(worker.app):
             store = self._running.enter_context(closing(RedisDeadLetters([worker.app])))
             # An operator can add queues while the worker runs.
             on_redis = store, lambda: list(worker.app.amqp.queues.consume_from)
-        self._running.enter_context(import_string(_MOVING)(stop, on_redis))
+        self._running.enter_context(moving_in_background(stop, on_redis))
 
     def stop(self, worker: Any) -> None:
         self._running.close()
