@@ -134,7 +134,7 @@ def _activated(hook: Tenants, name: str, message: Message) -> Iterator[None]:
         yield
 
 
-def keeping_tenant() -> AbstractContextManager[object]:
+def restoring_tenant() -> AbstractContextManager[object]:
     """Return a context manager for calling a handler or a task, which may leave another tenant active.
 
     The outcome must be stored in the tables of the tenant that was active before.

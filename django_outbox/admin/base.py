@@ -19,7 +19,7 @@ from django.urls import path, reverse
 from django.utils.cache import add_never_cache_headers
 from django.views.decorators.debug import sensitive_post_parameters
 
-from django_outbox.admin.display import keeping_direction, with_times
+from django_outbox.admin.display import preserving_direction, with_times
 from django_outbox.admin.outboxes import as_operator, patterns_for_outboxes
 from django_outbox.admin.paginator import CappedPaginator
 from django_outbox.conf import outbox_settings
@@ -70,11 +70,11 @@ class OutboxAdmin(_ModelAdmin[Row], Generic[Row]):
 
     @property
     def urls(self) -> list[URLPattern]:
-        """Return the patterns of ``get_urls()``, with each view wrapped in ``keeping_direction()``."""
+        """Return the patterns of ``get_urls()``, with each view wrapped in ``preserving_direction()``."""
         patterns = self.get_urls()
         for each in patterns:
             if each.callback is not None:  # An include() has none.
-                each.callback = keeping_direction(each.callback)
+                each.callback = preserving_direction(each.callback)
         return [*patterns_for_outboxes(self, patterns), *patterns]
 
     def get_list_display(self, request: HttpRequest) -> Any:

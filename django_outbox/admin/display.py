@@ -21,7 +21,7 @@ _DIRECTIONS: Final = re.compile("[\u202a-\u202e\u2066-\u2069]")
 _MARKUP: Final = re.compile(r"(<textarea\b.*?</textarea>|<[^>]*>)", re.DOTALL)
 
 
-def keeping_direction(view: Callable[..., Any]) -> Callable[..., Any]:
+def preserving_direction(view: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a view so that its page shows direction-changing characters as escapes such as ``\\u202e``.
 
     Otherwise an error, a reason or an aggregate id could reverse the text that follows it.

@@ -38,7 +38,7 @@ from django_outbox.event_types.reading import read_message
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.tenants import (
-    keeping_tenant,
+    restoring_tenant,
 )
 
 logger = get_logger("django_outbox.consumers")
@@ -83,7 +83,7 @@ def apply_once(
                         CountingLosses(consumer.name, database.alias, new),
                     ):
                         with (
-                            keeping_tenant(),
+                            restoring_tenant(),
                             set_to(uncommitted_consumer, consumer.name),
                             in_database(database.alias, consumer.name, new[0]),
                             restoring_state(consumer, new, effect.on_abandon) as call,
@@ -116,7 +116,7 @@ def apply_without_transaction(consumer: Consumer, message: Message, effect: Effe
         RefusingUndoneErasure(),
         effect.prepared(consumer, [message]) as handler,
         CountingLosses(consumer.name, inbox_alias(consumer), [message]),
-        keeping_tenant(),
+        restoring_tenant(),
         restoring_state(consumer, [message], effect.on_abandon) as call,
     ):
         return call.invoke(handler)

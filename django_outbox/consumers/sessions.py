@@ -26,7 +26,7 @@ from django_outbox.databases.watchdog import is_watched
 from django_outbox.orm.tenancy import UnknownTenant
 from django_outbox.runtime.limits import running_in
 from django_outbox.runtime.stop import is_in_command
-from django_outbox.tenants import keeping_tenant
+from django_outbox.tenants import restoring_tenant
 
 #: If a handler has not used a connection for this many seconds, the server is asked whether it still
 #: works. A firewall that drops an idle connection tells nobody.
@@ -96,5 +96,5 @@ def _end(spoiled: Iterable[BaseDatabaseWrapper]) -> None:
     for each in spoiled:
         end_session(each)
         # Activate the tenant again, because it may have been a setting of the session.
-        with suppress(DatabaseError, UnknownTenant), keeping_tenant():
+        with suppress(DatabaseError, UnknownTenant), restoring_tenant():
             pass

@@ -47,7 +47,7 @@ from django_outbox.logs.text import shortened
 from django_outbox.messages import Message, original_id
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet, ProcessedMessage
 from django_outbox.producer.validation import MAX_DEPTH
-from django_outbox.tenants import current_tenant, keeping_tenant, scope_of, scoped_id
+from django_outbox.tenants import current_tenant, restoring_tenant, scope_of, scoped_id
 
 # Reservations: rows that are committed before the work starts, so that other workers can see it.
 
@@ -306,7 +306,7 @@ def _requesting() -> Iterator[Requests]:
     """Surround a function of the project that contacts the service, and tell the attempt if it fails."""
     requests = current_requests.get(Requests())
     try:
-        with keeping_tenant():
+        with restoring_tenant():
             yield requests
     except BaseException:
         requests.has_failed = True

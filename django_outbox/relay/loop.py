@@ -487,7 +487,7 @@ class Relay:
         # A row that has crashed a relay by itself has more attempts. Publish it last, so that it
         # does not delay the others again.
         suspects.sort(key=attrgetter("attempts"))
-        with self._in_flight.keeping_unsent(replace(batch, claimed=tuple(suspects))) as unsent:
+        with self._in_flight.holding_unsent(replace(batch, claimed=tuple(suspects))) as unsent:
             self._publish(replace(batch, claimed=tuple(others)))
             for suspect in suspects:
                 self._settle_all()

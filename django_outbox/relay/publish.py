@@ -191,7 +191,7 @@ class InFlightBatches:
                 )
 
     @contextmanager
-    def keeping_unsent(self, batch: Batch) -> Iterator[InFlightBatch]:
+    def holding_unsent(self, batch: Batch) -> Iterator[InFlightBatch]:
         """Keep track of claimed rows that are not being published yet, while the ``with`` block runs.
 
         If a slow handler blocks the relay's thread for half of the lease, these rows are released

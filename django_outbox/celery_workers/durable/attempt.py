@@ -68,7 +68,7 @@ from django_outbox.messages.policies import retry_delay
 from django_outbox.observers import Consuming, consuming
 from django_outbox.recovery import marks
 from django_outbox.signals import consumer_failed, notify
-from django_outbox.tenants import in_tenant_of, keeping_tenant, unscoped
+from django_outbox.tenants import in_tenant_of, restoring_tenant, unscoped
 
 #: For how many seconds a process that could otherwise end waits for the database, in order to store the outcome of a task.
 PATIENCE = 600.0
@@ -242,7 +242,7 @@ class DurableAttempt(Attempt):
         try:
             with (
                 suppress(Unfinished),
-                keeping_tenant(),
+                restoring_tenant(),
                 ending_transactions(self._database),
                 run.tracing(),
                 restoring_state(self.consumer, [self.message]) as call,
@@ -259,7 +259,7 @@ class DurableAttempt(Attempt):
     def _invoke(self, run: Run, function: Callable[[], Any]) -> Any:
         """Call the task's function for the tracer. If the call must wait, that sees a ``Retry``."""
         __traceback_hide__ = True
-        with keeping_tenant():  # The tenant may be a setting of the session, and this one is new.
+        with restoring_tenant():  # The tenant may be a setting of the session, and this one is new.
             pass
         if self._transaction.is_committed:
             returned = stored_call(self.message).returned or []
@@ -381,7 +381,7 @@ class DurableAttempt(Attempt):
                     or monotonic() > began + PATIENCE
                 ):
                     raise
-            with suppress(DatabaseError), keeping_tenant():
+            with suppress(DatabaseError), restoring_tenant():
                 self._database.connection.close()
             sleep(min(monotonic() - began, 1.0))
 
