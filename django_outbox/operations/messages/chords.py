@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
 from itertools import islice
 
 from django.db.models import QuerySet
 from django.utils.translation import gettext as _
 
-from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.messages import Message
+from django_outbox.brokers.celery.durable.steps import leads_to_chord
 from django_outbox.messages.routing import DURABLE_TASKS
 from django_outbox.models import Delivery, DeliveryStatus
 from django_outbox.operations.messages.changes import id_chunks
-from django_outbox.operations.messages.loading import in_parts
+from django_outbox.operations.messages.loading import in_parts, read_call
 from django_outbox.operations.messages.selection import every_message
-from django_outbox.startup.lazy import on_use
 
 
 def chord_text(number: int) -> str:
@@ -39,15 +36,9 @@ def chord_warnings(rows: QuerySet[Delivery], *, max_chunks: int | None = None) -
             Delivery.objects.using(rows.db).filter(id__in=ids).values_list("message_id", flat=True)
         )
         for part in in_parts(every_message().filter(message_id__in=list(own))):
-            number += sum(map(_has_chord, part))
+            number += sum(
+                read_call(each, lambda call: leads_to_chord(call.json_body()), False)
+                for each in part
+            )
     if number:
         yield chord_text(number)
-
-
-def _has_chord(message: Message) -> bool:
-    __traceback_hide__ = True
-    # A worker reports a call that cannot be read.
-    with suppress(EncryptionError, ImportError, LookupError, TypeError, ValueError):
-        body = on_use("brokers.celery.calls.storing.stored_call")(message).json_body()
-        return bool(body and on_use("brokers.celery.durable.steps.leads_to_chord")(body))
-    return False

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.db.models import TextField
 from django.db.models.functions import Cast
@@ -11,10 +12,15 @@ from django.db.models.functions import Cast
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.claims import MESSAGE_COLUMNS
 from django_outbox.databases.clock import as_utc
+from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.messages import Message
 from django_outbox.messages.batches import parts_by_size
 from django_outbox.models import OutboxMessageQuerySet
 
+if TYPE_CHECKING:
+    from django_outbox.brokers.celery.calls.storing import StoredCall
+
+_T = TypeVar("_T")
 _COLUMNS = tuple(column for column in MESSAGE_COLUMNS if column != "payload")
 
 
@@ -40,3 +46,14 @@ def messages_of(rows: OutboxMessageQuerySet) -> list[Message]:
         message_id, created_at = row.pop("message_id"), as_utc(row.pop("created_at"))
         messages.append(Message(id=message_id, created_at=created_at, source=source, **row))
     return messages
+
+
+def read_call(message: Message, read: Callable[[StoredCall], _T], default: _T) -> _T:
+    """Apply ``read`` to the message's Celery call. Return ``default`` if the call is unreadable."""
+    __traceback_hide__ = True
+    # A relay or a worker reports such a call.
+    with suppress(EncryptionError, ImportError, LookupError, TypeError, ValueError):
+        from django_outbox.brokers.celery.calls.storing import stored_call
+
+        return read(stored_call(message))
+    return default

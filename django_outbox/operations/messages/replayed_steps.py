@@ -4,22 +4,20 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from django.db.models import Q
 
+from django_outbox.brokers.celery.durable.steps import canvas_in, leads_to_chord, steps_in
 from django_outbox.databases.base import chunks
-from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.messages import Message
 from django_outbox.messages.routing import Kind
 from django_outbox.models import Delivery, OutboxMessage, Status
 from django_outbox.operations.messages.changes import Messages, id_chunks
 from django_outbox.operations.messages.chords import chord_text
-from django_outbox.operations.messages.loading import in_parts
+from django_outbox.operations.messages.loading import in_parts, read_call
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.recovery.stages import Stage, in_stage
-from django_outbox.startup.lazy import on_use
 
 #: The stages of a step that will run, or that a requeue or a restore can run.
 _UNFINISHED: Final = (
@@ -86,10 +84,10 @@ class _Call(NamedTuple):
     task_id: str
     made_by: str
     """The message id of the call that has made this one."""
-    parent_id: str
+    parent_id: str = ""
     """The task id of that call."""
-    steps: frozenset[tuple[str, str]]
-    has_chord: bool
+    steps: frozenset[tuple[str, str]] = frozenset()
+    has_chord: bool = False
 
 
 def overlap_among(messages: Messages) -> Overlap:
@@ -185,16 +183,15 @@ def _unfinished(message_ids: list[str]) -> dict[str, str]:
 
 def _read(pk: int, message: Message) -> _Call:
     __traceback_hide__ = True
-    parent_id, steps, has_chord = "", frozenset[tuple[str, str]](), False
-    # A worker reports a call that cannot be read.
-    with suppress(EncryptionError, ImportError, LookupError, TypeError, ValueError):
-        call = on_use("brokers.celery.calls.storing.stored_call")(message)
-        parent_id = call.headers.get("parent_id") or ""
-        if body := call.json_body():
-            canvas = on_use("brokers.celery.durable.steps.canvas_in")(body)
-            steps = frozenset(on_use("brokers.celery.durable.steps.steps_in")(canvas))
-            has_chord = on_use("brokers.celery.durable.steps.leads_to_chord")(body)
-    task = str(message.payload.get("task"))
-    return _Call(
-        pk, task, message.correlation_id, message.causation_id, parent_id, steps, has_chord
-    )
+    row = _Call(pk, str(message.payload.get("task")), message.correlation_id, message.causation_id)
+
+    def with_steps(call: Any) -> _Call:
+        __traceback_hide__ = True
+        body = call.json_body() or {}
+        return row._replace(
+            parent_id=call.headers.get("parent_id") or "",
+            steps=frozenset(steps_in(canvas_in(body))),
+            has_chord=leads_to_chord(body),
+        )
+
+    return read_call(message, with_steps, row)

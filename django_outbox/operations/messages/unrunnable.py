@@ -12,7 +12,6 @@ from django.utils.translation import gettext as _
 
 from django_outbox.databases.clock import read_clock
 from django_outbox.deliveries.lifecycle import WAS_WAITING
-from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.messages import Message
 from django_outbox.messages.deadlines import deadline_of
 from django_outbox.messages.routing import DJANGO_TASKS, Kind
@@ -24,10 +23,9 @@ from django_outbox.operations.messages.changes import (
     Action,
     id_chunks,
 )
-from django_outbox.operations.messages.loading import in_parts
+from django_outbox.operations.messages.loading import in_parts, read_call
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.recovery.stages import IS_CALL
-from django_outbox.startup.lazy import on_use
 
 
 def warnings_about(
@@ -71,11 +69,8 @@ def warnings_about(
 
 def _expiry_of(message: Message) -> datetime | None:
     __traceback_hide__ = True
-    expiry: datetime | None = None
-    # A relay or a worker reports a call that cannot be read.
-    with suppress(EncryptionError, ImportError, KeyError, TypeError, ValueError):
-        if not message.topic.startswith(f"{DJANGO_TASKS}."):
-            expiry = on_use("brokers.celery.calls.storing.stored_call")(message).expires
-        elif message.created_at:
-            expiry = deadline_of(message.payload, message.created_at)
-    return expiry
+    if not message.topic.startswith(f"{DJANGO_TASKS}."):
+        return read_call(message, lambda call: call.expires, None)
+    with suppress(KeyError, TypeError, ValueError):
+        return message.created_at and deadline_of(message.payload, message.created_at)
+    return None

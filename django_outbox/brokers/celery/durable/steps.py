@@ -56,7 +56,7 @@ def canvas_in(body: Any) -> Any:
 def leads_to_chord(body: Any) -> bool:
     """Return whether the call with this message body is in or before the header of a chord."""
     __traceback_hide__ = True
-    canvas = canvas_in(body) or {}
+    canvas = canvas_in(body or {}) or {}
     return bool(canvas.get("chord")) or any(task == "celery.chord" for task, _ in steps_in(canvas))
 
 
