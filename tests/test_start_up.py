@@ -73,7 +73,7 @@ def ours(names: str) -> set[str]:
 
 #: What a project needs only if it has configured it.
 OPTIONAL = ours(
-    "brokers contrib django_tasks encryption event_types.sealing idempotency.http mail"
+    "brokers celery_workers contrib django_tasks encryption event_types.sealing idempotency.http mail"
     " mongodb operations.personal_data tasks testing webhooks"
 ) | {
     "aiohttp",
@@ -88,8 +88,8 @@ OPTIONAL = ours(
 #: The names that the core shares with the encryption app. They are there so that it can be used alone.
 SHARED_WITH_ENCRYPTION = {"django_outbox.encryption"} | ours(
     "encryption.exceptions encryption.normalisers encryption.scanning encryption.scanning.locations"
-    " encryption.schema_errors encryption.subjects encryption.tenancy encryption.wrapper"
-    " encryption.databases encryption.inserting encryption.transactions encryption.query_caches"
+    " encryption.schema_errors encryption.subjects encryption.wrapper"
+    " encryption.databases encryption.query_caches"
 )
 #: What only a page of the admin needs.
 PAGES = ours(

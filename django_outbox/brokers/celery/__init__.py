@@ -1,4 +1,4 @@
-"""The Celery integration, with one folder for each of its four features.
+"""What Celery's callers, publishers and task classes need. The workers' side is ``celery_workers``.
 
 - ``wakeups``: Celery's workers run the deliveries, and its messages only wake them.
 - ``durable``: task calls stay in the database until they have run.

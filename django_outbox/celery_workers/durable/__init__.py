@@ -1,1 +1,8 @@
-"""Offer, receive, claim, run and settle the stored calls of durable tasks."""
+"""Offer, receive, claim, run and settle the stored calls of durable tasks.
+
+::
+
+    the main process  opens the envelope, and gives the call to Celery                  reception.py
+    the pool          claims the row, runs Celery's tracer, and stores one outcome      executing.py, attempt.py
+    the keeper        sends the envelopes of calls that had to wait, or were lost       offering.py, recovery.py
+"""
