@@ -3,12 +3,12 @@
 The core is the way of a message (``messages``). ``producer`` stores it in the outbox (``models``,
 ``databases``), and ``relay`` passes it to one of the ``publishers``, which sends it to a broker or
 stores it in ``deliveries``. A worker from ``transports`` receives it, and ``consumers`` handles it
-once. The core relies on ``runtime``, ``pauses``, ``logs``, ``startup``, ``migrating`` and
-``libraries``.
+once. The core relies on ``runtime``, ``pauses``, ``logs``, ``startup``, ``migrating``,
+``orm`` and ``libraries``.
 
 These folders are optional. Each serves a feature that a project may never use:
 
-* ``brokers`` has Celery, including durable tasks, RabbitMQ and Kafka. ``passes`` runs the core in
+* ``brokers`` has Celery, including durable tasks, RabbitMQ and Kafka. ``celery_workers`` runs the core in
   Celery's workers.
 * ``encryption`` has the encrypted fields, and also works without the outbox.
 * ``event_types``, ``django_tasks``, ``schedules``, ``mail``, ``webhooks`` and ``idempotency`` add
