@@ -128,8 +128,16 @@ def raised_at(error: BaseException, parts: int = 1) -> str:
     )
 
 
-def forget_frames(error: BaseException | None) -> None:
-    """Remove the tracebacks of an exception and its causes, to keep local variables out of reports."""
-    while error is not None:
-        error.__traceback__ = None
-        error = error.__cause__ or error.__context__
+def forget_frames(*errors: BaseException | None) -> None:
+    """Remove the tracebacks of exceptions and their causes, so that nothing keeps their local variables."""
+    left, seen = list(errors), set[int]()
+    while left:
+        if (error := left.pop()) is not None and id(error) not in seen:
+            seen.add(id(error))
+            BaseException.with_traceback(error, None)  # Its class may be a frozen dataclass.
+            args = error.args if isinstance(error.args, tuple) else ()
+            if args and args[0] is error:  # Celery's Retry would keep itself and its call alive.
+                error.args = args[1:]
+            causes = error.__cause__, error.__context__, *args
+            left += (it for it in causes if isinstance(it, BaseException))
+            left += error.exceptions if isinstance(error, BaseExceptionGroup) else ()

@@ -83,6 +83,14 @@ def book_and_call(self):
     current_app.tasks["plain"].apply_async(["revoked"], countdown=3600, task_id="later").revoke()
 
 
+def archive(self, number, document):
+    """End in one of three ways."""
+    if number % 20 == 1 and not self.request.retries:
+        raise self.retry(countdown=0)
+    if number % 20 == 2:
+        raise ValueError
+
+
 def make_app(broker, **conf):
     app = Celery("durable", broker=broker, set_as_current="CHILD_BROKER" in os.environ)
     app.conf.update(worker_lost_wait=1, worker_hijack_root_logger=False, **conf)
@@ -92,6 +100,7 @@ def make_app(broker, **conf):
         ("atomic", work, {"atomic": True}),
         ("alone", work, {"max_concurrency": 1}),
         ("stuck", ignore_interruptions, {"acks_late": True, "time_limit": 1}),
+        ("archive", archive, {"bind": True}),
         ("session", use_session, {}),
         ("loop", call_from_loop, {"bind": True}),
         ("booking", book_and_call, {"bind": True, "atomic": True}),

@@ -38,7 +38,7 @@ from django_outbox.consumers.policy import (
 )
 from django_outbox.databases.features import uses_sql
 from django_outbox.exceptions import PostponeMessage, RejectMessage, RetryMessage, TimeLimitExceeded
-from django_outbox.logs import class_name
+from django_outbox.logs import class_name, forget_frames
 from django_outbox.messages import Message
 from django_outbox.orm.transactions import is_managed_by_hand
 from django_outbox.tenants import UnknownTenant, in_tenant_of, unscoped
@@ -173,7 +173,7 @@ class CeleryAttempt(Attempt):
         try:
             yield
         finally:
-            request.outbox_attempt = None
+            request.outbox_attempt = self._in_progress = None
             if is_direct:
                 task.pop_request()
 
@@ -266,6 +266,10 @@ class EventAttempt(CeleryAttempt):
                 compat.as_current(self._task, self._request),
             ):
                 self._call_hooks(disposition)
+        # The errors' frames refer to this attempt, and the frame of retry() refers to its own error.
+        if (self._is_retried or self.is_out_of_retries) and not self._request.is_eager:
+            forget_frames(self._error, self.ending if isinstance(self.ending, Retry) else None)
+        self._error, self.ending, self._outcome = None, None, Processed.HANDLED
 
     def _call_hooks(self, disposition: Disposition) -> None:
         call = self._request.id, self._request.args, self._request.kwargs

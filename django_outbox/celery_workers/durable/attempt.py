@@ -95,6 +95,8 @@ class DurableAttempt(Attempt):
         """Returns the block in which to use the database outside the task's own session."""
         self.traced: Any = None
         """What Celery's tracer has returned, unless it has raised."""
+        self.errors: Sequence[BaseException | None] = ()
+        """What the run has raised. Through their tracebacks, these form cycles with the call."""
         self._transaction = TaskTransaction(self._database, self.message)
         self._wait: Failed | None = None
         """Why the call must wait, although its function has raised."""
@@ -230,6 +232,8 @@ class DurableAttempt(Attempt):
                     error=error,
                     failed=failed,
                 )
+        finally:
+            self.errors = run.error, run.fault
         return ended
 
     def _trace(self, run: Run, arguments: Sequence[Any]) -> None:

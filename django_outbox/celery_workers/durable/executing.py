@@ -25,7 +25,7 @@ from django_outbox.celery_workers.durable.stopping import watched
 from django_outbox.consumers.policy import Failed
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.logs import Traceback, class_name
+from django_outbox.logs import Traceback, class_name, forget_frames
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.observers import untraced
@@ -86,6 +86,8 @@ def run_offer(offer: Offer, *arguments: Any) -> PoolReport:
         log_error("settled", name, error)
         has_run = attempt.lease.delivery.must_not_repeat
         return PoolReport(seconds=monotonic() - began if has_run else None, may_be_leased=True)
+    finally:
+        forget_frames(*attempt.errors)
 
 
 def _claim_patiently(offer: Offer, name: str) -> DurableAttempt | PoolReport:

@@ -61,6 +61,7 @@ class HeldCall:
 
     task: Any = None
     request: Any = None
+    """It refers to this object, so it is removed at the call's end."""
     is_in_pool = is_accepted = False
     _is_acknowledged = _is_terminated = _has_ended = False
 
@@ -130,7 +131,8 @@ class HeldCall:
         self._keeper.leases.keep(
             offer.outbox, offer.token, DURABLE_CONSUMER, message_id=offer.message_id
         )
-        self.request.on_accepted(pid, time_accepted)
+        if self.request is not None:
+            self.request.on_accepted(pid, time_accepted)
 
     def _on_result(self, report: Any) -> None:
         if not isinstance(
@@ -140,17 +142,17 @@ class HeldCall:
         elif report.unsettled:
             self._keeper.unsettled.add(self.offer.token)
             self._keeper.do(self.offer.outbox, partial(self._store_for_pool, *report.unsettled))
-            self._report(report)
+            self._report(self.request, report)
         elif report.may_be_leased and report.seconds is not None:
             self._on_error(None)
         elif report.may_be_leased:
-            self._end()
+            self._end(self.request)
             self._do(self._give_back)
         else:
             self._keeper.leases.drop(self.offer.token)
             if self._is_terminated and report.outcome not in (None, RunOutcome.SUCCEEDED):
                 self._do(self._discard_revoked)
-            self._report(report)
+            self._report(self.request, report)
 
     def _discard_revoked(self) -> None:
         with self._store.database.atomic():
@@ -164,11 +166,11 @@ class HeldCall:
         self._lose(failures.TIMED_OUT if is_timeout else failures.INTERRUPTED)
 
     def _on_timeout(self, soft: bool, timeout: float) -> None:
-        if soft:
-            self.request.on_timeout(soft, timeout)
-        else:
+        if not soft:
             self._timeout = timeout
             self._lose(failures.TIMED_OUT)
+        elif self.request is not None:
+            self.request.on_timeout(soft, timeout)
 
     def on_shutdown(self) -> None:
         """Settle the call if the pool has stopped without a report. A thread would still be running."""
@@ -188,19 +190,21 @@ class HeldCall:
 
     # The end.
 
-    def _end(self) -> None:
-        self._has_ended = True
-        if self.request is not None:
-            compat.forget(self.request)
+    def _end(self, request: Any) -> None:
+        self._has_ended, self.request = True, None
+        if request is not None:
+            compat.forget(request)
         self.acknowledge()
         self._reception.remove(self)
 
     def _end_in_keeper(self, decide: Callable[[DurableAttempt], Ended | None]) -> None:
         if not self._has_ended:
-            self._end()
-            self._keeper.do(self.offer.outbox, partial(self._settle, decide))
+            self._end(request := self.request)
+            self._keeper.do(self.offer.outbox, partial(self._settle, request, decide))
 
-    def _settle(self, decide: Callable[[DurableAttempt], Ended | None]) -> float | None:
+    def _settle(
+        self, request: Any, decide: Callable[[DurableAttempt], Ended | None]
+    ) -> float | None:
         """Claim the call and store what ``decide`` returns. If that is None, leave the call to the next tick."""
         self._keeper.leases.drop(self.offer.token)
         try:
@@ -212,7 +216,7 @@ class HeldCall:
         elif (ended := decide(attempt)) is None:
             claiming.release(self.offer, attempt.lease.delivery)
         elif claiming.settle(attempt, ended):
-            self._keeper.in_main_loop(partial(self._report, PoolReport.of(ended)))
+            self._keeper.in_main_loop(partial(self._report, request, PoolReport.of(ended)))
         return None
 
     def _store_for_pool(
@@ -237,15 +241,15 @@ class HeldCall:
         claiming.withdraw(self.offer)
         self._follow()
 
-    def _report(self, report: PoolReport) -> None:
+    def _report(self, request: Any, report: PoolReport) -> None:
         """Tell Celery and the dashboard how the call has ended, and offer the calls that waited for that."""
-        request, cause = self.request, report.cause
+        cause = report.cause
         if request is not None:
             # The error callbacks of a lost call belong to its tenant.
             needs_tenant = self.offer.outbox.tenant and report.cause and not report.traced
             with reporting(request), self.offer.bookkeeping() if needs_tenant else nullcontext():
                 self._tell_celery(request, report)
-        self._end()
+        self._end(request)
         task = self.envelope.topic.removeprefix(f"{DURABLE_TASKS}.")
         if report.outcome and cause not in (*DISCARDING, *UNKNOWN_CAUSES):
             self._keeper.count(self.offer.outbox, task, cause, report.reason, report.seconds)

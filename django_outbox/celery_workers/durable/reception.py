@@ -93,10 +93,11 @@ class Reception:
         )
         held.renew(payload=payload, headers=headers, attempts=attempts, requeues=requeues or 0)
         try:
-            step = partial(self._hand_over, held, self._open(held), callbacks)
+            message = self._open(held)
         except Exception as error:
-            step = partial(held.refuse, error)
-        self.keeper.in_main_loop(step)
+            self.keeper.in_main_loop(partial(held.refuse, error))
+        else:
+            self.keeper.in_main_loop(partial(self._hand_over, held, message, callbacks))
 
     def _hand_over(self, held: HeldCall, message: CallMessage, callbacks: Any) -> None:
         __traceback_hide__ = True
@@ -139,7 +140,7 @@ class Reception:
     def _keep_reachable(self, held: HeldCall) -> None:
         with self._lock:
             others = self._held.get(held.offer.message_id, ())
-            compat.keep_reachable(each.request for each in others if each.request)
+            compat.keep_reachable(filter(None, [each.request for each in others]))
 
     def disconnect(self) -> None:
         """Forget the calls that have not started, as Celery does when it loses its broker."""

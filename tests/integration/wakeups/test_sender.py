@@ -5,11 +5,14 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from django_outbox.background.agenda import agenda
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.connecting import connect
+from django_outbox.brokers.celery.connecting import BrokerBlocked, connect
+from django_outbox.brokers.celery.names import PRUNE_TASK
 from django_outbox.brokers.celery.wakeups import sender
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work
 from django_outbox.brokers.celery.wakeups.pacing import LONGEST_PAUSE, Pacing
+from django_outbox.celery_workers.passes.pruning import send_prune_task
 from tests.support import services
 from tests.support.proxy import TcpProxy
 from tests.support.threads import wait_until
@@ -80,3 +83,58 @@ def test_the_timeout_for_rabbitmq_is_set_before_a_channel_is_opened(shop):
     with connect(shop.app, 3.0, services.AMQP_URL) as connection:
         assert connection.connection.sock.gettimeout() == 3.0
         assert list(connection.connection.channels) == [0]
+
+
+def send_parcels(shop, count, size=0):
+    job = Job(Work.CONSUMER, name="ledger", queue=shop.queue)
+    for number in range(count):
+        brief = {"parcel": number}
+        sender.send_parcel(sender.Parcel(job, "", brief, {**brief, "copy": "x" * size}, size))
+
+
+def test_a_wake_up_overtakes_a_flood_of_parcels_which_keep_their_order(shop):
+    assert agenda.pause(30)
+    send_parcels(shop, 300)
+    sender.wake_in_background(Job(Work.RELAY))
+    agenda.resume()
+    numbers = [each.decode()[1].get("parcel") for each in shop.take()]
+    assert numbers.index(None) <= 100
+    numbers.remove(None)
+    assert numbers == list(range(300))
+
+
+def test_a_half_full_buffer_takes_no_copies_and_a_full_one_takes_nothing(shop, monkeypatch):
+    monkeypatch.setattr(sender, "_BUFFER", 10_000)
+    assert agenda.pause(30)
+    send_parcels(shop, 20, size=2000)
+    agenda.resume()
+    assert ["copy" in each.decode()[1] for each in shop.take()] == [True] * 2 + [False] * 4
+
+
+@pytest.mark.parametrize(
+    "first",
+    [
+        "wake-up",
+        pytest.param("flood", marks=pytest.mark.deep),
+        pytest.param("pruning", marks=pytest.mark.deep),
+    ],
+)
+def test_an_alarm_blocks_one_connection_and_sending_resumes_after_it(
+    shop, rabbitmq_node, monkeypatch, caplog, first
+):
+    monkeypatch.setattr(sender, "_IDLE", 0.1)
+    shop.app.conf.broker_url = rabbitmq_node.broker.url
+    with rabbitmq_node.memory_alarm():
+        if first == "flood":  # This fills the socket's buffer.
+            send_parcels(shop, 3, size=10_000_000)
+        for _ in range(10):
+            if first != "pruning":
+                sender.wake_in_background(Job(Work.RELAY))
+                wait_until(lambda: "BrokerBlocked" in caplog.text, "the alarm is logged")
+            with pytest.raises(BrokerBlocked):
+                send_prune_task(shop.app.tasks[PRUNE_TASK])
+            send_parcels(shop, 1)
+            time.sleep(0.2)
+        assert rabbitmq_node.control("list_connections", "state").split().count("blocked") == 1
+    send_parcels(shop, 5)
+    wait_until(lambda: any('"parcel": 4' in str(it.body) for it in shop.take()), "it is sent")

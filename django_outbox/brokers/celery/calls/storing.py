@@ -16,6 +16,7 @@ from functools import lru_cache, partial
 from types import SimpleNamespace
 from typing import Any, Final
 from uuid import UUID
+from weakref import proxy
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from django.db.models import QuerySet
@@ -126,9 +127,10 @@ def capture(
     kept = _CapturingProducer(
         producer.connection, is_mandatory=not isinstance(options.get("queue"), Broadcast)
     )
+    events = SimpleNamespace(publish=kept.keep_event)
     # A call needs no warning if it is stored in the handler's transaction, which async code is not in.
     with nullcontext() if is_async() else set_to(uncommitted_consumer, ""):
-        send(kept, name, message, **{**options, "retry": False, "event_dispatcher": kept.events})
+        send(kept, name, message, **{**options, "retry": False, "event_dispatcher": events})
     details = message.headers if "id" in message.headers else message.body
     return Captured(name, details, kept.message, kept.declared)
 
@@ -174,14 +176,13 @@ class _CapturingProducer(Producer):
     def __init__(self, connection: Any, *, is_mandatory: bool) -> None:
         nothing: Any = None
         super().__init__(nothing, auto_declare=False)
-        itself: Any = self
+        itself: Any = proxy(self)  # A reference cycle would keep the message in memory.
         # The connection is never opened. It only tells this class and Sentry the type of the
         # broker.
         compat.attach_connection(self, connection)
         self.channel = itself
         self.declared: list[declarations.Entity] = []
         self.message: dict[str, Any] = {"is_mandatory": is_mandatory}
-        self.events = SimpleNamespace(publish=self._keep_event)
 
     def maybe_declare(self, entity: Any, retry: bool = False, **policy: Any) -> bool:
         """Record the queue or exchange instead of declaring it, so that the relay declares it."""
@@ -226,7 +227,7 @@ class _CapturingProducer(Producer):
             "routing_key": options["routing_key"],
         }
 
-    def _keep_event(self, kind: str, fields: dict[str, Any], *args: Any, **options: Any) -> None:
+    def keep_event(self, kind: str, fields: dict[str, Any], *args: Any, **options: Any) -> None:
         """Keep Celery's ``task-sent`` monitoring event, so that the relay can send it later."""
         self.message["sent_event"] = fields
 

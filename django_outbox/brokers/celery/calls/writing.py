@@ -23,6 +23,7 @@ from django_outbox.databases.errors import is_transient, lost_connection
 from django_outbox.databases.features import has_one_writer
 from django_outbox.encryption.compat import is_in_test_case
 from django_outbox.exceptions import MessageInProgress
+from django_outbox.logs import forget_frames
 from django_outbox.orm.tenancy import UnknownTenant, same_tenant
 
 #: The seconds for which a write beside the caller's transaction waits for a lock. The caller may hold it.
@@ -63,36 +64,35 @@ def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Byp
     # Whoever takes it first decides: either the row commits, or the caller stops waiting for that.
     decides = partial(Lock().acquire, blocking=False)
 
-    def commit(*, may_reconnect: bool) -> None:
+    def commit() -> None:
         __traceback_hide__ = True
         nonlocal is_written
-        was_open = database.connection.connection is not None
-        try:
-            with database.atomic():
-                with database.waiting_at_most(LOCK_TIMEOUT) if is_beside else nullcontext():
-                    new.write(database)
-                if not decides():
-                    raise SideConnectionBusy
-                is_written = True
-        except DatabaseError as error:
-            if is_written or not lost_connection(error):
-                raise
-            database.connection.close()
-            if not (was_open and may_reconnect):
-                raise
-        if not is_written:  # The connection may have ended while it was idle.
-            commit(may_reconnect=False)
+        # An open connection may have ended while it was idle.
+        may_reconnect = database.connection.connection is not None
+        while not is_written:
+            try:
+                with database.atomic():
+                    with database.waiting_at_most(LOCK_TIMEOUT) if is_beside else nullcontext():
+                        new.write(database)
+                    if not decides():
+                        raise SideConnectionBusy
+                    is_written = True
+            except DatabaseError as error:
+                if is_written or not lost_connection(error):
+                    raise
+                database.connection.close()
+                if not may_reconnect:
+                    raise
+                may_reconnect = False
 
     try:
         if is_beside or is_async() or (cannot_connect() and not (are_shared() or new.keyed)):
             must_wait = new.keyed and not is_beside  # Another transaction may hold its key.
-            on_side_connection(
-                partial(commit, may_reconnect=True), lambda: not must_wait and decides()
-            )
+            on_side_connection(commit, lambda: not must_wait and decides())
         else:
             # A call with a key may wait for a lock, which must not delay the worker's leases.
             with nullcontext() if new.keyed else _without_connecting(database):
-                commit(may_reconnect=True)
+                commit()
     except (MessageInProgress, UnknownTenant):
         # The caller's transaction has the lock or the tenant.
         return Bypass.UNUSABLE_TRANSACTION
@@ -102,6 +102,7 @@ def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Byp
         # A failed commit may have succeeded, so the call must not be sent as well.
         if is_written or not (lost_connection(error) or is_transient(error)):
             raise
+        forget_frames(error)  # On the side connection, they form a cycle with the call.
         return Bypass.DATABASE_DOWN
     return None
 

@@ -17,7 +17,13 @@ from django_outbox.brokers.celery.calls.bypass import (
 )
 from django_outbox.brokers.celery.calls.keys import KEY_OPTION
 from django_outbox.brokers.celery.calls.origin import note_origin
-from django_outbox.brokers.celery.calls.storing import Captured, NewCall, capture, new_call
+from django_outbox.brokers.celery.calls.storing import (
+    Captured,
+    NewCall,
+    capture,
+    new_call,
+    topic_of_task,
+)
 from django_outbox.brokers.celery.calls.writing import (
     has_transaction,
     write_call,
@@ -165,17 +171,17 @@ def _row_of(outgoing: Outgoing, call: Captured, *, is_sequel: bool) -> NewCall |
     queue, settings = queue_of_call(outgoing.app, call), outbox_settings()
     if queue is None:
         return Bypass.NO_SINGLE_QUEUE
+    run, limit = current_run.get(), settings.max_call_bytes
+    is_too_large = call.size > limit and not is_sequel
+    if is_too_large and not refusals.may_be_sequel(outgoing.app, is_in_stored_call=run is not None):
+        raise MessageTooLarge(topic_of_task(call.task, Kind.DURABLE_TASK), call.size, limit)
     priority = urgency_of(call, outgoing.producer.connection)
     fields = {"task": call.task, "queue_name": queue, "priority": priority}
     fields[OFFERED] = is_offered_at_once(outgoing.app, call, has_key=KEY_OPTION in outgoing.options)
-    revoked = run.revoked_steps if (run := current_run.get()) else ()
+    revoked = run.revoked_steps if run else ()
     fields |= steps.fields_for(call.task, str(call.details["id"]), outgoing.message.body, revoked)
     keyed, is_encrypted = outgoing.options.get(KEY_OPTION), settings.celery.seal or has_keyring()
     new = new_call(call, Kind.DURABLE_TASK, fields, keyed, is_encrypted=is_encrypted)
-    if call.size > settings.max_call_bytes and not is_sequel:
-        is_in_stored_call = run is not None
-        if not refusals.may_be_sequel(outgoing.app, is_in_stored_call=is_in_stored_call):
-            raise MessageTooLarge(new.row.topic, call.size, settings.max_call_bytes)
     return new if refusals.fits_database(new) else Bypass.TOO_LARGE
 
 
