@@ -1,78 +1,188 @@
-"""How the list and the page of a message show its state."""
+"""What the lists and the page of a message show of its progress: state, queue, time and errors."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any
+from collections import defaultdict
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import cache
+from typing import Any, Final
+from uuid import UUID
 
-from django.db.models import TextChoices
+from django.db.models import Case, QuerySet, TextChoices, When
+from django.db.models.fields.json import KT
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
+from django.utils.translation import gettext_lazy as _
 
 from django_outbox.causes import Cause
+from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
+from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.messages.routing import Kind
-from django_outbox.models import OutboxMessage, Status
-from django_outbox.operations.messages.states import (
-    MessageState,
-    state_of,
+from django_outbox.models import DestinationKind, OutboxMessage, Status
+from django_outbox.operations.messages.failed import failures_among
+from django_outbox.operations.messages.outcomes import (
+    MessageOutcome,
+    has_outcomes,
+    held_in_outbox,
+    outcome_of,
+    worst_first,
 )
+from django_outbox.operations.messages.states import MessageState, state_of
+from django_outbox.operations.messages.story import Progress
+from django_outbox.operations.messages.task_names import task_of
+from django_outbox.operations.monitoring.waits import due_since
+from django_outbox.pauses.state import Paused, read_pauses
+from django_outbox.recovery.marks import without_notes
+from django_outbox.recovery.stages import is_revoked_call
+from django_outbox.startup.lazy import on_use
+
+_SUCCEEDED: Final = (MessageOutcome.HANDLED, MessageOutcome.PUBLISHED)
+#: The endings that have their own badge.
+_ENDINGS: Final = {
+    (MessageOutcome.DISCARDED, Cause.STOPPED): Progress.STOPPED,
+    (MessageOutcome.DISCARDED, Cause.EXPIRED): Progress.EXPIRED,
+    (MessageOutcome.HANDLED, Cause.EXPECTED): Progress.EXPECTED,
+}
+#: The name of the time that matters for each outcome, and the attribute of a delivery that has it.
+TIMES: Final = {
+    MessageOutcome.READY: (_("Due since"), "due_since"),
+    MessageOutcome.IN_FLIGHT: (_("Started"), "last_attempted_at"),
+    MessageOutcome.RETRYING: (_("Next attempt"), "available_at"),
+    MessageOutcome.SCHEDULED: (_("Due"), "available_at"),
+    MessageOutcome.BLOCKED: (_("Waiting since"), "created_at"),
+    MessageOutcome.PAUSED: (_("Waiting since"), "created_at"),
+    MessageOutcome.DEAD: (_("Dead since"), "finished_at"),
+    MessageOutcome.HANDLED: (_("Handled"), "finished_at"),
+    MessageOutcome.PUBLISHED: (_("Published"), "finished_at"),
+    MessageOutcome.DISCARDED: (_("Discarded"), "finished_at"),
+}
+
+
+@dataclass(slots=True)
+class Summary:
+    """The progress of one message, or of one delivery."""
+
+    state: TextChoices
+    time_label: object
+    at: datetime | None
+    queue: str = ""
+    attempts: int = 0
+    errors: list[str] = field(default_factory=list)
 
 
 def note_outcomes(messages: Iterable[OutboxMessage]) -> None:
-    """Look up what has happened to these messages since they were published, for the functions below."""
-    from django_outbox.deliveries.destinations import has_deliveries
-    from django_outbox.operations.messages.failed import failures_among
-    from django_outbox.operations.messages.outcomes import (
-        MessageOutcome,
-        has_outcomes,
-        held_in_outbox,
-        outcomes_of,
-    )
-    from django_outbox.operations.messages.story import Progress
-    from django_outbox.pauses.state import Paused, read_pauses
+    """Give each message its ``summary``. The number of queries does not depend on their number.
 
-    listed: list[Any] = list(messages)
-    published = [each for each in listed if each.status == Status.PUBLISHED]
-    ids, alias = [each.message_id for each in published], outbox_alias()
-    paused = read_pauses(alias) if has_outcomes() else Paused()
-    held = held_in_outbox(paused)
-    for message in listed:
-        if message.topic in held and state_of(message) is MessageState.READY:
-            message.outcome = MessageState.PAUSED
-    delivered = outcomes_of(ids, alias, paused) if ids and has_deliveries(alias) else {}
-    on_brokers = failures_among(published)
-    succeeded = (MessageOutcome.HANDLED, MessageOutcome.PUBLISHED)
-    for message in published:
-        own, failed = delivered.get(message.message_id, []), on_brokers.get(message.message_id, [])
-        unfinished = [each for each in own if each.outcome not in succeeded]
-        message.errors = [(it.name, it.error) for it in unfinished if it.error]
-        message.errors += [(it.name, it.error) for it in failed]
-        if failed and (not unfinished or any(each.is_in_table for each in failed)):
-            message.outcome = failed[0].progress
+    The messages must have been loaded through ``with_state()``.
+    """
+    rows: list[Any] = list(messages)
+    paused = read_pauses(outbox_alias()) if rows and has_outcomes() else Paused()
+    published = [each.message_id for each in rows if each.status == Status.PUBLISHED]
+    deliveries, held = _deliveries(published, paused), held_in_outbox(paused)
+    on_brokers, queue_of = failures_among(rows), cache(queue_of_destination)
+    calls = _calls([each.pk for each in rows if task_of(each.topic)])
+    for message in rows:
+        own, failed = deliveries.get(message.message_id, []), on_brokers.get(message.message_id, [])
+        queue, is_revoked = calls.get(message.pk, ("", False))
+        summary = _in_outbox(message)
+        has_succeeded = all(outcome_of(each) in _SUCCEEDED for each in own)
+        if failed and (has_succeeded or any(each.is_in_table for each in failed)):
+            summary.state = failed[0].progress
+            summary.queue = failed[0].name if failed[0].is_in_table else ""
         elif own:
-            outcome, cause = own[0].outcome, own[0].cause
-            message.delivery_attempts = own[0].attempts
-            has_reason = outcome is MessageOutcome.DISCARDED and cause in (
-                Cause.STOPPED,
-                Cause.EXPIRED,
-            )
-            if outcome is MessageOutcome.HANDLED and cause == Cause.EXPECTED:
-                has_reason = True
-                message.errors.append((own[0].name, own[0].error))
-            message.outcome = Progress(cause) if has_reason else outcome
-        elif message.kind == Kind.DURABLE_TASK:  # Its delivery has been pruned.
-            message.outcome = Progress.UNKNOWN
+            summary = summary_of_delivery(own[0], outcome_of(own[0]))
+            queue = queue or queue_of(own[0].destination.kind, own[0].destination.name)
+        elif is_revoked:
+            summary.state = Progress.REVOKED
+        elif summary.state is MessageState.READY and message.topic in held:
+            summary.state = MessageState.PAUSED
+        elif message.kind == Kind.DURABLE_TASK and message.status == Status.PUBLISHED:
+            summary.state = Progress.UNKNOWN  # Its delivery has been pruned.
+        summary.queue = summary.queue or queue
+        summary.errors = _errors(message, own, [(each.name, each.error) for each in failed])
+        summary.attempts = (own[0] if own else message).attempts
+        message.summary = summary
 
 
-def errors(message: OutboxMessage) -> list[tuple[str, str]]:
-    """Return the name and the last error of each consumer at which the message has not succeeded."""
-    return getattr(message, "errors", [])
+def for_summary(deliveries: QuerySet[Any]) -> QuerySet[Any]:
+    """Add the annotations that ``summary_of_delivery()`` needs."""
+    annotated: QuerySet[Any] = _with_revokes(deliveries).annotate(due_since=due_since())
+    return annotated
+
+
+def summary_of_delivery(delivery: Any, outcome: MessageOutcome) -> Summary:
+    """Return the state, the time and the task queue of a delivery that has this outcome."""
+    label, column = TIMES[outcome]
+    state = _ENDINGS.get((outcome, delivery.last_cause), outcome)
+    at = getattr(delivery, column)
+    return Summary(Progress.REVOKED if delivery.is_revoked else state, label, at, delivery.queue)
+
+
+def queue_of_destination(kind: str, name: str) -> str:
+    """Return the Celery queue in which a consumer's events wait. Any other destination is its own queue."""
+    if kind == DestinationKind.CONSUMER and outbox_settings().celery.app:
+        return ", ".join(on_use("brokers.celery.wakeups.routes.queue_names")(name)) or name
+    return name
+
+
+def _with_revokes(rows: QuerySet[Any]) -> QuerySet[Any]:
+    is_revoked = Case(When(is_revoked_call(rows.model), then=True), default=False)
+    annotated: QuerySet[Any] = rows.annotate(is_revoked=is_revoked)
+    return annotated
+
+
+def _deliveries(ids: Collection[UUID], paused: Paused) -> dict[UUID, list[Any]]:
+    found = defaultdict(list)
+    if ids and has_deliveries(outbox_alias()):
+        for each in for_summary(worst_first(ids, outbox_alias(), paused)).select_related(
+            "destination"
+        ):
+            found[each.message_id].append(each)
+    return found
+
+
+def _calls(keys: Collection[int]) -> dict[int, tuple[str, bool]]:
+    """Return the queue of each call, and whether it was revoked in the outbox, without loading arguments."""
+    if not keys:
+        return {}
+    rows = _with_revokes(OutboxMessage.objects.using(outbox_alias()).filter(pk__in=keys))
+    found = rows.annotate(queue=KT("payload__queue_name")).values_list("pk", "queue", "is_revoked")
+    return {pk: (str(queue or ""), is_revoked) for pk, queue, is_revoked in found}
+
+
+def _in_outbox(message: OutboxMessage) -> Summary:
+    match state := state_of(message):
+        case MessageState.PUBLISHED:
+            at = message.published_at
+        case MessageState.READY | MessageState.SCHEDULED | MessageState.RETRYING:
+            at = max(message.available_at, message.requeued_at or message.available_at)
+        case _:
+            return Summary(state, _("Enqueued"), message.created_at)
+    return Summary(state, TIMES[MessageOutcome(state.value)][0], at)
+
+
+def _errors(message: OutboxMessage, own: list[Any], others: list[tuple[str, str]]) -> list[str]:
+    """Return the last error of each consumer that has not succeeded, or else that of the relay."""
+    failed = (
+        it for it in own if outcome_of(it) not in _SUCCEEDED or it.last_cause == Cause.EXPECTED
+    )
+    found = [
+        (each.destination.name, each.last_error) for each in failed if each.last_error
+    ] + others
+    if found:
+        return [error if task_of(message.topic) else f"{name}: {error}" for name, error in found]
+    # An earlier release may have restored the message, and left the note of its discard.
+    is_discarded = message.status == Status.DISCARDED
+    return [message.last_error if is_discarded else without_notes(message.last_error)]
 
 
 def shown_state(message: OutboxMessage) -> TextChoices:
     """Return what ``note_outcomes()`` has found, or else the state of the outbox row."""
-    return getattr(message, "outcome", None) or state_of(message)
+    summary: Summary | None = getattr(message, "summary", None)
+    return summary.state if summary else state_of(message)
 
 
 def badge(message: OutboxMessage) -> SafeString:

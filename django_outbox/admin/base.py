@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ActionForm
+from django.contrib.admin.templatetags.admin_urls import add_preserved_filters
 from django.contrib.admin.utils import unquote
 from django.contrib.admin.views.main import ORDER_VAR, PAGE_VAR, ChangeList
 from django.core.exceptions import PermissionDenied
@@ -19,9 +20,10 @@ from django.urls import path, reverse
 from django.utils.cache import add_never_cache_headers
 from django.views.decorators.debug import sensitive_post_parameters
 
-from django_outbox.admin.display import preserving_direction, with_times
+from django_outbox.admin.display import compact_column, preserving_direction, with_times
 from django_outbox.admin.outboxes import as_operator, patterns_for_outboxes
 from django_outbox.admin.paginator import CappedPaginator
+from django_outbox.admin.rows import id_link, short_ids
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import alias_for, outbox_alias
 from django_outbox.databases.connecting import outside_transactions
@@ -66,7 +68,7 @@ class OutboxAdmin(_ModelAdmin[Row], Generic[Row]):
     show_facets = admin.ShowFacets.NEVER  # facets count the table
 
     class Media:
-        css = {"all": ["django_outbox/admin.css"]}
+        css = {"all": ["django_outbox/admin.css", "django_outbox/lists.css"]}
 
     @property
     def urls(self) -> list[URLPattern]:
@@ -260,7 +262,28 @@ class ReadOnlyAdmin(OutboxAdmin[Row], Generic[Row]):
     lookups: frozenset[str] = frozenset()
 
 
-class MessagesAdmin(ReadOnlyAdmin[OutboxMessage]):
+class CompactAdmin(ReadOnlyAdmin[Row]):
+    """An admin for rows that have a ``message_id``. Its list looks like the list of messages."""
+
+    list_display_links: Any = None  # The short id is the link.
+
+    def get_list_display(self, request: HttpRequest) -> Any:
+        """Return the list's columns."""
+        links = self.list_display_links or ()
+        return [it if it in links else compact_column(self.model, it) for it in self.list_display]
+
+    def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
+        """Return the list, and give each row of its page an ``id_link``."""
+        page = super().get_changelist_instance(request)
+        short = short_ids(each.message_id for each in page.result_list)
+        filters: Any = {"preserved_filters": page.preserved_filters, "opts": page.opts}
+        for each in page.result_list:
+            url = add_preserved_filters(filters, page.url_for_result(each))
+            each.id_link = id_link(each.message_id, short[each.message_id], url)
+        return page
+
+
+class MessagesAdmin(CompactAdmin[OutboxMessage]):
     """The base class of the message admin, used by the action, dashboard and dead-letter views."""
 
     def get_queryset(self, request: HttpRequest) -> OutboxMessageQuerySet:

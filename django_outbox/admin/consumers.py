@@ -31,6 +31,7 @@ from django_outbox.admin.steps import (
     steps_of,
     visible_status,
 )
+from django_outbox.admin.tabs import Tab
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import alias_for
 from django_outbox.encryption.scanning.locations import has_table
@@ -69,20 +70,19 @@ def list_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     queue = request.GET.get("queue", "")
     rows = queue_rows(stats, steps, links)[1:] if queue else []
     queues = [each for each in rows if each.step.name == queue]
-    if state in STATES:
-        steps = sorted((it for it in steps if it.number(state)), key=lambda it: -it.number(state))
-    elif state == "problems":
-        steps = sorted((each for each in steps if each.problems), key=Step.urgency)
-    else:
-        state, steps = "", problems_first(steps[1:])
-        if len(steps) > PER_PAGE:
-            steps.sort(key=Step.urgency)
-    steps = [each for each in steps if text.casefold() in each.name.casefold()]
+    labels = {"": _("all"), "problems": _("with problems"), **LABELS}
+    lists = {
+        key: [each for each in _steps_in(key, steps) if text.casefold() in each.name.casefold()]
+        for key in labels
+    }
     if queue:
         own = {member for each in queues for member in each.members}
-        steps = sorted((it for it in steps if (it.kind, it.name) in own), key=Step.urgency)
-    page = Paginator(steps, PER_PAGE).get_page(request.GET.get("page"))
-    tabs = {"": _("all"), "problems": _("with problems"), **LABELS}
+        lists = {
+            key: sorted((it for it in found if (it.kind, it.name) in own), key=Step.urgency)
+            for key, found in lists.items()
+        }
+    state = state if state in lists else ""
+    page = Paginator(lists[state], PER_PAGE).get_page(request.GET.get("page"))
     context = {
         "title": TITLE,
         "page": page,
@@ -91,10 +91,29 @@ def list_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         "is_nested": not (state or text or queue) and page.paginator.num_pages == 1,
         "state": state,
         "text": text,
-        "tabs": [(key, it, links.page("consumers", state=key, q=text)) for key, it in tabs.items()],
+        "tabs": [
+            Tab(
+                key,
+                label,
+                links.page("consumers", state=key, q=text, queue=queue),
+                Count(len(lists[key])),
+                key == state,
+            )
+            for key, label in labels.items()
+        ],
         "can_pause": may_pause(admin, request) and any(it.can_be_paused for it in page),
     }
     return admin.respond(request, "consumers.html", context)
+
+
+def _steps_in(tab: str, steps: list[Step]) -> list[Step]:
+    """Return the rows of one tab, in their order."""
+    if tab in STATES:
+        return sorted((it for it in steps if it.number(tab)), key=lambda it: -it.number(tab))
+    if tab == "problems":
+        return sorted((each for each in steps if each.problems), key=Step.urgency)
+    found = problems_first(steps[1:])
+    return sorted(found, key=Step.urgency) if len(found) > PER_PAGE else found
 
 
 def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:

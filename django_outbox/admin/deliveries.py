@@ -12,17 +12,29 @@ from django.db.models import Exists, OuterRef, Q, QuerySet
 from django.http import HttpRequest, QueryDict
 from django.utils.translation import gettext_lazy as _
 
+from django_outbox.admin import rows as cells
+from django_outbox.admin.badges import (
+    TIMES,
+    Summary,
+    badge_of,
+    for_summary,
+    note_outcomes,
+    queue_of_destination,
+    summary_of_delivery,
+)
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.links import Links
 from django_outbox.admin.lists import LetterForm, query_parameters, query_string
 from django_outbox.admin.steps import IN_OUTBOX, Step
+from django_outbox.admin.tabs import Tab
 from django_outbox.causes import Cause
+from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.messages.routing import form_problem
 from django_outbox.models import Delivery, DestinationKind, OutboxMessage
 from django_outbox.operations.advice import advice_for
-from django_outbox.operations.messages import delivery_lists
+from django_outbox.operations.messages import counts, delivery_lists
 from django_outbox.operations.messages.delivery_lists import (
     FAILED,
     FINISHED,
@@ -32,12 +44,11 @@ from django_outbox.operations.messages.delivery_lists import (
 from django_outbox.operations.messages.faults import Fault, fault_groups, having_fault, with_fault
 from django_outbox.operations.messages.outcomes import MessageOutcome, has_delivery, has_outcomes
 from django_outbox.operations.messages.selection import Selection
-from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.messages.states import MessageState, with_state
 from django_outbox.operations.messages.story import running_time
 from django_outbox.operations.messages.task_names import all_calls_of, task_of
 from django_outbox.operations.monitoring.figures import COUNTED, Count
 from django_outbox.operations.monitoring.tallies import LABELS, TASK
-from django_outbox.operations.monitoring.waits import due_since
 
 #: The number of deliveries on one page.
 PER_PAGE = 50
@@ -65,19 +76,18 @@ _MEANINGS: Final = {
     "handled": _("These are the messages that were handled most recently."),
     "discarded": _("These messages were discarded, stopped or cancelled, or have expired."),
 }
-#: The heading of the column with times, and the column of ``Delivery`` that it shows.
-_TIMES: Final = {
-    "due": (_("Due since"), "available_at"),
-    "running": (_("Started"), "last_attempted_at"),
-    "retrying": (_("Next attempt"), "available_at"),
-    "postponed": (_("Due"), "available_at"),
-    "dead": (_("Dead since"), "finished_at"),
-    "handled": (_("Handled"), "finished_at"),
-    "discarded": (_("Discarded"), "finished_at"),
+#: The lists in the order of their tabs, and the outcome of their deliveries.
+_OUTCOMES: Final = {
+    "due": MessageOutcome.READY,
+    "postponed": MessageOutcome.SCHEDULED,
+    "retrying": MessageOutcome.RETRYING,
+    "blocked": MessageOutcome.BLOCKED,
+    "paused": MessageOutcome.PAUSED,
+    "running": MessageOutcome.IN_FLIGHT,
+    "dead": MessageOutcome.DEAD,
+    "handled": MessageOutcome.HANDLED,
+    "discarded": MessageOutcome.DISCARDED,
 }
-_CREATED: Final = (_("Waiting since"), "created_at")
-
-
 #: The lists of a task that include its calls without a delivery, and the state of those calls.
 WITH_OUTBOX: Final = {
     **{each: IN_OUTBOX[each] for each in ("due", "postponed", "paused")},
@@ -188,49 +198,25 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
         start = 0 if found or not part.start else max(part.start - rows.count(), 0)
         rest = list(calls[start : start + PER_PAGE + 1 - len(found)])
     has_next, found = len(found) + len(rest) > PER_PAGE, found[:PER_PAGE]
-    blocking = blockers(links, found)
-    events = events_of(admin, request, (each.message_id for each in found))
-    heading, column = _TIMES.get(state, _CREATED)
-    times = {each.pk: getattr(each, column) for each in found}
-    if state == "due":
-        times |= Delivery.objects.using(rows.db).filter(pk__in=times).values_list("pk", due_since())
-    group = next((it for it in groups if (it.state, it.fault.key) == (state, key)), None)
-    figure = step.figures.get(state)
-    total = figure and figure.count
-    if state == "dead":  # Unlike the figure, the groups are not counted only up to a limit.
-        total = Count(sum(each.count.number for each in groups if each.state == state))
+    matching = [it for it in groups if it.state == state and key in ("", it.fault.key)]
     return {
         "state": state,
         "state_label": STATE_LABELS[state],
+        "tabs": [_tab(admin, links, step, each, is_current=each == state) for each in _OUTCOMES],
         "meaning": _MEANINGS[state],
-        "finished": [
-            (each, STATE_LABELS[each], links.consumer(step.kind, step.name, each))
-            for each in FINISHED
-        ],
         "groups": groups[:_GROUPS],
         "has_more_groups": len(groups) > _GROUPS,
         "fault_key": key,
-        "group": group,
+        "group": matching[0] if key and matching else None,
         "unfiltered": links.consumer(step.kind, step.name, state),
         "parts": list(filters.parts()),
         "carried": query.items(),
-        "total": (group and group.count) if key else total,
-        "time_heading": heading,
+        "total": Count(
+            sum(it.count.number for it in matching), any(it.count.is_estimate for it in matching)
+        ),
+        "time_heading": TIMES[_OUTCOMES[state]][0],
         "is_timed": state == "handled" and step.kind != DestinationKind.PUBLISHER,
-        "lines": [
-            {
-                "delivery": each,
-                "title": task_of(each.topic) or each.topic,
-                "url": links.message(each.message_id),
-                "at": times[each.pk],
-                "event": events.get(each.message_id),
-                "fault": Fault.parse(each.fault),
-                "blocker": blocking.get(each.pk),
-                "running_time": running_time(each),
-            }
-            for each in found
-        ]
-        + [_line_of_call(links, each, state) for each in rest[: PER_PAGE - len(found)]],
+        "lines": _lines(admin, links, step, state, found, rest[: PER_PAGE - len(found)]),
         # A list with rows of both tables is changed through its messages.
         "message_filters": "" if calls is None else _filters(step, WITH_OUTBOX[state].value),
         "backlog_filters": _filters(step, MessageOutcome.WAITING)
@@ -259,18 +245,55 @@ def _calls_in_outbox(
         rows = rows.filter(~has_delivery(Q()))
     # Only the action on messages can restore the calls of one discard.
     is_used = (state == "discarded" and has_outcomes()) or rows.first()
-    return rows.annotate(clock=DatabaseNow()) if is_used else None
+    return with_state(rows) if is_used else None
 
 
-def _line_of_call(links: Links, call: Any, state: str) -> dict[str, Any]:
-    at = call.created_at if state == "paused" else call.available_at
-    return {
-        "delivery": call,
-        "event": call,
-        "title": task_of(call.topic),
-        "url": links.message(call.message_id),
-        "at": None if state == "discarded" and at > call.clock else at,
-    }
+def _tab(admin: MessagesAdmin, links: Links, step: Step, state: str, *, is_current: bool) -> Tab:
+    count = step.figures[state].count if state in step.figures else Count(0)
+    if state in FINISHED:
+        rows = visible(admin, links.request, DeliveryList(step.kind, step.name, state).in_order())
+        lists = (rows, _calls_in_outbox(admin, links.request, step, state))
+        numbers = (it.values("id")[: counts.CAP + 1].count() for it in lists if it is not None)
+        count = counts.capped(sum(numbers))
+    url = links.consumer(step.kind, step.name, state)
+    return Tab(state, STATE_LABELS[state], url, count, is_current, _MEANINGS[state])
+
+
+def _lines(
+    admin: MessagesAdmin, links: Links, step: Step, state: str, found: list[Any], calls: list[Any]
+) -> list[dict[str, Any]]:
+    """Return the rows of one page: its deliveries, followed by its calls that have none."""
+    short = cells.short_ids(each.message_id for each in (*found, *calls))
+    blocking = blockers(links, found)
+    events = events_of(admin, links.request, (each.message_id for each in found))
+    queue = "" if _has_calls(step) else queue_of_destination(step.kind, step.name)
+    # In the list's own query, the database could compute these annotations for the whole backlog.
+    details = for_summary(Delivery.objects.using(outbox_alias())).in_bulk([it.pk for it in found])
+    note_outcomes(calls)
+
+    def line(row: Any, event: OutboxMessage | None, summary: Summary) -> dict[str, Any]:
+        url = links.message(row.message_id)
+        return {
+            "delivery": row,
+            "event": event,
+            "url": url,
+            "name": cells.name(task_of(row.topic) or row.topic, cells.aggregate_of(event)),
+            "badge": badge_of(summary.state),
+            "id_link": cells.id_link(row.message_id, short[row.message_id], url),
+            "queue": summary.queue or queue,
+            "age": cells.age(summary.at, row.clock, summary.time_label),
+        }
+
+    return [
+        line(it, events.get(it.message_id), summary_of_delivery(details[it.pk], _OUTCOMES[state]))
+        | {
+            "fault": Fault.parse(it.fault),
+            "blocker": blocking.get(it.pk),
+            "running_time": running_time(it),
+        }
+        for it in found
+        if it.pk in details
+    ] + [line(each, each, each.summary) for each in calls]
 
 
 def _has_calls(step: Step) -> bool:

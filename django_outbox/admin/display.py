@@ -8,10 +8,12 @@ from functools import cache, wraps
 from typing import Any, Final
 
 from django.contrib import admin
-from django.db.models import DateTimeField, Model
+from django.db.models import CharField, DateTimeField, Model, TextField
 from django.http import HttpRequest, HttpResponse
 from django.template.response import SimpleTemplateResponse
+from django.utils import timezone
 
+from django_outbox.admin import rows
 from django_outbox.logs.text import printable
 from django_outbox.logs.times import as_element
 
@@ -62,6 +64,27 @@ def _time(model: type[Model], name: str) -> Callable[[Any], str]:
     @admin.display(description=field.verbose_name, ordering=name)
     def show(row: Model) -> str:
         return as_element(getattr(row, name))
+
+    show.__name__ = name
+    return show
+
+
+@cache
+def compact_column(model: type[Model], name: Any) -> Any:
+    """Return a list's column that shows a field on one line. Any other column is returned unchanged."""
+    field = next((each for each in model._meta.fields if each.name == name), None)
+    is_text = isinstance(field, CharField | TextField) and not field.choices
+    if field is None or not (is_text or isinstance(field, DateTimeField) or name == "message_id"):
+        return name
+
+    @admin.display(description=field.verbose_name)
+    def show(row: Any) -> Any:
+        if name == "message_id":
+            return row.id_link
+        value = getattr(row, name)
+        if name in ("topic", "consumer"):
+            return rows.name(value)
+        return rows.one_line(value) if is_text else rows.age(value, timezone.now())
 
     show.__name__ = name
     return show

@@ -12,7 +12,7 @@ from django.template.loader import render_to_string
 from django.utils.html import format_html_join
 from django.utils.translation import gettext_lazy as _
 
-from django_outbox.admin.base import ReadOnlyAdmin, Row
+from django_outbox.admin.base import CompactAdmin, ReadOnlyAdmin, Row
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.logs.names import shown_name
@@ -143,7 +143,7 @@ class ConsumerFilter(admin.SimpleListFilter):
         return queryset.none() if "\x00" in name else queryset.filter(consumer=name)
 
 
-class ByMessageId(ReadOnlyAdmin[Row]):
+class ByMessageId(CompactAdmin[Row]):
     """An admin whose search box accepts a message id or the name of a consumer."""
 
     search_fields = ("message_id",)

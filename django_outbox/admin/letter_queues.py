@@ -11,6 +11,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
+from urllib.parse import urlencode
 from uuid import UUID, uuid4
 
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
@@ -19,7 +20,7 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_outbox.admin import actions
+from django_outbox.admin import actions, rows
 from django_outbox.admin.arguments import (
     WITH_ARGUMENTS,
     arguments_html,
@@ -196,11 +197,15 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
             context["queue"] = queue
             context["waits_for_move"] = queue.endswith(ON_BROKER)
             # Read the time before counting, so that "all matching" includes no later dead letter.
-            context["shown_at"] = read_clock(outbox_alias()).isoformat()
+            context["now"] = now = read_clock(outbox_alias())
+            context["shown_at"] = now.isoformat()
             context["found"] = found = store.find(queue, selection, with_bodies=bool(letter_id))
             context["shown"] = ",".join(letter.key for letter in found.letters)
             events = events_of(admin, request, (each.id for each in found.letters))
-            context["lines"] = [(each, events.get(each.id)) for each in found.letters]
+            context["lines"] = [
+                (each, events.get(each.id), link)
+                for each, link in zip(found.letters, _id_links(queue, found), strict=True)
+            ]
             context["event"] = events.get(letter_id)
             # A broker can count a whole queue, but not the matches of a filter.
             context["can_take_queue"] = found.is_cut and selection == Selection()
@@ -223,6 +228,14 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         # The error is safe to show: it names queues, hosts and settings, but no message data.
         context["problem"] = str(error)
     return admin.respond(request, "letter_queue.html", context, is_personal=revealed)
+
+
+def _id_links(queue: str, found: FoundLetters) -> list[str]:
+    short = rows.short_ids(each.id for each in found.letters)
+    return [
+        rows.id_link(each.id, short[each.id], f"?{urlencode({'queue': queue, 'id': each.id})}")
+        for each in found.letters
+    ]
 
 
 def _arguments(

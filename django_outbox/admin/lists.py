@@ -18,6 +18,7 @@ from django.utils.functional import cached_property
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.admin.badges import note_outcomes
+from django_outbox.admin.tabs import Tab, TabState, message_tabs
 from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.databases.features import uses_sql
 from django_outbox.event_types.registry import all_event_types
@@ -26,10 +27,11 @@ from django_outbox.messages.routing import form_problem, pattern_regex
 from django_outbox.models import OutboxMessageQuerySet
 from django_outbox.operations.dead_letters.queues import uses_table
 from django_outbox.operations.dead_letters.table import end_handled
-from django_outbox.operations.messages.outcomes import MessageOutcome, dead_letters, has_outcomes
+from django_outbox.operations.messages.counts import MessageCounter
+from django_outbox.operations.messages.outcomes import MessageOutcome, has_outcomes
 from django_outbox.operations.messages.selection import YEARS, FoundMessages, Selection
 from django_outbox.operations.messages.states import MessageState, with_state
-from django_outbox.operations.monitoring.figures import COUNTED
+from django_outbox.operations.monitoring.figures import COUNTED, Count
 
 if TYPE_CHECKING:
     from django.db.models import QuerySet
@@ -350,27 +352,49 @@ class MessageList(ChangeList):
         last = self.root_queryset.filter(pk=self.found and self.found.looked_to)
         return last.values_list("created_at", flat=True)
 
-    @property
-    def tabs(self) -> list[dict[str, Any]]:
-        """Return a tab for each message state. The tabs' links keep the other filters."""
-        states: list[Any] = [None, *(MessageOutcome if has_outcomes() else MessageState)]
-        if has_outcomes() and self.selection.shown_state != MessageOutcome.OTHER_KIND:
-            states.remove(MessageOutcome.OTHER_KIND)  # The dashboard links to these rare messages.
-        return [
-            {
-                "label": _("all") if state is None else state.label,
-                "meaning": "" if state is None else state.meaning,
-                "link": query_string(self.selection, state=state, outbox=None),
-                "is_current": self.selection.shown_state == state,
-            }
-            for state in states
-        ]
+    @cached_property
+    def tabs(self) -> list[Tab]:
+        """Return the tabs. Their links and their counts keep the other filters."""
+        return [self._tab(each, is_current=each == self._current_tab) for each in message_tabs()]
+
+    @cached_property
+    def finer_states(self) -> list[Tab]:
+        """Return the states by which the current tab can be filtered."""
+        shown, states = self.selection.shown_state, message_tabs()[self._current_tab]
+        if shown not in (self._current_tab, *states):  # The dashboard links to "other kind".
+            states.append(shown)
+        return [self._tab(each, is_current=each == shown) for each in states]
+
+    @cached_property
+    def _current_tab(self) -> TabState:
+        shown = self.selection.shown_state
+        return next((tab for tab, finer in message_tabs().items() if shown in (tab, *finer)), None)
+
+    @cached_property
+    def _counter(self) -> MessageCounter:
+        return MessageCounter(cast("OutboxMessageQuerySet", self.root_queryset))
+
+    def _tab(self, state: TabState, *, is_current: bool) -> Tab:
+        link = query_string(self.selection, state=state, outbox=None)
+        selection = selection_in(link)
+        if selection == self.form.selection():
+            is_partial = bool(self.further) or self.result_count >= COUNTED
+            count: Count | None = Count(self.result_count, is_partial)
+        else:
+            count = self._counter.count(selection) if selection else None
+        if state is None:
+            return Tab("all", _("all"), link, count, is_current)
+        return Tab(state.value, state.label, link, count, is_current, state.meaning)
+
+    @cached_property
+    def unlisted_letters(self) -> Count:
+        """Return the number of stored dead letters that the tab Dead cannot list."""
+        return self._counter.unlisted_letters()
 
     @property
-    def misses_dead_letters(self) -> bool:
-        """Return whether this is the tab Dead on MongoDB, where it cannot include the stored dead letters."""
-        is_partial = self.selection.state is MessageState.DEAD and not has_outcomes()
-        return is_partial and uses_table() and dead_letters().using(self.root_queryset.db).exists()
+    def follows_consumers(self) -> bool:
+        """Return whether a consumer's failure can move a message to another tab."""
+        return has_outcomes()
 
     @property
     def parts(self) -> list[dict[str, str]]:

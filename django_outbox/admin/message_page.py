@@ -251,13 +251,16 @@ def _headline(message: OutboxMessage, story: Story) -> tuple[SafeString, StrOrPr
     """
     state = state_of(message)
     if state is not MessageState.PUBLISHED:
+        if shown_state(message) is Progress.REVOKED:
+            return badge(message), _("The application has revoked the call.")
         return badge(message), _POSTPONED if is_postponed(message) else state.meaning
     if task_of(message.topic):
         for each in story.receivers:
             if each.runs_tasks and each.progress in _OF_A_TASK:
                 # A Django task's stored result can know more than a finished delivery.
                 is_open = each.delivery and not each.delivery.finished_at
-                top = badge(message) if is_open else badge_of(each.progress)
+                is_revoked = shown_state(message) is Progress.REVOKED
+                top = badge(message) if is_open or is_revoked else badge_of(each.progress)
                 return top, _outcome_of_task(message, each)
     shown = shown_state(message)
     if isinstance(shown, MessageOutcome) and shown not in (

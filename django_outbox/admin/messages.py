@@ -12,19 +12,12 @@ from django.contrib import admin
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.utils.html import format_html
-from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from django_outbox.admin import menu
-from django_outbox.admin.badges import badge, errors, shown_state
+from django_outbox.admin import menu, rows
 from django_outbox.admin.base import MessagesAdmin
-from django_outbox.logs.times import as_element, in_words
-from django_outbox.models import OutboxMessage, Status
-from django_outbox.operations.messages.states import (
-    MessageState,
-    state_of,
-)
+from django_outbox.models import OutboxMessage
 from django_outbox.startup.lazy import on_use
 
 if TYPE_CHECKING:
@@ -32,8 +25,6 @@ if TYPE_CHECKING:
 
     from django_outbox.admin.actions import MessageAction
 
-#: The number of characters of an error that the list shows. The message's page has the whole text.
-_ERROR_SHOWN = 80
 _task_of = on_use("operations.messages.task_names.task_of")
 
 
@@ -45,8 +36,8 @@ class OutboxMessageAdmin(MessagesAdmin):
     personal data requires ``reveal_outboxmessage``.
     """
 
-    list_display = ("topic_and_id", "state", "aggregate", "timing", "attempts_made", "error")
-    list_display_links = ("topic_and_id",)
+    list_display = ("name", "state", "short_id", "queue", "timing", "error")
+    list_display_links = ()  # The first column.
     list_per_page = 100
     list_max_show_all = 0
     actions = ("requeue_selected", "discard_selected", "restore_selected", "replay_selected")
@@ -70,7 +61,6 @@ class OutboxMessageAdmin(MessagesAdmin):
     )
 
     class Media:
-        css = {"all": ["django_outbox/admin.css"]}
         js = ["django_outbox/dashboard.js"]
 
     def __init__(self, model: type[OutboxMessage], admin_site: admin.AdminSite) -> None:
@@ -154,76 +144,52 @@ class OutboxMessageAdmin(MessagesAdmin):
         """Return whether the user may replay messages."""
         return self.may(request, "replay")
 
-    # Columns.
+    # Columns. Each message has its ``summary`` and its ``id_link``.
 
-    @admin.display(description=gettext_lazy("message"))
-    def topic_and_id(self, message: OutboxMessage) -> SafeString:
-        """Return HTML that shows the task or topic with the message id below it."""
-        return format_html(
-            '{} <span class="outbox-id">{}</span>',
-            _task_of(message.topic) or message.topic,
-            message.message_id,
-        )
+    @admin.display(description=gettext_lazy("name"))
+    def name(self, message: OutboxMessage) -> str:
+        """Return the task or the topic, followed by the aggregate."""
+        return rows.name(_task_of(message.topic) or message.topic, rows.aggregate_of(message))
 
     @admin.display(description=gettext_lazy("state"))
-    def state(self, message: OutboxMessage) -> SafeString:
-        """Return the message's state as an HTML badge."""
-        return badge(message)
+    def state(self, message: OutboxMessage) -> Any:
+        """Return the message's state as a badge."""
+        return on_use("admin.badges.badge")(message)
 
-    @admin.display(description=gettext_lazy("aggregate"), empty_value="-")
-    def aggregate(self, message: OutboxMessage) -> SafeString | str:
-        """Return the aggregate's type and id as a link to all of its messages, or an empty string
-        if the message has no aggregate.
-        """
-        if not message.aggregate_id:
-            return ""
-        name = f"{message.aggregate_type} {message.aggregate_id}".strip()
-        query = on_use("admin.lists.aggregate_query")(message)
-        return format_html('<a href="{}">{}</a>', query, name)
+    @admin.display(description=gettext_lazy("id"))
+    def short_id(self, message: Any) -> Any:
+        """Return a part of the message id, as a link."""
+        return message.id_link
+
+    @admin.display(description=gettext_lazy("queue"))
+    def queue(self, message: Any) -> str:
+        """Return the queue, if it is known."""
+        return rows.one_line(message.summary.queue)
 
     @admin.display(description=gettext_lazy("when"))
-    def timing(self, message: OutboxMessage) -> SafeString:
-        """Return HTML with the time that matters in the message's state, such as "due in 5
-        minutes".
-        """
-        clock = message.clock  # type: ignore[attr-defined]  # annotated
-        match state_of(message):
-            case MessageState.PUBLISHED if shown_state(message) == MessageState.PUBLISHED:
-                words, moment = _("published %(time)s ago"), message.published_at
-            case (
-                MessageState.PUBLISHED
-                | MessageState.DEAD
-                | MessageState.DISCARDED
-                | MessageState.PAUSED
-            ):
-                words, moment = _("enqueued %(time)s ago"), message.created_at
-            case MessageState.IN_FLIGHT:
-                words, moment = _("leased for %(time)s more"), message.lease_expires_at
-            case _ if message.available_at > clock:
-                words, moment = _("due in %(time)s"), message.available_at
-            case _:
-                words, moment = _("due for %(time)s"), message.available_at
-        assert moment is not None  # noqa: S101 - a constraint of the table, for mypy
-        time = in_words(clock - moment)
-        return format_html(
-            '{}<span class="outbox-note">{}</span>', words % {"time": time}, as_element(moment)
-        )
+    def timing(self, message: Any) -> str:
+        """Return the time that matters in the message's state, such as that of its next attempt."""
+        return rows.age(message.summary.at, message.clock, message.summary.time_label)
+
+    @admin.display(description=gettext_lazy("error"))
+    def error(self, message: Any) -> str:
+        """Return the last error, in the outbox or at the message's consumers."""
+        return rows.one_line("; ".join(message.summary.errors))
+
+    # A subclass may name these columns in its own ``list_display``.
+
+    topic_and_id = name
+
+    @admin.display(description=gettext_lazy("aggregate"))
+    def aggregate(self, message: OutboxMessage) -> str:
+        """Return the aggregate as a link to all of its messages, or an empty string."""
+        text, query = rows.aggregate_of(message), on_use("admin.lists.aggregate_query")(message)
+        return text and format_html('<a href="{}">{}</a>', query, text)
 
     @admin.display(description=gettext_lazy("attempts"))
-    def attempts_made(self, message: OutboxMessage) -> int:
+    def attempts_made(self, message: Any) -> Any:
         """Return the attempts of the delivery that gives the message its state, or else the relay's."""
-        return getattr(message, "delivery_attempts", message.attempts)
-
-    @admin.display(description=gettext_lazy("last error"))
-    def error(self, message: OutboxMessage) -> str:
-        """Return the beginning of the last error, in the outbox or at the message's consumers."""
-        is_call = _task_of(message.topic)
-        at_consumers = (it if is_call else f"{name}: {it}" for name, it in errors(message))
-        own = message.last_error
-        if message.status != Status.DISCARDED:  # An earlier release may have restored it.
-            own = on_use("recovery.marks.without_notes")(own)
-        text = "; ".join(at_consumers) or own
-        return text if len(text) <= _ERROR_SHOWN else f"{text[:_ERROR_SHOWN]}…"
+        return message.summary.attempts
 
     # Actions on the selected rows.
 

@@ -209,6 +209,11 @@ def in_stage(table: Table, *stages: Stage) -> Q:
     return found or Q(pk=None)  # In a subquery, an empty IN would make Django skip the whole query.
 
 
+def is_revoked_call(table: Table) -> Q:
+    """Return a filter for the calls that will not run, because the application has revoked them."""
+    return in_stage(table, Stage.REVOKED, Stage.WITHDRAWN) & ~_CANCELLED.where
+
+
 def was_cancelled(message: OutboxMessage) -> bool:
     """Return whether the application has cancelled or replaced the message, and not only revoked it."""
     return message.status == Status.DISCARDED and _CANCELLED.holds(Work(message))

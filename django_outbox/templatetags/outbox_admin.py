@@ -22,6 +22,7 @@ from django_outbox.databases import current_outbox, outbox_alias
 from django_outbox.databases.outboxes import has_tables_of, listed_aliases
 from django_outbox.logs.names import shown_name
 from django_outbox.logs.times import as_element, in_words
+from django_outbox.startup.lazy import on_use
 
 if TYPE_CHECKING:
     from django_outbox.admin.steps import Figure
@@ -83,6 +84,24 @@ def outbox_relative(moment: datetime, now: datetime) -> str:
     """Format a timestamp as its distance from ``now``, such as "in 5 min" or "2 h ago"."""
     words = _("in %(time)s") if moment > now else _("%(time)s ago")
     return words % {"time": outbox_figure(moment - now)}
+
+
+@register.filter
+def outbox_age(moment: datetime | None, now: datetime) -> Any:
+    """Format a timestamp for a list's row."""
+    return on_use("admin.rows.age")(moment, now)
+
+
+@register.filter
+def outbox_line(text: object) -> Any:
+    """Format a text for a list's row."""
+    return on_use("admin.rows.one_line")(text)
+
+
+@register.filter
+def outbox_dotted(text: str) -> Any:
+    """Format a dotted name for a list's row."""
+    return on_use("admin.rows.name")(text)
 
 
 @register.simple_tag(takes_context=True)

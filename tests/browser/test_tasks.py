@@ -75,21 +75,21 @@ def test_the_daily_questions(sit_down, busy_day, width, monkeypatch):
     task = page.locator("[data-step^='task ']").first
     expect(task.locator("[data-label=Due], [data-label=Running]")).to_have_text(["1,230", "2"])
     task.get_by_role("link", name=NEWS).click()
-    tiles, before = page.locator(".outbox-number"), ["1,230", "2", "0", "0", "7", "0", "0"]
-    expect(tiles).to_have_text(before)
+    tabs, before = page.locator(".outbox-count"), ["1,230", "7", "0", "2", "0", "20", "0"]
+    expect(tabs).to_have_text(before)
     look("task")
 
     address = page.url
     carry_out("Discard the backlog…", "Discard", 1237)
     somebody.visit(address)
-    expect(tiles).to_have_text(["0", "2", "0", "0", "0", "0", "0"])
-    page.get_by_role("link", name="discarded", exact=True).click()
+    expect(tabs).to_have_text(["0", "0", "0", "2", "0", "20", "1,000+"])
+    page.get_by_role("link", name="Discarded").click()
     delivered(NEWS, 4, status="discarded", last_error="discarded: unsubscribed")
     page.get_by_role("button", name="Restore all…").click()
     look("discards")
     carry_out("Only these…", "Restore", 1237)
     somebody.visit(address)
-    expect(tiles).to_have_text(before)
+    expect(tabs).to_have_text([*before[:-1], "4"])
     assert Delivery.objects.done().filter(topic__endswith=NEWS).count() == 20
 
     # Did customer 4711's mail go out?

@@ -7,9 +7,8 @@ One SQL expression decides this for badges, tabs and actions.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Collection
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from uuid import UUID
 
 from django.db.models import Case, OuterRef, Q, QuerySet, Subquery, TextChoices, UUIDField, When
@@ -211,40 +210,14 @@ def has_delivery(condition: Q, outcome: MessageOutcome | None = None) -> Q:
     return ~has_none(rows.filter(condition, message_id=OuterRef("message_id")))
 
 
-class AtDestination(NamedTuple):
-    """The outcome of one delivery."""
-
-    outcome: MessageOutcome
-    id: int
-    name: str
-    error: str
-    cause: str
-    attempts: int
+def worst_first(ids: Collection[UUID], alias: str, paused: Paused) -> QuerySet[Any]:
+    """Return the deliveries of these messages. The first one of each message decides its outcome."""
+    return _ranked(paused).using(alias).filter(message_id__in=ids).order_by("rank", "id")
 
 
-def outcomes_of(
-    ids: Collection[UUID], alias: str, paused: Paused | None = None
-) -> dict[UUID, list[AtDestination]]:
-    """Return the outcomes of the deliveries of each message that has any, the worst first."""
-    rows = (
-        _ranked(paused or read_pauses(alias))
-        .using(alias)
-        .filter(message_id__in=ids)
-        .order_by("rank", "id")
-    )
-    columns = (
-        "message_id",
-        "rank",
-        "id",
-        "destination__name",
-        "last_error",
-        "last_cause",
-        "attempts",
-    )
-    found = defaultdict(list)
-    for message_id, rank, *details in rows.values_list(*columns):
-        found[message_id].append(AtDestination(_WORST_FIRST[rank], *details))
-    return dict(found)
+def outcome_of(delivery: Any) -> MessageOutcome:
+    """Return the outcome of a delivery from ``worst_first()``."""
+    return _WORST_FIRST[int(delivery.rank)]
 
 
 def deciding_deliveries(
@@ -256,10 +229,8 @@ def deciding_deliveries(
     does not take it away from the others.
     """
     published = list(messages.published().values_list("message_id", flat=True))
-    ids = [
-        each.id
-        for own in outcomes_of(published, messages.db).values()
-        for each in own
-        if each.outcome in (selected or own[0].outcome).parts
-    ]
+    rows = worst_first(published, messages.db, read_pauses(messages.db))
+    rows = rows.values_list("id", "message_id", "rank", named=True)
+    worst = {each.message_id: outcome_of(each) for each in reversed(list(rows))}
+    ids = [it.id for it in rows if outcome_of(it) in (selected or worst[it.message_id]).parts]
     return Delivery.objects.using(messages.db).filter(id__in=ids)

@@ -123,6 +123,10 @@ class Selection:
             found = self.outcome.messages(found)
         return found if self.state is None else self.state.messages(found)
 
+    def spans(self, pk: int) -> bool:
+        """Return whether a primary key is between ``after`` and ``before``."""
+        return self.after < pk and (not self.before or pk < self.before)
+
     @property
     def shown_state(self) -> MessageOutcome | MessageState | None:
         """Return the outcome or the state that is selected."""
@@ -184,7 +188,7 @@ class Selection:
         """
         among = every_message() if among is None else among
         wanted = self.messages(among).filter(*conditions)
-        sources = self._sources(among, is_tried=is_tried)
+        sources = self.sources(among, is_tried=is_tried)
         reads_headers = bool(self.index_tags)  # The tags of a mail can be in a header.
         return MessageSearch(
             wanted,
@@ -406,7 +410,9 @@ class Selection:
             if value := getattr(self, name):
                 yield Q(**{name: value})
 
-    def _sources(self, messages: OutboxMessageQuerySet, *, is_tried: bool) -> list[IndexRows]:
+    def sources(
+        self, messages: OutboxMessageQuerySet, *, is_tried: bool = False
+    ) -> list[IndexRows]:
         """Return index ranges that contain all selected messages, or [] for a table scan."""
         if self.message_ids:
             rows = messages.filter(message_id__in=self.message_ids)
@@ -449,7 +455,7 @@ class Selection:
         first, *others = self.outcome.in_outbox
         is_mixed = others or self.outcome is MessageOutcome.PAUSED  # Some may not be parked yet.
         own = Selection(statuses=frozenset({first.status}), state=None if is_mixed else first)
-        [unpublished] = own._sources(messages, is_tried=False)
+        [unpublished] = own.sources(messages)
         # Not a join: the planner misjudges the number of deliveries, and may read them for each message.
         pk = OutboxMessage.objects.filter(message_id=OuterRef("message_id")).values("pk")[:1]
         of_task = calls_task(self.task) if self.task else Q()

@@ -79,6 +79,7 @@ class Progress(TextChoices):
     REQUEUED = "requeued", _("requeued")
     DISCARDED = "discarded", _("discarded")
     STOPPED = "stopped", _("stopped")
+    REVOKED = "revoked", _("revoked")
     EXPIRED = "expired", _("expired")
     UNSENT = "unsent", _("not sent")
     UNKNOWN = "unknown", _("unknown")

@@ -26,7 +26,7 @@ from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
 
-from django_outbox.admin.base import OutboxAdmin, ReadOnlyAdmin
+from django_outbox.admin.base import CompactAdmin, OutboxAdmin
 from django_outbox.admin.bulk import progress_page
 from django_outbox.admin.display import with_times
 from django_outbox.databases import outbox_alias
@@ -507,7 +507,7 @@ class ResultFilter(admin.SimpleListFilter):
         return queryset.filter(error=value) if value in tuple(ErrorClass) else queryset
 
 
-class AttemptAdmin(ReadOnlyAdmin[Attempt]):
+class AttemptAdmin(CompactAdmin[Attempt]):
     """The admin that lists the requests made to webhook endpoints, with their results.
 
     Viewing a stored response needs the permission ``reveal_endpoint``, because it may echo personal

@@ -168,6 +168,9 @@ def test_a_message_is_in_the_tab_dead_until_a_replay_has_handled_it(plant, broke
     run("relay", "--once")
     fail(plant)
     assert (tab("dead"), tab("dead", error="template"), tab("published")) == ([event], [event], [])
+    page = client.get(LIST).context["cl"]
+    assert [each.state for each in page.tabs if each.count.number] == ["all", "dead"]
+    assert not page.unlisted_letters.number
     assert client.post(f"{LIST}act/requeue/", {"filters": "?state=dead"}).context[
         "failed_elsewhere"
     ]
@@ -188,6 +191,7 @@ def test_the_tab_dead_says_if_it_cannot_show_dead_letters(database, plant, brows
     request.user = User(is_staff=True, is_superuser=True)  # MongoDB cannot store this model.
     page = resolve(LIST).func(request).render()
     assert ("this tab leaves out" in page.text) == (database.connection.vendor == "mongodb")
+    assert ">1 elsewhere<" in page.text
 
 
 def test_a_dry_run_counts_a_handled_dead_letter_without_ending_it(plant, broken):

@@ -150,7 +150,7 @@ def test_a_call_keeps_its_age_when_it_gets_its_delivery(durable, browse):
     assert Delivery.objects.count() == 1
     assert wait() > HOUR
     [line] = browse("view").get(f"{LIST}consumers/task/?name=shop.mail").context["lines"]
-    assert line["at"] == OutboxMessage.objects.get().available_at
+    assert OutboxMessage.objects.get().available_at.isoformat() in line["age"]
     run("outbox_discard", "--task=shop.mail", "--status=pending")
     run("outbox_requeue", "--task=shop.mail", "--status=discarded")
     assert wait() < HOUR

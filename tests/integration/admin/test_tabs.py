@@ -1,0 +1,112 @@
+"""The tabs' counts agree with their lists, and rows say where a message is."""
+
+import pytest
+from django.contrib.auth.models import User
+from django.db import connection
+from django.test import RequestFactory
+from django.test.utils import CaptureQueriesContext
+from django.urls import resolve
+from django.utils import timezone
+
+from django_outbox.models import Delivery, Destination, OutboxMessage
+from django_outbox.operations.messages import counts
+from django_outbox.operations.monitoring.figures import Count
+from tests.integration.admin.conftest import LIST, make, one_in_every_state
+from tests.support.celery_shop import shop
+from tests.support.databases import on_every_database, on_every_database_and_mongodb
+from tests.support.durable_shop import durable
+from tests.support.stopped_workers import TASKS, store_backlog
+from tests.support.stored_calls import HOUR, delivered, in_outbox, run, running
+
+__all__ = ["durable", "shop"]
+pytestmark = pytest.mark.slow
+
+
+def listing(query=""):
+    request = RequestFactory().get(LIST + query)
+    request.user = User(is_staff=True, is_superuser=True)  # MongoDB cannot store this model.
+    return resolve(LIST).func(request).context_data["cl"]
+
+
+def assert_counts_agree(query):
+    page = listing(query)
+    assert len(page.tabs) == 7
+    assert sum(each.is_current for each in page.tabs) == 1
+    for tab in (*page.tabs, *page.finer_states):
+        assert tab.count == Count(listing(tab.url).result_count), tab.url
+
+
+@on_every_database_and_mongodb
+def test_counts_of_the_outbox_agree_with_their_lists(database):
+    one_in_every_state()
+    make("published", topic="django-task.mail.shop.send", payload={"queue_name": "mail"})
+    for query in ("", "?state=scheduled&topic=a.*", "?aggregate=invoice:7"):
+        assert_counts_agree(query)
+    assert listing().result_list[0].summary.queue == "mail"
+
+
+@on_every_database
+def test_counts_with_deliveries_agree_with_their_lists(durable):
+    one_in_every_state()
+    for status in ("pending", "blocked", "dead", "done", "discarded"):
+        [call] = delivered(status=status, last_error="KeyError")
+    delivered(**running()), in_outbox(is_paused=True), in_outbox("shop.held")
+    run("outbox_pause", "--task", "shop.held", "--reason", "upgrade")
+    event = make("published", aggregate_id="7")
+    for name, status in enumerate(("dead", "dead", "pending")):
+        to = Destination.objects.create(name=name)
+        Delivery.objects.create(destination=to, message_id=event.message_id, status=status)
+    for query in ("outbox=1", f"task=shop.mail&error=key&before={call.pk}", "aggregate=7"):
+        assert_counts_agree(f"?state=ready&{query}")
+
+
+def test_a_count_that_has_stopped_early_is_a_lower_bound(durable, monkeypatch):
+    delivered(status="dead"), delivered(**running()), make("published")
+    delivered(number=9)
+    monkeypatch.setattr(counts, "CAP", 3)
+    monkeypatch.setattr(counts, "CANDIDATES", 5)
+
+    def shown():
+        return {each.state: str(each.count) for each in listing().tabs if each.has_count}
+
+    known = {"all": "12", "waiting": "3+", "dead": "1", "discarded": "0"}
+    assert shown() == {**known, "in_flight": "1"}
+    monkeypatch.setattr(counts, "BACKLOG", 5)
+    assert shown() == known
+
+
+def test_queries_do_not_grow_with_tasks_or_rows(durable, browse):
+    client, first = browse("view"), dict(list(TASKS.items())[:2])
+
+    def queries():
+        with CaptureQueriesContext(connection) as made:
+            for each in ("?state=waiting", f"consumers/task/?name={next(iter(first))}&state=due"):
+                assert client.get(LIST + each).status_code == 200
+        return len(made)
+
+    store_backlog(first)
+    queries()  # The first request fills caches.
+    few = queries()
+    store_backlog()
+    assert queries() <= few
+
+
+@on_every_database
+def test_a_revoked_call_says_so_wherever_it_is(durable, browse):
+    calls = in_outbox() + in_outbox(status="dead") + delivered() + delivered(status="dead")
+    calls += delivered(status="discarded", last_cause="stopped")
+    delivered(status="done"), delivered(status="dead", requeues=1)
+    OutboxMessage.objects.update(payload={"task": "shop.mail", "queue_name": "mail", "revoked": 1})
+    found = [each.summary for each in listing().result_list]
+    assert [each.state for each in found] == ["dead", "handled", *["revoked"] * 5]
+    assert {each.queue for each in found} == {"mail"}
+    client = browse("view")
+    for each in calls:
+        assert "revoked" in client.get(f"{LIST}{each.pk}/change/").context["badge"]
+    assert "outbox-revoked" in client.get(f"{LIST}consumers/task/?name=shop.mail&state=dead").text
+
+
+def test_the_age_of_a_call_is_that_of_its_delivery(durable):
+    later = timezone.now() + HOUR
+    delivered(attempts=1, available_at=later)
+    assert listing().result_list[0].summary.at == later
