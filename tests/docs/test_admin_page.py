@@ -10,6 +10,7 @@ from django.contrib import admin
 from django_outbox.admin import OutboxMessageAdmin, actions, dashboard, lists, problems
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.models import ExternalCall, OutboxMessage
+from django_outbox.operations.messages import counts
 from django_outbox.operations.messages.changes import CHUNK
 from django_outbox.operations.messages.delivery_lists import GROUPED, SEARCHED
 from django_outbox.operations.messages.faults import ERRORS_EACH
@@ -38,6 +39,8 @@ def test_every_permission_has_its_row_and_no_other_is_shown() -> None:
 def test_the_numbers_are_the_real_ones() -> None:
     text = " ".join(PAGE.split())
     assert f"up to {lists.COUNTED:,}" in text
+    assert f"tabs count up to {counts.CAP:,}" in text
+    assert f"only {counts.CANDIDATES:,} candidates" in text
     assert f"more than {actions.MOST:,} matches" in text
     assert (CHUNK, "a thousand messages at a time" in text) == (1_000, True)
     assert f"the {dashboard.STEPS} that most need attention" in text
