@@ -10,9 +10,8 @@ from __future__ import annotations
 import socket
 import threading
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Hashable
+from collections.abc import Callable, Hashable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from math import inf
 from time import monotonic, sleep
@@ -21,20 +20,15 @@ from uuid import UUID
 
 from django.db import Error as DatabaseError
 from django.db import connections
-from django.db.models import Q
 
-from django_outbox.conf import outbox_settings
-from django_outbox.databases.base import chunks
-from django_outbox.databases.bookkeeping import bookkeeping
 from django_outbox.databases.connecting import without_pools
+from django_outbox.databases.connection_cache import shared_connection
 from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.event_loops import hiding_event_loop
 from django_outbox.databases.outboxes import OutboxTable
-from django_outbox.deliveries.source import warn_of_lease
-from django_outbox.deliveries.vendors import store_for
+from django_outbox.deliveries.leases import Leases
 from django_outbox.logs import class_name, raised_at
 from django_outbox.logs.safety import get_logger
-from django_outbox.models import Delivery
 from django_outbox.observers import untraced
 from django_outbox.orm.tenancy import UnknownTenant
 from django_outbox.runtime.agenda import Agenda, AgendaJob
@@ -59,7 +53,7 @@ class Keeper:
         """Is given the outbox, task, cause, reason and seconds of each attempt, for the dashboard."""
         self.consumer: Any = None
         """The part of the worker that receives messages, or None while it is not connected."""
-        self.leases = Leases(self)
+        self.leases = Leases()
         self.unsettled: set[UUID] = set()
         """The lease tokens of the finished runs whose outcomes wait for the database."""
         self.failed_at = defaultdict[str, float](lambda: -inf)
@@ -97,7 +91,7 @@ class Keeper:
     def _serve(self, outbox: OutboxTable, job: AgendaJob, *, is_urgent: bool) -> float | None:
         if not is_urgent and monotonic() < self.failed_at[outbox.database] + _AGAIN / 2:
             return _AGAIN  # One job is enough to find out whether the database is back.
-        with bookkeeping(outbox.database, is_urgent=is_urgent), outbox.served():
+        with shared_connection(outbox.database, is_urgent=is_urgent), outbox.served():
             return job()
 
     def _guarded(self, alias: str, job: AgendaJob) -> float | None:
@@ -115,7 +109,6 @@ class Keeper:
                 if now > self._warned_at[alias] + _WARN_EVERY:
                     self._warned_at[alias] = now
                     log_unavailable(alias, error)
-                self.leases.warn_if_late(alias, error)
                 return _AGAIN
             logger.error(
                 "A background job of the worker raised %s at %s. The next tick finds its work again.",
@@ -165,82 +158,10 @@ class Keeper:
             each.stop()
         for each in self._agendas.values():
             each.join(ends - monotonic())
+        self.leases.clear()
         self._answer()
         for end in self._bell or ():
             end.close()
-
-
-@dataclass(slots=True)
-class _Lease:
-    outbox: OutboxTable
-    consumer: str
-    message_id: UUID | None
-    ids: Collection[int]
-    is_needed: Callable[[], bool]
-    renewed_at: float
-    is_warned_of: bool = False
-
-
-class Leases:
-    """The leases of the calls and handlers that one worker is running."""
-
-    def __init__(self, keeper: Keeper) -> None:
-        self._keeper = keeper
-        self._kept: dict[UUID, _Lease] = {}
-
-    def keep(
-        self,
-        outbox: OutboxTable,
-        token: UUID,
-        consumer: str,
-        *,
-        message_id: UUID | None = None,
-        ids: Collection[int] = (),
-        is_needed: Callable[[], bool] = lambda: True,
-    ) -> None:
-        """Renew the lease of a call, or of the deliveries with these ids, until it is dropped or not needed."""
-        self._kept[token] = _Lease(outbox, consumer, message_id, ids, is_needed, monotonic())
-        self._keeper.tend(outbox, partial(self._renew, outbox), self._interval, "renew")
-
-    def drop(self, token: UUID) -> None:
-        """Stop renewing a lease."""
-        self._kept.pop(token, None)
-
-    @property
-    def _interval(self) -> float:
-        # This also keeps a connection open, which a full server would refuse later.
-        return min(outbox_settings().lease.total_seconds() / 12, 5.0)
-
-    def _renew(self, outbox: OutboxTable) -> float | None:
-        now, lease = monotonic(), outbox_settings().lease
-        own = {token: each for token, each in self._kept.copy().items() if each.outbox == outbox}
-        due = [
-            token
-            for token, each in own.items()
-            if now > each.renewed_at + lease.total_seconds() / 4
-        ]
-        for token in due:
-            if not own[token].is_needed():
-                self.drop(token)
-        for tokens in chunks([each for each in due if each in self._kept]):
-            which = Q(message_id__in=[own[each].message_id for each in tokens])
-            which |= Q(id__in=[pk for each in tokens for pk in own[each].ids])
-            store_for(outbox.database).renew(Delivery.objects.filter(which), tokens, lease)
-            for each in tokens:
-                own[each].renewed_at, own[each].is_warned_of = now, False
-        return self._interval if own else None
-
-    def warn_if_late(self, alias: str, error: Exception) -> None:
-        """Log once that the leases of running calls could not be renewed. A consumer logs that itself."""
-        lease, now = outbox_settings().lease.total_seconds(), monotonic()
-        own = (
-            it for it in self._kept.copy().values() if it.outbox.database == alias and it.message_id
-        )
-        late = [each for each in own if now > each.renewed_at + lease / 3 and not each.is_warned_of]
-        for each in late:
-            each.is_warned_of = True
-        if late:
-            warn_of_lease(late[0].consumer, alias, error, late[0].renewed_at + lease - now)
 
 
 def log_unavailable(alias: str, error: Exception) -> None:

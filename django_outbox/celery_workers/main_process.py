@@ -36,8 +36,9 @@ from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import main_alias
-from django_outbox.databases.bookkeeping import bookkeeping, share_connections
+from django_outbox.databases.connection_cache import share_connections, shared_connection
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes
+from django_outbox.deliveries.leases import KeptLease
 from django_outbox.history.recorder import Recorder
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.monitoring.measuring import measure
@@ -124,13 +125,14 @@ class MainProcess:
         """Renew the lease of a consumer's claim while its wake-up runs, but not beyond ``CONSUMER_TIMEOUT``."""
         ends = monotonic() + outbox_settings().consumers.consumer_timeout.total_seconds()
 
-        def is_needed() -> bool:
-            return monotonic() < ends and any(
-                it.id == call_id for it in compat.running_and_waiting()[0]
-            )
+        def review(lease: KeptLease) -> None:
+            # A wake-up counts as prefetched until the main loop hears that the pool has accepted it.
+            known = (it.id for it in compat.prefetched() + compat.running_and_waiting()[0])
+            if monotonic() > ends or call_id not in known:
+                self.keeper.leases.drop(lease.token)
 
         self.keeper.leases.keep(
-            OutboxTable(*outbox), UUID(token), consumer, ids=ids, is_needed=is_needed
+            KeptLease(OutboxTable(*outbox), UUID(token), ids=ids, review=review)
         )
 
     # Searching.
@@ -174,10 +176,11 @@ class MainProcess:
     @cached_property
     def _turn(self) -> str:
         """The name of the search. A worker searches only for the consumers that its code has."""
-        return f"search {crc32(' '.join(sorted(each.name for each in all_consumers())).encode())}"
+        # The search of 0.7.0 takes no events from dead workers, so it must not have the same name.
+        return f"search 2 {crc32(' '.join(sorted(each.name for each in all_consumers())).encode())}"
 
     def _outboxes(self) -> dict[str, list[OutboxTable]]:
-        with bookkeeping(main_alias()) if configured() else nullcontext():
+        with shared_connection(main_alias()) if configured() else nullcontext():
             outboxes = sorted(all_outboxes(), key=lambda each: each.tenant or "")
         by_database = defaultdict[str, list[OutboxTable]](list)
         for each in outboxes:
@@ -209,7 +212,7 @@ class MainProcess:
 
     def _prune_if_due(self, interval: timedelta = timedelta(0)) -> None:
         for first, *_ in list(self._outboxes().values())[:1]:
-            with bookkeeping(first.database), first.served():
+            with shared_connection(first.database), first.served():
                 has_turn = take_turn(first.database, PRUNE_TASK, interval)
             if has_turn and interval:
                 send_prune_task(self._worker.app.tasks[PRUNE_TASK])

@@ -21,9 +21,9 @@ from django.db import connections
 import django_outbox
 from django_outbox.consumers.activity import SENDER, Activity, ActivityReport
 from django_outbox.databases import outbox_alias
-from django_outbox.databases.bookkeeping import bookkeeping_in_worker
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import own_connection
+from django_outbox.databases.connection_cache import shared_in_worker
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import storable_text
@@ -151,7 +151,7 @@ class _Heartbeat:
         tenants = configured()
         with (
             closing(connection),
-            bookkeeping_in_worker(self._alias),
+            shared_in_worker(self._alias),
             tenants.activate(self._tenant) if tenants else nullcontext(),
         ):
             processes = ConsumerProcess.objects.using(self._alias)

@@ -407,11 +407,13 @@ class Lease:
     token: UUID
     seconds: float
     leased_by: str
+    takes_over: bool = True
+    """Whether the claim may take a running delivery as soon as its earlier lease has ended."""
 
     @classmethod
-    def new(cls, duration: timedelta, leased_by: str) -> Lease:
+    def new(cls, duration: timedelta, leased_by: str, *, takes_over: bool = True) -> Lease:
         """Return a lease with a new random token."""
-        return cls(uuid4(), duration.total_seconds(), leased_by[:LEASED_BY_LENGTH])
+        return cls(uuid4(), duration.total_seconds(), leased_by[:LEASED_BY_LENGTH], takes_over)
 
 
 # The conversion of claimed rows to messages. The relay's throughput depends on this code.

@@ -62,8 +62,12 @@ def own_connection(alias: str) -> BaseDatabaseWrapper:
     The connection bypasses Django's connection pool, so its settings, LISTEN channels and locks end
     when it is closed. It notices a lost server.
     """
-    connection = connections.create_connection(alias)
-    connection.settings_dict = {**connection.settings_dict, "AUTOCOMMIT": True}
+    return copy_of(connections.create_connection(alias))
+
+
+def copy_of(original: BaseDatabaseWrapper) -> BaseDatabaseWrapper:
+    """Do the same as ``own_connection()`` with the settings of another connection."""
+    connection = type(original)({**original.settings_dict, "AUTOCOMMIT": True}, original.alias)
     notice_lost_server(connection)
     return connection
 

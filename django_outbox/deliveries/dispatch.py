@@ -139,6 +139,8 @@ class Claimer:
         That is right only if the handler is called at once, and not if a thread may have to wait
         for another thread's handler first.
         """
+        self.gives_grace = False
+        """Whether claims skip running deliveries whose lease has ended, and leave them to grace.py."""
         self.crash_retry_lock = threading.Lock()
         """A lock that a thread holds while it retries a delivery that was running when a process
         crashed.
@@ -257,7 +259,8 @@ class Claimer:
         rows = min(consumer.batch or self.paces[lane.name].rows, limit)
         settings = outbox_settings()
         size = settings.batch_bytes
-        lease = Lease.new(settings.lease, f"{socket.gethostname()}:{os.getpid()}")
+        holder = f"{socket.gethostname()}:{os.getpid()}"
+        lease = Lease.new(settings.lease, holder, takes_over=not self.gives_grace)
         if is_limited(consumer, lane):
             rows = min(consumer.batch or 1, rows)
             may_wait = all(is_limited(self.consumers[each.name], each) for each in others)

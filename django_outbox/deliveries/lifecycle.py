@@ -754,7 +754,7 @@ class Lifecycle(DeliveryTable):
     def renew(
         self, deliveries: QuerySet[Delivery], tokens: Collection[UUID], lease: timedelta
     ) -> None:
-        """Extend the leases with these tokens, for another process. Locked deliveries are skipped."""
+        """Extend the leases with these tokens. Locked deliveries are skipped."""
         self.update_unlocked(
             deliveries, Q(lease_token__in=tokens), lease_expires_at=DatabaseNow() + lease
         )
@@ -807,11 +807,6 @@ class Lifecycle(DeliveryTable):
             ids, token = [each.id for each in deliveries], deliveries[0].token.hex
             self._on(cursor, _LOCK_HELD if lock else _HELD, ids, after=[token])
             return {row_id for (row_id,) in cursor.fetchall()}
-
-    def to_stop(self, deliveries: Sequence[ClaimedDelivery]) -> set[int]:
-        """Return the ids of the deliveries that an operator has asked to stop."""
-        rows = self._rows.filter(_TO_STOP, self.database.has_pk_in([it.id for it in deliveries]))
-        return set(rows.values_list("id", flat=True))
 
     def _change(self, sql: str, deliveries: Sequence[ClaimedDelivery], *params: Any) -> int:
         """Run an UPDATE on the deliveries that still have their lease, and return their number."""

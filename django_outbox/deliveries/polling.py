@@ -12,14 +12,18 @@ from select import select
 from time import monotonic
 from typing import Final
 
+from django.db import Error as DatabaseError
+
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases.base import WorkListener
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Claim, Claimer, lanes_served
+from django_outbox.deliveries.grace import EndedLeases
 from django_outbox.deliveries.lanes import LaneFinder
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
-from django_outbox.deliveries.store import DeliveryStore, Lane
+from django_outbox.deliveries.limits import is_limited
+from django_outbox.deliveries.store import DeliveryStore, Lane, LaneKey
 from django_outbox.messages.policies import listening_interval
 from django_outbox.pauses.state import INTERVAL
 from django_outbox.runtime.liveness import Progress
@@ -54,6 +58,9 @@ class PollingClaimer(Claimer):
         """Whether the running call of ``claim()`` must read all lanes from their beginning."""
         self._postponed: dict[int, float] = {}
         """The monotonic time at which each delivery was first postponed while draining, by id."""
+        self._ended: dict[LaneKey, EndedLeases] = {}
+        self._failed_at = -inf
+        """The monotonic time at which the database's last outage ended. It is infinite during one."""
         self._claim_lock = threading.Lock()
         self._progress = Progress()
         self._are_stored = False
@@ -100,6 +107,9 @@ class PollingClaimer(Claimer):
                 if not timeout:
                     return super().claim(limit, timeout, skip)
                 return self._claim(limit, skip) if self._wait(until) else None
+        except DatabaseError:
+            self._failed_at = inf
+            raise
         finally:
             self._claim_lock.release()
 
@@ -179,7 +189,11 @@ class PollingClaimer(Claimer):
     def _claim(self, limit: int, skip: Collection[str]) -> Claim | None:
         """Claim, and decide when to query the database again."""
         self._query_at = 0.0  # It stays so if a statement fails or a claim succeeds.
-        if claim := super()._claim(limit, skip):
+        if self.gives_grace:
+            self._take_over()
+        claim = super()._claim(limit, skip)
+        self._failed_at = min(self._failed_at, monotonic())
+        if claim:
             self._interval, self._futile_wake_ups, self._ignores_until = self._shortest, 0, 0.0
             return claim
         futile = min(self._futile_wake_ups, len(_IGNORE_NOTIFICATIONS_FOR) - 1)
@@ -192,6 +206,17 @@ class PollingClaimer(Claimer):
             seconds = min(seconds, INTERVAL)
         self._query_at = monotonic() + seconds
         return None
+
+    def _take_over(self) -> None:
+        """Look for dead workers in the lanes whose first delivery is late, once in each grace period."""
+        for lane in self.lanes:
+            # A limit hides for how long the delivery has been due.
+            is_late = lane.due_in < -1 or is_limited(self.consumers[lane.name], lane)
+            ended = self._ended.get(lane.key)
+            if is_late and (ended is None or ended.grace_left(self._failed_at) <= 0):
+                if ended and ended.take_over():
+                    self.finder.forget()
+                self._ended[lane.key] = EndedLeases(self.store, lane)
 
     def _survey_and_claim(self, names: Collection[str], limit: int) -> Claim | None:
         if self._is_exact:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import Enum, auto
@@ -16,7 +16,6 @@ from time import monotonic, sleep
 from typing import Final
 
 from django.db import Error as DatabaseError
-from django.db import connections
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
@@ -25,11 +24,11 @@ from django_outbox.consumers.outages import SHORTEST_PAUSE, Requests
 from django_outbox.consumers.policy import UNKNOWN_CAUSES
 from django_outbox.consumers.registry import REACTION_SUFFIX
 from django_outbox.databases import compat
-from django_outbox.databases.bookkeeping import bookkeeping_in_worker
 from django_outbox.databases.errors import is_transient, is_unmigrated, is_void_plan
-from django_outbox.databases.event_loops import hiding_event_loop
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.destinations import store_destinations
 from django_outbox.deliveries.dispatch import MOST_ROWS, Claim, Claimer
+from django_outbox.deliveries.leases import KeptLease, own_leases, querying
 from django_outbox.deliveries.lifecycle import STOPPED, ClaimedDelivery
 from django_outbox.deliveries.limits import Limiter
 from django_outbox.deliveries.outages import Services
@@ -40,11 +39,8 @@ from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.models import DeliveryStatus, DestinationKind
-from django_outbox.orm.tenancy import configured
 from django_outbox.runtime.board import Flag
 from django_outbox.runtime.limits import Call, process, running_in
-from django_outbox.runtime.threads import start_thread
-from django_outbox.runtime.ticker import Ticker
 from django_outbox.tenants import claiming, current_tenant, tenant_of, unscoped
 from django_outbox.transports import Incoming, Source, SourceMisconfigured, SourceUnavailable
 from django_outbox.transports.handling import TAKEN_OVER
@@ -57,10 +53,6 @@ logger = get_logger("django_outbox.consumers")
 #: If a claimed delivery has not started after this many seconds, because earlier handlers are slow,
 #: it is released to other workers.
 LONGEST_HOLD: Final = 0.5
-#: The seconds between two checks of the leases by the background thread.
-_KEEPER_INTERVAL: Final = 0.25
-#: The seconds between two checks for a request to stop a handler. Faster handlers cause no query.
-_STOP_INTERVAL = 1.0
 #: After these causes, ``on_give_up`` does not run. There is no dead letter, or no tenant to run it in.
 _WITHOUT_REACTION: Final = (Cause.STOPPED, Cause.TENANT_RETIRED, Cause.OTHER_TENANT)
 
@@ -133,8 +125,8 @@ class LeasedDelivery:
 class DatabaseSource(Source):
     """The ``Source`` that gives one worker thread its messages from the table of deliveries.
 
-    Each ``fetch()`` is one claim of one consumer's deliveries. A background thread extends their
-    leases. If a handler is slow, that thread releases the deliveries that have not started, so that
+    Each ``fetch()`` is one claim of one consumer's deliveries. A background job renews their
+    leases. If a handler is slow, that job releases the deliveries that have not started, so that
     other workers can take them.
     """
 
@@ -172,29 +164,24 @@ class DatabaseSource(Source):
         self._lease = settings.lease.total_seconds()
         self._longest_call = settings.consumers.consumer_timeout.total_seconds()
         self._lock = threading.Lock()
-        """A lock for the three attributes below, which the thread that extends leases also uses.
+        """A lock for the two attributes below, which ``_review()`` also uses.
 
         No query runs while it is held.
         """
         self._claim: Claim | None = None
         self._leased: dict[LeasedDelivery, None] = {}
         """The claimed deliveries that this worker has neither finished nor given up, in order."""
-        self._extended_at = self._warned_at = 0.0
         self._called_at = 0.0
         """The monotonic time at which the latest handler was called."""
         self._thread = 0
         """The identifier of the thread that calls the handlers."""
         self._overdue: Call | None = None
-        self._stop_checked_at = 0.0
-        """The monotonic time of the last check for a request to stop."""
         self._has_worked = False
         self._is_session_used = False
         """Whether a handler has run since the last error, and may have changed the session's settings."""
         self._has_crash_retry_lock = False
         self._settles_with_effect = False
-        self._keeper = Ticker(
-            "outbox lease", self._keep_lease_safely, min(_KEEPER_INTERVAL, self._lease / 6)
-        )
+        self._reviewing = threading.Lock()
 
     @property
     def busy_with(self) -> tuple[str, float] | None:
@@ -243,9 +230,9 @@ class DatabaseSource(Source):
                 LeasedDelivery(delivery, self._store, claim.services, claim.limiter, state)
             )
         with self._lock:
-            self._claim, self._leased, self._extended_at = claim, dict.fromkeys(leased), claim.began
+            self._claim, self._leased = claim, dict.fromkeys(leased)
         self._has_worked = True
-        self._start_keeper()
+        self._keep_lease(claim)
         with suppress(DatabaseError):  # The handler's own statements report the outage.
             self._claimer.observer.claimed(claim)
         for delivery in interrupted:
@@ -510,17 +497,17 @@ class DatabaseSource(Source):
             self._leased.pop(item.handle, None)
 
     def close(self) -> None:
-        """Release all unfinished deliveries, and stop the thread that extends their leases.
+        """Release all unfinished deliveries, and stop renewing their leases.
 
         The source can be used again afterwards.
         """
         self._end_turns()
         self._database.prepare_inbox(is_on=False)
-        self._keeper.stop()
+        with self._reviewing:  # A release in the background must end before the process does.
+            claim, self._claim = self._claim, None
         self._lose(list(self._leased))
-        if self._has_worked and self._claim:
-            self._claimer.finish(self._claim)
-        self._claim = None
+        if self._has_worked and claim:
+            self._claimer.finish(claim)
         with suppress(SourceUnavailable), self._errors_as_outages():
             self._release_lost()
 
@@ -588,88 +575,57 @@ class DatabaseSource(Source):
             self._claimer.wake_up()
         return has_released
 
-    def _start_keeper(self) -> None:
+    def _keep_lease(self, claim: Claim) -> None:
         # Another thread could not see the rows of an open transaction, such as that of a test.
         if not self._database.is_in_transaction:
-            # Many runs end sooner, and then need not activate the tenant in another thread.
-            self._keeper.start(partial(start_thread, after=min(0.05, self._lease / 20)))
+            outbox = OutboxTable(self._database.alias, current_tenant())
+            token, name = claim.deliveries[0].token, claim.consumer.name
+            own_leases.keep(KeptLease(outbox, token, name, review=self._review, on_stop=self._stop))
 
-    def _keep_lease_safely(self) -> None:
-        with hiding_event_loop():
-            try:
-                self._keep_lease()
-            except DatabaseError:  # A failed renewal has been logged, and the rest can wait.
-                connections.close_all()
+    def _review(self, lease: KeptLease) -> None:
+        with self._reviewing:
+            claim, is_open = self._claim, self._leased or self._gate.has_unreleased
+            if claim and is_open and claim.deliveries[0].token == lease.token:
+                self._review_claim(claim, lease)
+            else:
+                own_leases.drop(lease.token)
 
-    def _keep_lease(self) -> None:
-        """Extend this worker's leases once a third of the lease time has passed.
+    def _review_claim(self, claim: Claim, lease: KeptLease) -> None:
+        """Decide which deliveries keep their lease. This runs in the background.
 
-        They are not extended after a handler has run for longer than both ``CONSUMER_TIMEOUT`` and
-        its time limit, unless the supervisor has spared it. If handling the current claim takes longer
-        than ``LONGEST_HOLD``, also release its deliveries that have not started.
+        None does after a handler has run for longer than both ``CONSUMER_TIMEOUT`` and its time
+        limit, unless the supervisor has spared it. If handling the claim takes longer than
+        ``LONGEST_HOLD``, its deliveries that have not started are released.
         """
         now = monotonic()
         with self._lock:
-            claim = self._claim
-            if claim and now > claim.began + LONGEST_HOLD and claim.began < self._called_at:
+            if claim is not self._claim:
+                return
+            if now > claim.began + LONGEST_HOLD and claim.began < self._called_at:
                 self._lose([each for each in self._leased if each.state is _State.CLAIMED])
-            deliveries = [each.delivery for each in self._leased]
-            is_due = now > self._extended_at + self._lease / 3
-        if claim and (busy := self.busy_with):
-            self._claimer.observer.held_up(claim, busy[1])
+            lease.ids = [each.delivery.id for each in self._leased]
         call = running_in(self._thread)
-        is_in_time = claim and now < max(claim.began, self._called_at) + self._longest_call
+        is_in_time = now < max(claim.began, self._called_at) + self._longest_call
         is_overdue = call is not None and call.is_overdue(self._longest_call)
-        may_go_on = call and (not is_overdue or process.has(Flag.KEEPS_LEASES))
-        if claim and deliveries and is_due and (is_in_time or may_go_on):
-            try:
-                with self._in_background():
-                    self._store.extend(deliveries, self._lease)
-            except DatabaseError as error:
-                self._warn_of_lease(claim, error)
-                raise
-            with self._lock:
-                self._extended_at = max(self._extended_at, now)
-        if is_due and call and is_overdue:
-            with self._in_background():
+        may_go_on = call is not None and (not is_overdue or process.has(Flag.KEEPS_LEASES))
+        lease.is_renewed = is_in_time or may_go_on
+        if busy := self.busy_with:
+            self._claimer.observer.held_up(claim, busy[1])
+        if call and is_overdue:
+            with querying(lease.outbox):
                 self._watch_overdue(call)
         if self._gate.has_unreleased:
-            with self._in_background():
-                if self._release_lost() and claim:
+            with querying(lease.outbox):
+                if self._release_lost():
                     self._claimer.observer.released(claim)
-        if call and now > max(call.began, self._stop_checked_at) + _STOP_INTERVAL:
-            self._stop_checked_at = now
-            with self._in_background():
-                self._watch_for_stop(call)
-        if not deliveries:
-            connections.close_all()
 
-    @contextmanager
-    def _in_background(self) -> Iterator[None]:
-        """Query from the background thread. In a Celery worker, all such threads share a few connections."""
-        hook, tenant = configured(), current_tenant()
-        with (
-            bookkeeping_in_worker(self._database.alias, is_urgent=True),
-            hook.activate(tenant) if hook else nullcontext(),
-        ):
-            yield
-
-    def _warn_of_lease(self, claim: Claim, error: DatabaseError) -> None:
-        """Log a failed renewal. The handler's own connection may work, so nothing else would show it."""
-        if self._warned_at != self._extended_at:  # Once until the next renewal or claim.
-            self._warned_at, seconds = (
-                self._extended_at,
-                self._extended_at + self._lease - monotonic(),
-            )
-            warn_of_lease(claim.consumer.name, self._database.alias, error, seconds)
-
-    def _watch_for_stop(self, call: Call) -> None:
-        """Interrupt a handler that an operator has asked to stop."""
+    def _stop(self, asked: Collection[int]) -> None:
+        """Interrupt the handler if it is running any of the deliveries with these ids."""
+        call = running_in(self._thread)
         with self._lock:
             running = [each.delivery for each in self._leased if each.state is _State.RUNNING]
-        if not running or call.is_committed or call.error:
+        if not call or call.is_committed or call.error:
             return
-        asked = self._store.to_stop(running)
         messages = [
             each.message.identified() for each in running if each.id in asked and each.message
         ]
@@ -726,26 +682,6 @@ class DatabaseSource(Source):
                 self._database.connection.close()
             cause = class_name(error.__cause__ or error)
             raise SourceUnavailable(f"{self.name} is unavailable ({cause})") from error
-
-
-def warn_of_lease(consumer: str, alias: str, error: Exception, seconds: float) -> None:
-    """Log that a lease which ends in this many seconds could not be renewed."""
-    cause = class_name(error.__cause__ or error)
-    logger.warning(
-        "%s: the lease of a running handler could not be renewed in the database %r (%s). Unless that works"
-        " within %.0f s, another worker can start the same message. Renewing needs a second"
-        " connection, so check the database's limit of connections.",
-        consumer,
-        alias,
-        cause,
-        max(seconds, 0),
-        extra={
-            "event": "lease_not_renewed",
-            "consumer": consumer,
-            "database": alias,
-            "error": cause,
-        },
-    )
 
 
 def _log_take_over(consumer: str, delivery: ClaimedDelivery) -> None:

@@ -17,10 +17,10 @@ from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 from uuid import UUID
 
 from django.db.backends.utils import CursorWrapper
-from django.db.models import Q
+from django.db.models import Q, QuerySet
 
 from django_outbox.databases.claims import Lease, claimed_rows
-from django_outbox.databases.clock import as_microseconds, as_moment
+from django_outbox.databases.clock import as_aware, as_microseconds, as_moment, as_parameter
 from django_outbox.databases.lifecycle import PUBLISHED_WITHOUT_RELAY
 from django_outbox.deliveries.lifecycle import ClaimedDelivery, Lifecycle
 from django_outbox.deliveries.table import FREE
@@ -31,7 +31,7 @@ from django_outbox.messages.routing import (
     Kind,
     subscribes,
 )
-from django_outbox.models import Delivery
+from django_outbox.models import Delivery, DeliveryStatus
 
 #: The destination id, the task queue and the niceness of a lane.
 LaneKey: TypeAlias = tuple[int, str, int]
@@ -142,7 +142,7 @@ SELECT id, size, is_running OR was_interrupted AS is_suspect,
     started_at IS NULL AND stop_requested_at IS NULL AS is_new
 FROM {{table}} {{due_index}}
 WHERE status = 'pending' AND destination_id = %s AND queue = %s AND niceness = %s
-    AND {{since}} available_at <= {{now}} AND {FREE}
+    AND (%s OR NOT is_running) AND {{since}} available_at <= {{now}} AND {FREE}
 ORDER BY available_at, id LIMIT {{rows}} {{skip_locked}}
 """
 _READ: Final = f"""
@@ -238,6 +238,14 @@ class DeliveryStore(Lifecycle):
             sorted(lanes), [each for each, row in destinations.items() if row[3] is not None]
         )
 
+    def pending_in(self, lane: Lane) -> QuerySet[Delivery]:
+        """Return the lane's pending deliveries from its ``due_since`` on, in their order."""
+        rows = self._rows.filter(lane.condition, status=DeliveryStatus.PENDING)
+        if lane.due_since:  # SQLite compares times as text, so an equal one may seem earlier.
+            since = as_parameter(as_aware(lane.due_since - 1000), self.database.connection)
+            rows = rows.filter(available_at__gte=since)
+        return rows.order_by("available_at", "id")
+
     def lanes_of(self, ids: Collection[int], names: Mapping[int, str]) -> list[Lane]:
         """Return a lane for each of these deliveries, which begins at its due time.
 
@@ -320,7 +328,7 @@ class DeliveryStore(Lifecycle):
     def _lease_due(
         self, cursor: CursorWrapper, lane: Lane, rows: int, size: int, lease: Lease
     ) -> list[ClaimedDelivery]:
-        due = self._lock_from(cursor, DUE, rows, lane.key, lane.due_since)
+        due = self._lock_from(cursor, DUE, rows, [*lane.key, lease.takes_over], lane.due_since)
         return self._lease(cursor, first_within(due, size), lease)
 
     def claim_batch(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:

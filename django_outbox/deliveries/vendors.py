@@ -462,7 +462,7 @@ class PostgreSQLStore(DeliveryStore):
     def _claim(
         self, sql: str, lane: Lane, rows: int, size: int, lease: Lease, settings: str
     ) -> list[ClaimedDelivery]:
-        params = [lane.destination_id, lane.queue, lane.niceness, lane.due_since, rows, size]
+        params = [*lane.key, lease.takes_over, lane.due_since, rows, size]
         params += [lease.token.hex, lease.seconds, lease.leased_by]
         found = self.database.retrying(lambda: self._run([sql], params, settings))
         return claimed_deliveries(found, lease.token)

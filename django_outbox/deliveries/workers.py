@@ -166,13 +166,14 @@ class DeliveryWorkers(Workers):
         """Handle deliveries until ``stop`` is set. Using up the quota sets it too."""
         with ExitStack() as stack:
             for claimer in self._claimers.values():
-                stack.enter_context(closing(claimer)).is_draining = False
+                stack.enter_context(closing(claimer))
+                claimer.is_draining, claimer.gives_grace = False, True
             self._run([*self.workers, *self._spare], stop, until_empty=False)
 
     def run_due(self, stop: StopFlag) -> int:
         """Handle deliveries until none is due or ``stop`` is set. Return how many were attempted."""
         for claimer in self._claimers.values():
-            claimer.is_draining = True
+            claimer.is_draining, claimer.gives_grace = True, False
             claimer.pauses.forget()
         workers = [each for each in self.workers if self._alias_of[each] not in self.failures]
         return self._run(workers, stop, until_empty=True) if workers else 0

@@ -23,9 +23,9 @@ from typing import Final, TypeAlias, TypeVar
 from django.db import connections
 
 from django_outbox.databases import database_for, outbox_alias, serving, set_to
-from django_outbox.databases.bookkeeping import bookkeeping_in_worker
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.connecting import own_connection
+from django_outbox.databases.connection_cache import shared_in_worker
 from django_outbox.history.figures import TOTAL, UNKNOWN, Figures, Series
 from django_outbox.history.running_times import RunningTimes
 from django_outbox.history.table import HOUR, MOST_SERIES, SETTLING, Batch, MinuteRows
@@ -190,7 +190,7 @@ class Recorder:
         try:
             with (
                 closing(connection),
-                bookkeeping_in_worker(self._alias),
+                shared_in_worker(self._alias),
                 tenants.activate(self._tenant) if tenants else nullcontext(),
                 serving(self._alias),
             ):

@@ -10,8 +10,8 @@ from django_outbox.brokers.celery.calls import bypass
 from django_outbox.brokers.celery.durable import matching, transactions
 from django_outbox.celery_workers.durable import claiming
 from django_outbox.conf import outbox_settings, with_durable_route
-from django_outbox.databases.bookkeeping import share_connections
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.connection_cache import share_connections
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.relay.loop import Relay
@@ -92,6 +92,8 @@ def durable(shop, settings, monkeypatch):
     monkeypatch.setattr(
         "django_outbox.celery_workers.passes.answering._SHORTEST_SPACING", float("inf")
     )
+    # run_jobs() does not wait, so only the delay of the keeper's job stands for the grace period.
+    monkeypatch.setattr("django_outbox.deliveries.grace.GRACE", 0.0)
     _DUMMY_CLIENT_CACHE.clear()
     monkeypatch.setattr("celery._state._tls.current_app", shop.app, raising=False)
     claiming.pauses_of.cache_clear()

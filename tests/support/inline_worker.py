@@ -29,6 +29,7 @@ class InlineWorker:
         self.main, self.jobs = MainProcess(self), {}
         self.has_started = False
         self.main.keeper.plan = self._plan
+        self.main.keeper.leases.keep = lambda lease: None  # It would outlive the worker's "death".
         self.main.keeper.consumer = self.consumer = Consumer(
             controller=self,
             hostname="inline@test",

@@ -18,7 +18,7 @@ from django_outbox.celery_workers.durable.settling import record
 from django_outbox.consumers.commit import effect_transaction
 from django_outbox.context import uncommitted_consumer
 from django_outbox.databases import Database, set_to
-from django_outbox.databases.keeping import watched_connection
+from django_outbox.databases.connection_cache import watched_connection
 from django_outbox.exceptions import MessageInProgress
 from django_outbox.messages import Message
 

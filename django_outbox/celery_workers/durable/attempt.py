@@ -91,7 +91,7 @@ class DurableAttempt(Attempt):
         super().__init__(consumer, unscoped(message.identified()), lease)
         intercept_calls(project_app())  # This worker may lack the setting.
         self.task, self._database = task_named_in(self.message), lease.store.database
-        self.bookkeeping: Callable[[], AbstractContextManager[object]] = nullcontext
+        self.shared_connection: Callable[[], AbstractContextManager[object]] = nullcontext
         """Returns the block in which to use the database outside the task's own session."""
         self.traced: Any = None
         """What Celery's tracer has returned, unless it has raised."""
@@ -208,7 +208,7 @@ class DurableAttempt(Attempt):
         current_requests.set(self._requests)
         try:
             if self.lease.delivery.requeues and (run.owed or fields.get("errbacks")):
-                with self.bookkeeping():
+                with self.shared_connection():
                     run.revoked_steps |= withdrawn_steps(fields, self._database.alias)
             with (
                 consuming(work),
@@ -290,7 +290,7 @@ class DurableAttempt(Attempt):
         result: Result = failures.failure_in_task(cause, self._database.alias)
         with ExitStack() as stack:
             with suppress(DatabaseError):  # The call then waits without a record of the outage.
-                stack.enter_context(self.bookkeeping())
+                stack.enter_context(self.shared_connection())
             result = self.apply_outage_on(result)
         is_waiting = isinstance(result, Failed) and isinstance(self.decide(result), Postpone)
         return result if is_waiting and isinstance(result, Failed) else None

@@ -23,9 +23,9 @@ from django_outbox.celery_workers.durable.settling import DISCARDING, Ended
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.options import AttemptOptions
 from django_outbox.consumers.policy import Failed
-from django_outbox.databases.bookkeeping import bookkeeping
 from django_outbox.databases.claims import LEASED_BY_LENGTH, Lease
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.connection_cache import shared_connection
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.gate import DeliveryGate
@@ -62,9 +62,9 @@ class Offer(NamedTuple):
     """The token of the claim's lease. A duplicate has another one, and so cannot disturb the run."""
 
     @contextmanager
-    def bookkeeping(self) -> Iterator[None]:
+    def shared_connection(self) -> Iterator[None]:
         """Serve the outbox on one of the process's own connections during the block."""
-        with bookkeeping(self.outbox.database), self.outbox.served():
+        with shared_connection(self.outbox.database), self.outbox.served():
             yield
 
     @property
@@ -119,7 +119,7 @@ def attempt_of(offer: Offer, delivery: ClaimedDelivery, message: Message) -> Dur
     services = Services(store, CONSUMER, delivery.destination_id)
     leased = LeasedDelivery(delivery, store, services, Limiter(store, CONSUMER, _lane_of(delivery)))
     attempt = DurableAttempt(CONSUMER, message, leased)
-    attempt.bookkeeping = offer.bookkeeping
+    attempt.shared_connection = offer.shared_connection
     return attempt
 
 

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import signal
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
+from threading import get_ident
 from time import monotonic, sleep
 from typing import Any, Final, NamedTuple
 
@@ -21,15 +24,18 @@ from django_outbox.celery_workers.durable.attempt import DurableAttempt
 from django_outbox.celery_workers.durable.claiming import BRIEFLY, NotYet, Offer
 from django_outbox.celery_workers.durable.outcomes import RunOutcome
 from django_outbox.celery_workers.durable.settling import Ended, may_pass
-from django_outbox.celery_workers.durable.stopping import watched
 from django_outbox.consumers.policy import Failed
+from django_outbox.databases.event_loops import uses_greenlets
+from django_outbox.deliveries.leases import KeptLease, own_leases
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.exceptions import HandlerInterrupted, HandlerStopped
 from django_outbox.logs import Traceback, class_name, forget_frames
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.observers import untraced
 from django_outbox.runtime.isolation import own_context
+from django_outbox.runtime.limits import running_in
 
 logger = get_logger("django_outbox.contrib.celery")
 
@@ -80,14 +86,28 @@ def run_offer(offer: Offer, *arguments: Any) -> PoolReport:
         return attempt if isinstance(attempt, PoolReport) else PoolReport(may_be_leased=True)
     began = monotonic()
     try:
-        with watched(offer):
-            return own_context().run(_run, offer, attempt, arguments)
+        _keep_lease(offer)
+        return own_context().run(_run, offer, attempt, arguments)
     except Exception as error:
         log_error("settled", name, error)
         has_run = attempt.lease.delivery.must_not_repeat
         return PoolReport(seconds=monotonic() - began if has_run else None, may_be_leased=True)
     finally:
         forget_frames(*attempt.errors)
+        own_leases.drop(offer.token)
+
+
+def _keep_lease(offer: Offer) -> None:
+    """Renew the lease even without a keeper, and interrupt this thread if an operator stops the call."""
+    thread, gevent = get_ident(), sys.modules["gevent"] if uses_greenlets() else None
+    kill = partial(gevent.kill, gevent.getcurrent(), HandlerInterrupted) if gevent else None
+
+    def stop(ids: object) -> None:
+        if (call := running_in(thread)) and call.messages[0].id == offer.message_id:
+            call.on_interrupt = kill or call.on_interrupt
+            call.time_out("because an operator stopped it", HandlerStopped())
+
+    own_leases.keep(KeptLease(offer.outbox, offer.token, message_id=offer.message_id, on_stop=stop))
 
 
 def _claim_patiently(offer: Offer, name: str) -> DurableAttempt | PoolReport:
@@ -96,7 +116,7 @@ def _claim_patiently(offer: Offer, name: str) -> DurableAttempt | PoolReport:
     while True:
         is_last = monotonic() > began + BRIEFLY.total_seconds()
         try:
-            with offer.bookkeeping():
+            with offer.shared_connection():
                 if is_in_doubt:
                     store_for(offer.outbox.database).undo_claim(offer.message_id, offer.token)
                 with suppress(NotYet):
@@ -139,7 +159,7 @@ def _settle(offer: Offer, attempt: DurableAttempt, ended: Ended) -> PoolReport:
     """Store the outcome, or else leave it to the keeper, which can wait without a time limit."""
     __traceback_hide__ = True
     try:
-        with offer.bookkeeping():
+        with offer.shared_connection():
             return PoolReport.of(ended) if claiming.settle(attempt, ended) else PoolReport()
     except Exception as error:
         if not may_pass(error):
@@ -164,7 +184,7 @@ def _without_soft_limit() -> Iterator[list[int]]:
 
 
 def log_error(step: str, name: str, error: Exception) -> None:
-    """Log that a step of the bookkeeping has failed for a call of the named task."""
+    """Log that the claim or the outcome has failed for a call of the named task."""
     logger.warning(
         "A call of %s could not be %s (%s). It stays in the database.%s",
         name,

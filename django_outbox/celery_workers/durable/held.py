@@ -31,6 +31,7 @@ from django_outbox.celery_workers.durable.settling import DISCARDING, Ended, may
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.consumers.policy import UNKNOWN_CAUSES, Failed
 from django_outbox.databases.outboxes import OutboxTable
+from django_outbox.deliveries.leases import KeptLease
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.deliveries.vendors import store_for
@@ -129,7 +130,7 @@ class HeldCall:
         offer, self.is_accepted = self.offer, True
         self._reception.add(self)
         self._keeper.leases.keep(
-            offer.outbox, offer.token, DURABLE_CONSUMER, message_id=offer.message_id
+            KeptLease(offer.outbox, offer.token, DURABLE_CONSUMER, offer.message_id)
         )
         if self.request is not None:
             self.request.on_accepted(pid, time_accepted)
@@ -247,7 +248,10 @@ class HeldCall:
         if request is not None:
             # The error callbacks of a lost call belong to its tenant.
             needs_tenant = self.offer.outbox.tenant and report.cause and not report.traced
-            with reporting(request), self.offer.bookkeeping() if needs_tenant else nullcontext():
+            with (
+                reporting(request),
+                self.offer.shared_connection() if needs_tenant else nullcontext(),
+            ):
                 self._tell_celery(request, report)
         self._end(request)
         task = self.envelope.topic.removeprefix(f"{DURABLE_TASKS}.")

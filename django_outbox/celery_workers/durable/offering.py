@@ -20,7 +20,6 @@ from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import (
     DatabaseNow,
-    as_aware,
     as_microseconds,
     as_moment,
     as_parameter,
@@ -32,7 +31,7 @@ from django_outbox.deliveries.limits import EARLY, RECOUNT, limits_of, offset_of
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.routing import DURABLE_CONSUMER
-from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Quota
+from django_outbox.models import Delivery, OutboxMessage, Quota
 from django_outbox.pauses.state import PauseWatch
 
 #: A filter for the calls that an envelope could start.
@@ -48,13 +47,6 @@ class Offering:
     def __init__(self, outbox: OutboxTable, pauses: PauseWatch) -> None:
         self._outbox, self._pauses, self._store = outbox, pauses, store_for(outbox.database)
 
-    def pending_in(self, lane: Lane) -> QuerySet[Delivery]:
-        """Return the lane's pending deliveries from its ``due_since`` on, in their order."""
-        rows = self._rows.filter(lane.condition, status=DeliveryStatus.PENDING)
-        if lane.due_since:  # SQLite compares times as text, so an equal one may seem earlier.
-            rows = rows.filter(available_at__gte=self.stored(as_aware(lane.due_since - 1000)))
-        return rows.order_by("available_at", "id")
-
     def offer(self, lane: Lane) -> Lane | None:
         """Offer one batch of the lane's calls.
 
@@ -67,7 +59,7 @@ class Offering:
             return lane._replace(due_in=_SOON)
         if offset_of(lane):  # Earlier calls may still be waiting for the limit.
             lane = lane._replace(due_since=0)
-        rows = self.pending_in(lane).filter(offered_at=None, is_running=False)
+        rows = self._store.pending_in(lane).filter(offered_at=None, is_running=False)
         columns = ("id", "available_at", "topic")
         with self._store.claiming():
             now = read_clock(self._outbox.database)
@@ -108,7 +100,9 @@ class Offering:
         task = project_app().tasks.get(quota.task)
         limits = options_of_task(task).limits if task else limits_of(quota)
         with self._store.claiming():
-            first = self.pending_in(lane).filter(MAY_START).values_list("offered_at", flat=True)
+            first = (
+                self._store.pending_in(lane).filter(MAY_START).values_list("offered_at", flat=True)
+            )
             offers = sum(map(bool, first[: 2 * _BATCH]))
         # In a long queue, an envelope must leave well before the rate allows its start.
         is_held = quota.held_until and now < self.moment(quota.held_until)

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from datetime import datetime, timedelta
 from functools import partial
-from time import monotonic
 from typing import Any, Final
 from uuid import UUID
 
@@ -24,7 +23,7 @@ from django_outbox.celery_workers.durable.offering import MAY_START, Offering
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
-from django_outbox.databases.clock import DatabaseNow, as_aware, as_microseconds, read_clock
+from django_outbox.databases.clock import as_aware, as_microseconds, read_clock
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.limits import offset_of
 from django_outbox.deliveries.store import Lane, LaneKey
@@ -36,8 +35,6 @@ from django_outbox.pauses.state import PauseWatch
 
 logger = get_logger("django_outbox.contrib.celery")
 
-#: The seconds that a worker gets to renew a lease that has been seen to have ended.
-GRACE = 3.0
 #: The most deliveries that one step changes.
 _BATCH: Final = 5000
 #: How many calls a first marker may declare lost although their queue is long enough to hold them.
@@ -93,35 +90,16 @@ class Recovery:
     # Finding what was lost.
 
     def examine(self, lanes: Sequence[Lane]) -> None:
-        """Look for lost envelopes and dead workers in the lanes that a search has found."""
+        """Look for lost envelopes in the lanes that a search has found."""
         self._pauses.forget()
         self.watch(lanes)
         for lane in lanes:
-            due = self._offering.pending_in(lane).filter(available_at__lte=DatabaseNow())
-            has_ended = Q(is_running=True, lease_expires_at__lte=DatabaseNow())
             with self._store.claiming():
                 now = read_clock(self._outbox.database)
-                ended = list(due.filter(has_ended).values_list("id", flat=True)[:_BATCH])
                 oldest = self._offered(lane, now).values_list("offered_at", "available_at").first()
-            if ended:
-                self._later(
-                    partial(self._take_over, lane, ended, now), GRACE, ("take over", lane.key)
-                )
             if oldest:
                 age = now - self._offering.moment(max(filter(None, oldest)))
                 self._later(partial(self._suspect, lane, now, age), 0, ("suspect", lane.key))
-
-    def _take_over(self, lane: Lane, ids: list[int], seen_at: datetime) -> float | None:
-        """Interrupt the calls whose leases nobody has renewed, once their workers have had the time."""
-        grace = max(outbox_settings().lease.total_seconds() / 3, GRACE)
-        if (wait := self._keeper.failed_at[self._outbox.database] + grace - monotonic()) > 0:
-            return wait
-        ended = self._rows.filter(
-            id__in=ids, lease_expires_at__lte=self._offering.stored(seen_at + timedelta(seconds=1))
-        )
-        if self._store.take_over(ended):
-            self.watch([lane])
-        return None
 
     def _suspect(self, lane: Lane, now: datetime, age: timedelta) -> None:
         tick, length = outbox_settings().celery.tick, _length_of(lane.queue)
@@ -186,7 +164,7 @@ class Recovery:
     def _offered(self, lane: Lane, before: datetime) -> QuerySet[Delivery]:
         """Return the unclaimed calls that were both due and offered before this time."""
         time = self._offering.stored(before)
-        rows = self._offering.pending_in(lane)
+        rows = self._store.pending_in(lane)
         return rows.filter(MAY_START, offered_at__lte=time, available_at__lte=time)
 
     def _later(self, job: Callable[[], float | None], after: float, key: Hashable = None) -> None:

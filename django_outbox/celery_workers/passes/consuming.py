@@ -23,7 +23,7 @@ from django_outbox.celery_workers.heartbeats.presence import (
 from django_outbox.celery_workers.passes.finding import NamedLanes
 from django_outbox.celery_workers.passes.waking import Waker
 from django_outbox.consumers.registry import Consumer
-from django_outbox.databases.keeping import borrowed_connection
+from django_outbox.databases.connection_cache import are_shared, borrowed_connection
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.dispatch import Claim, Claimer, ClaimObserver, lanes_served
 from django_outbox.deliveries.limits import is_limited
@@ -111,6 +111,7 @@ class RouteWorker(ClaimObserver):
         self._finder = NamedLanes(store, lanes_served(consumers, [job.queue] if job.queue else []))
         self._claimer = Claimer(store, consumers.values(), self._finder, waker.pauses)
         self._claimer.observer = self
+        self._claimer.gives_grace = are_shared()  # The keepers take over from dead workers.
         self._worker = Worker(DatabaseSource(self._claimer), consumers.values())
         self._worker.report_errors_to(self._note_error)
         self._databases = {each.database for each in consumers.values() if each.database}

@@ -30,9 +30,9 @@ from django_outbox.celery_workers.passes.consuming import Budget
 from django_outbox.celery_workers.turns import note_arrival
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases.connection_cache import borrowed_connection, close_kept_connections
 from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.event_loops import hiding_event_loop, uses_greenlets
-from django_outbox.databases.keeping import borrowed_connection, close_kept_connections
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes, listed_aliases
 from django_outbox.history.recorder import recording, recording_in
 from django_outbox.observers import untraced

@@ -23,6 +23,7 @@ from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings, with_durable
 from django_outbox.databases import database_for
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.outboxes import OutboxTable
+from django_outbox.deliveries.grace import GRACE, EndedLeases
 from django_outbox.deliveries.lanes import SurveySpacing, full_survey
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
@@ -87,7 +88,11 @@ class DueWorkSearch:
         self._publish()
         if is_full:
             began = monotonic()
-            if calls := [each for each in self._waker.search() if each.is_durable]:
+            lanes = self._waker.search()
+            calls = [each for each in lanes if each.is_durable]
+            for lane in {*calls, *self._waker.soon_due(lanes)}:
+                self._look_for_dead_workers(lane)
+            if calls:
                 self._reception.recovery(self._outbox).examine(calls)
             self._spacing.record((monotonic() - began) / _SHARE)
             if (interval := self._spacing.interval()) > _SHORTEST_SPACING:
@@ -113,6 +118,19 @@ class DueWorkSearch:
         recovery.watch(each for each in lanes_in(hints) if each.is_durable)
         if hints.searches:
             self._waker.wake_consumers()
+
+    def _look_for_dead_workers(self, lane: Lane) -> None:
+        keeper, alias = self._reception.keeper, self._outbox.database
+
+        def take_over() -> float | None:
+            if (seconds := ended.grace_left(keeper.failed_at[alias])) > 0:
+                return seconds
+            if ended.take_over():
+                self._waker.wake([lane._replace(due_in=0.0)])
+            return None
+
+        if (ended := EndedLeases(store_for(alias), lane)).found:
+            keeper.do(self._outbox, take_over, GRACE, ("take over", lane.key))
 
     def _publish(self) -> None:
         self._waker.store_consumers()

@@ -210,7 +210,7 @@ class WorkerLoop(Loop):
     def steps(self):
         dispatcher = PollingClaimer(store_for(), all_consumers())
         source = DatabaseSource(dispatcher)
-        source._start_keeper = lambda: None  # Leases end only when the model lets time pass.
+        source._keep_lease = lambda claim: None  # Leases end only when the model lets time pass.
         worker = Worker(source)
         while True:
             dispatcher.pauses.forget()
@@ -246,7 +246,7 @@ class ReactorLoop(Loop):
         reactions = with_reactions(all_consumers())[len(all_consumers()) :]
         dispatcher = PollingClaimer(store_for(), reactions)
         source = DatabaseSource(dispatcher)
-        source._start_keeper = lambda: None
+        source._keep_lease = lambda claim: None
         worker = Worker(source, reactions)
         while True:
             dispatcher.pauses.forget()

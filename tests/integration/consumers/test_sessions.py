@@ -11,7 +11,7 @@ from django_outbox.consumers import Consumer, Mode, Processed, consumer, process
 from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.policy import Ack, RetryLater
 from django_outbox.databases.connecting import may_have_ended, own_connection
-from django_outbox.databases.keeping import borrowed_connection
+from django_outbox.databases.connection_cache import borrowed_connection
 from django_outbox.exceptions import PostponeMessage
 from django_outbox.relay.loop import Relay
 from tests.support.celery_shop import shop

@@ -5,12 +5,13 @@ from itertools import count
 from threading import Barrier
 
 import pytest
-from django.db import connection, connections
+from django.db import connection
 from django.db.models import F
 
 from django_outbox.consumers import Consumer, Processed, consumer, process_once
 from django_outbox.consumers.registry import isolated_registry
-from django_outbox.deliveries import source
+from django_outbox.databases import connection_cache
+from django_outbox.databases.connecting import copy_of
 from django_outbox.models import Delivery
 from tests.support.databases import on_postgresql, on_postgresql_and_mysql
 from tests.support.deliveries import SETTINGS, book, consume, send, states
@@ -73,19 +74,20 @@ def test_other_conflicts_are_logged_too(caplog, error, reason):
 
 
 @on_postgresql_and_mysql
-def test_a_lease_that_cannot_be_renewed_is_logged(caplog, monkeypatch):
-    def renew(self, keep=source.DatabaseSource._keep_lease):
-        own = connections["default"]  # This thread's new connections are refused.
-        own.settings_dict = {**own.settings_dict, "HOST": "127.0.0.1", "PORT": port}
-        self._extended_at = -1.0
-        keep(self)
+def test_a_lease_that_cannot_be_renewed_is_logged(caplog, monkeypatch, outbox_settings):
+    def refused(original):
+        own = copy_of(original)
+        own.settings_dict |= {"HOST": "127.0.0.1", "PORT": port}
+        return own
 
     @consumer("order.*", name="ledger", mode="seen")
     def ledger(message):
         wait_until(lambda: logged(caplog, "lease_not_renewed"), "the renewal has failed")
 
     port = free_port()
-    monkeypatch.setattr(source.DatabaseSource, "_keep_lease", renew)
+    outbox_settings(LEASE=2, CONFIRM_TIMEOUT=0.2)
+    monkeypatch.setattr(connection_cache, "_pools", {})
+    monkeypatch.setattr(connection_cache, "copy_of", refused)
     send(1)
     consume()
     assert [each.consumer for each in logged(caplog, "lease_not_renewed")] == ["ledger"]

@@ -15,7 +15,7 @@ from django.db import connection, transaction
 from django_outbox import Cancellation, cancel
 from django_outbox.consumers import consumer
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.deliveries import source
+from django_outbox.deliveries import leases
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.django_tasks import non_atomic
@@ -71,7 +71,7 @@ def query():
 @pytest.fixture(autouse=True)
 def transport(project, outbox_settings, monkeypatch):
     outbox_settings(**SETTINGS)
-    monkeypatch.setattr(source, "_STOP_INTERVAL", 0.01)
+    monkeypatch.setattr(leases, "_QUERY_INTERVAL", 0.01)
     released.clear()
     store_consumers()
 
@@ -144,7 +144,7 @@ def test_the_command_cancels_a_running_query():
 @pytest.mark.slow
 @on_postgresql
 def test_a_task_that_is_faster_than_the_interruption_has_finished(monkeypatch):
-    monkeypatch.setattr(source, "_STOP_INTERVAL", 10 * PATIENCE)
+    monkeypatch.setattr(leases, "_check", lambda alias, kept: None)
     result = export.enqueue(1)
     with working(), transaction.atomic():
         assert stopped(result.id) is StopOutcome.REQUESTED

@@ -23,6 +23,8 @@ from django_outbox.brokers.celery import early_calls
 from django_outbox.brokers.celery.calls import side_connection
 from django_outbox.brokers.celery.durable import beat
 from django_outbox.contrib.celery import send_through_outbox, send_with_key
+from django_outbox.databases import connection_cache
+from django_outbox.databases.connecting import may_have_ended
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.exceptions import CallNotStored, MessageTooLarge, RejectMessage
@@ -373,22 +375,22 @@ def test_a_task_whose_call_is_rolled_back_is_named_once(
 
 @on_postgresql_and_mysql
 def test_async_calls_share_a_connection_that_is_closed_when_idle(durable, task, monkeypatch):
-    monkeypatch.setattr(side_connection, "_KEPT_FOR", 60)
+    monkeypatch.setattr(connection_cache, "_IDLE", 60)
     from_async(task.delay, 0)
     opened = []
 
     def note(connection, **kwargs):
-        opened.append(connection)
+        opened.append(connection.connection)
 
     connection_created.connect(note)
     side_connection.on_side_connection(lambda: connection.connection.close())
     for amount in (1, 2):
         from_async(task.delay, amount)
-    monkeypatch.setattr(side_connection, "_KEPT_FOR", 0.01)
+    monkeypatch.setattr(connection_cache, "_IDLE", 0.01)
     from_async(task.delay, 3)
     connection_created.disconnect(note)
     [kept] = opened
-    wait_until(lambda: kept.connection is None, "the connection is closed")
+    wait_until(lambda: may_have_ended(kept), "the connection is closed")
     durable.work()
     assert booked() == [0, 1, 2, 3]
 

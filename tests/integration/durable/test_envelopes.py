@@ -18,6 +18,7 @@ from django_outbox.brokers.celery.wakeups import sender
 from django_outbox.celery_workers.durable import claiming, recovery
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.outboxes import OutboxTable
+from django_outbox.deliveries.grace import GRACE
 from django_outbox.models import Delivery, OutboxMessage, RelayProcess, WakeUpCount
 from django_outbox.signals import message_published
 from tests.support.celery_shop import PATH
@@ -236,7 +237,7 @@ def test_a_lease_that_has_ended_can_be_renewed_before_the_takeover(durable, pay,
     durable.worker.search(), durable.work()
     if is_renewed:
         Delivery.objects.update(lease_expires_at=DatabaseNow() + timedelta(minutes=1))
-    durable.worker.run_jobs(within=recovery.GRACE), durable.work()
+    durable.worker.run_jobs(within=GRACE), durable.work()
     assert (booked(), outcomes()) == ([], [("pending", "") if is_renewed else ("dead", "crashed")])
 
 

@@ -2,17 +2,17 @@
 
 import threading
 from datetime import timedelta
-from time import monotonic
 from uuid import uuid4
 
 import pytest
 from django.db import InterfaceError
 
-from django_outbox.celery_workers import keeper
-from django_outbox.celery_workers.durable import stopping
-from django_outbox.databases.bookkeeping import share_connections
+from django_outbox.background.agenda import Lane, agenda
+from django_outbox.celery_workers.durable import executing
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.connection_cache import share_connections
+from django_outbox.deliveries import leases
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import (
     Delivery,
@@ -108,34 +108,25 @@ def is_leased():
     return Delivery.objects.filter(lease_expires_at__gt=DatabaseNow()).exists()
 
 
-def test_the_keeper_renews_the_lease_of_a_call_in_the_pool(durable, worker, monkeypatch):
+def test_the_keeper_renews_the_lease_of_a_call_in_the_pool(durable, worker, watcher, request):
+    worker.keeper.leases = leases.Leases()
+    request.addfinalizer(worker.keeper.leases.clear)
     paying(durable, SystemExit).delay()
     worker.take().run()
-    Delivery.objects.update(lease_expires_at=in_seconds(-1))
-    monkeypatch.setattr(keeper, "monotonic", lambda: monotonic() + 3600)
-    worker.run_jobs(within=60)
+    outlast_the_lease()
     assert is_leased()
 
 
-# The watcher in the pool's process. No keeper runs while these tasks do.
+# The pool's process. No keeper runs while these tasks do.
 
 
 @pytest.fixture
 def watcher(durable, monkeypatch):
-    """Make the watcher quick, and return a function that waits for the end of its thread."""
-    monkeypatch.setattr(stopping, "_watcher", stopping._Watcher())
-    monkeypatch.setattr(stopping, "_INTERVAL", 0.02)
-    monkeypatch.setattr(stopping, "_IDLE", 0)
-    earlier = set(threading.enumerate())
-
-    def has_ended():
-        return all(each.name != "outbox calls" for each in set(threading.enumerate()) - earlier)
-
-    def wait():
-        wait_until(has_ended, "the watcher has ended")
-
-    yield wait
-    wait()
+    """Make the renewals and the checks for a stop quick."""
+    monkeypatch.setattr(leases, "_REVIEW_INTERVAL", 0.02)
+    monkeypatch.setattr(leases, "_QUERY_INTERVAL", 0.02)
+    yield
+    agenda.finish(Lane("leases", "default", is_urgent=True))
 
 
 def outlast_the_lease():
@@ -145,8 +136,8 @@ def outlast_the_lease():
 
 def test_a_process_without_a_keeper_renews_its_own_lease(durable, watcher):
     pay = paying(durable, outlast_the_lease, outlast_the_lease)
-    for _ in range(2):  # The second call needs a new thread.
-        pay.delay(), durable.work(), watcher()
+    for _ in range(2):
+        pay.delay(), durable.work()
     assert outcomes() == [DONE, DONE]
 
 
@@ -178,7 +169,7 @@ def test_a_stop_that_comes_too_late_does_not_hit_the_threads_next_call(durable, 
 
     share_connections(2)  # The watcher holds one while it is delayed.
     is_stopping, has_moved_on = threading.Event(), threading.Event()
-    intercept(stopping, "running_in", before=[delay_the_stop])
+    intercept(executing, "running_in", before=[delay_the_stop])
     pay = paying(
         durable, end_while_being_stopped, lambda: has_moved_on.set() or outlast_the_lease()
     )

@@ -11,7 +11,8 @@ from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, LARGEST_COP
 from django_outbox.brokers.celery.wakeups import sender
 from django_outbox.celery_workers.durable import claiming, offering, reception, recovery
 from django_outbox.databases.clock import DatabaseNow, read_clock
-from django_outbox.deliveries import lifecycle
+from django_outbox.deliveries import grace, lifecycle
+from django_outbox.deliveries.grace import GRACE
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import PostponeMessage
 from django_outbox.models import (
@@ -232,7 +233,7 @@ def test_workers_get_time_to_renew_their_leases_after_an_outage(durable, worker,
     [row] = waiting(**running() | {"lease_expires_at": in_seconds(-1)})
     worker.search()
     worker.keeper.failed_at["default"] = monotonic() - 1
-    worker.run_jobs(within=recovery.GRACE)
+    worker.run_jobs(within=GRACE)
     assert row.get().is_running
     worker.keeper.failed_at["default"] -= 3600
     worker.run_jobs(within=3600)
@@ -243,10 +244,8 @@ def test_a_lease_that_was_renewed_and_has_ended_again_gets_a_new_grace(
     worker, waiting, monkeypatch
 ):
     [row] = waiting(**running() | {"lease_expires_at": in_seconds(-120)})
-    monkeypatch.setattr(
-        recovery, "read_clock", lambda alias: read_clock(alias) - timedelta(minutes=1)
-    )
+    monkeypatch.setattr(grace, "read_clock", lambda alias: read_clock(alias) - timedelta(minutes=1))
     worker.search()
     row.update(lease_expires_at=in_seconds(-1))
-    worker.run_jobs(within=recovery.GRACE)
+    worker.run_jobs(within=GRACE)
     assert row.get().is_running

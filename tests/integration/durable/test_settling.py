@@ -294,7 +294,7 @@ def test_ignore_is_no_outage_even_if_outage_on_covers_it(durable):
 
 def test_a_call_waits_for_its_service_although_the_database_is_down_too(durable, intercept):
     def fail():
-        intercept(claiming, "bookkeeping", before=[InterfaceError])
+        intercept(claiming, "shared_connection", before=[InterfaceError])
         raise ConnectionError
 
     paying(durable, fail, outage_on=ConnectionError).delay()

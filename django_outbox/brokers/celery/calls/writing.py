@@ -18,7 +18,7 @@ from django_outbox.brokers.celery.calls.side_connection import (
     on_side_connection,
 )
 from django_outbox.databases import Database
-from django_outbox.databases.bookkeeping import are_shared, bookkeeping
+from django_outbox.databases.connection_cache import are_shared, shared_connection
 from django_outbox.databases.errors import is_transient, lost_connection
 from django_outbox.databases.features import has_one_writer
 from django_outbox.encryption.compat import is_in_test_case
@@ -114,5 +114,5 @@ def _without_connecting(database: Database) -> Iterator[None]:
         yield
         return
     in_same_tenant = same_tenant()
-    with bookkeeping(database.alias), in_same_tenant():
+    with shared_connection(database.alias), in_same_tenant():
         yield

@@ -1,11 +1,16 @@
 """A worker's process keeps its connection between wake-ups, and never lends it to other code."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 from django.db import connection, connections
 
-from django_outbox.databases import keeping
 from django_outbox.databases.connecting import own_connection, refresh, temporary_connection
-from django_outbox.databases.keeping import borrowed_connection, close_kept_connections
+from django_outbox.databases.connection_cache import (
+    borrowed_connection,
+    close_kept_connections,
+    shared_connection,
+)
 from django_outbox.databases.watchdog import is_watched
 from tests.support.databases import on_postgresql_and_mysql
 from tests.support.threads import wait_until
@@ -23,9 +28,8 @@ SQL = {
 
 
 @pytest.fixture(autouse=True)
-def server(database, monkeypatch):
+def server(database):
     """Give the test a connection that nothing has used, and yield a cursor of another one."""
-    monkeypatch.setattr(keeping, "_kept", keeping._Kept())
     before, other = connections["default"], own_connection("default")
     connections["default"] = connections.create_connection("default")
     with other.cursor() as cursor:
@@ -78,6 +82,24 @@ def test_a_connection_that_the_server_has_closed_is_replaced(server):
     server.execute(SQL[connection.vendor][2].format(kept))
     wait_for_end(server, kept)
     assert call() != kept
+
+
+def shared_session(**options):
+    with shared_connection("default", **options):
+        return session()
+
+
+def test_threads_share_a_connection_that_no_task_or_handler_gets():
+    shared = shared_session()
+    with ThreadPoolExecutor(4) as threads:
+        assert set(threads.map(lambda _: shared_session(), range(8))) == {shared}
+    assert shared not in (call(), session(), shared_session(group="calls"))
+
+
+@pytest.mark.slow
+def test_a_renewal_gets_a_short_extra_connection_while_all_are_busy(server):
+    with ThreadPoolExecutor(1) as thread, shared_connection("default"):
+        wait_for_end(server, thread.submit(shared_session, is_urgent=True).result(60))
 
 
 def test_a_connection_that_the_project_reuses_stays_open():

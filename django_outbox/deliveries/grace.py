@@ -1,0 +1,53 @@
+"""Take running deliveries from dead workers, but first give living ones time to renew their leases.
+
+An outage of the database ends every lease. The process that would take over may not have noticed the
+outage, so the grace period begins when it sees the ended lease.
+"""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from time import monotonic
+
+from django.db.models import Q
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases.base import ROWS_PER_STATEMENT
+from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
+from django_outbox.deliveries.store import DeliveryStore, Lane
+from django_outbox.models import Delivery, DeliveryStatus
+
+#: The seconds that a worker gets to renew a lease that has been seen to have ended.
+GRACE = 3.0
+
+
+class EndedLeases:
+    """The running deliveries of a lane whose leases have ended when this object is created."""
+
+    def __init__(self, store: DeliveryStore, lane: Lane) -> None:
+        self._store, self._lane = store, lane
+        due = store.pending_in(lane).filter(available_at__lte=DatabaseNow())
+        due = due.exclude(lease_expires_at__gt=DatabaseNow())
+        # Calls start in any order. Events are claimed in order, so their backlog need not be read.
+        due = due.filter(is_running=True) if lane.is_durable else due
+        with store.claiming():
+            self._seen_at = read_clock(store.database.alias)
+            first = due.values_list("id", "ordering_key", "is_running")[:ROWS_PER_STATEMENT]
+            self.found = {pk: key for pk, key, is_running in first if is_running}
+        self._grace_ends = monotonic() + GRACE
+
+    def grace_left(self, failed_at: float) -> float:
+        """Return the seconds to wait, if the database was last unavailable at this monotonic time."""
+        after_outage = max(outbox_settings().lease.total_seconds() / 3, GRACE)
+        return max(self._grace_ends, failed_at + after_outage) - monotonic()
+
+    def take_over(self) -> bool:
+        """Mark those that nobody has renewed as interrupted, and return whether there were any."""
+        time = as_parameter(self._seen_at + timedelta(seconds=1), self._store.database.connection)
+        keys = {*self.found.values()} - {None}
+        in_same_batch = Q(
+            self._lane.condition, ordering_key__in=keys, status=DeliveryStatus.BLOCKED
+        )
+        ended = Delivery.objects.exclude(lease_expires_at__gt=time)
+        self._store.take_over(ended.filter(in_same_batch))
+        return self._store.take_over(ended.filter(id__in=self.found)) > 0

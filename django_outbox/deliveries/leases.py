@@ -1,0 +1,167 @@
+"""Renew the leases of running calls and handlers, and notice when an operator stops one.
+
+A pool process and its keeper both do that, and the row tells each whether the other was first. So a
+task that holds the GIL keeps its lease, and so does one whose main process has died.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from time import monotonic
+from typing import Final
+from uuid import UUID
+
+from django.db import Error as DatabaseError
+from django.db.models import Q
+
+from django_outbox.background.agenda import Lane, agenda
+from django_outbox.conf import outbox_settings
+from django_outbox.databases.base import chunks
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.connection_cache import in_background, shared_connection
+from django_outbox.databases.outboxes import OutboxTable
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.logs import class_name, raised_at
+from django_outbox.logs.safety import get_logger
+from django_outbox.models import Delivery
+from django_outbox.observers import untraced
+from django_outbox.orm.tenancy import UnknownTenant
+
+logger = get_logger("django_outbox.consumers")
+
+#: The most seconds between two calls of ``KeptLease.review``.
+_REVIEW_INTERVAL = 0.25
+#: The most seconds between two queries for a lease. Quicker calls and handlers cause none.
+_QUERY_INTERVAL = 1.0
+#: A lease is renewed when less than this share of it is left.
+_RENEW_BELOW: Final = 0.75
+
+
+@dataclass(slots=True, eq=False)
+class KeptLease:
+    """The lease of the call with ``message_id``, or of the deliveries with ``ids``."""
+
+    outbox: OutboxTable
+    token: UUID
+    consumer: str = ""
+    """The name under which a failed renewal is logged. It is empty if another holder logs that."""
+    message_id: UUID | None = None
+    ids: Collection[int] = ()
+    review: Callable[[KeptLease], None] | None = None
+    """Is called regularly in the background, and may change or drop the lease. It must be quick."""
+    on_stop: Callable[[Collection[int]], None] | None = None
+    """Is given the ids of the deliveries that an operator has asked to stop."""
+    is_renewed: bool = True
+    checked_at: float = field(default_factory=monotonic)
+    is_warned_of: bool = False
+
+
+class Leases:
+    """Keeps leases in the background. Any thread may add and drop them."""
+
+    def __init__(self) -> None:
+        self._kept: dict[UUID, KeptLease] = {}
+
+    def keep(self, lease: KeptLease) -> None:
+        """Renew a lease until it is dropped."""
+        self._kept[lease.token], outbox = lease, lease.outbox
+        lane = Lane("leases", outbox.database, is_urgent=True)
+        agenda.plan(partial(self._tend, outbox), _at_most(_REVIEW_INTERVAL), (self, outbox), lane)
+
+    def drop(self, token: UUID) -> None:
+        """Stop renewing a lease."""
+        self._kept.pop(token, None)
+
+    def clear(self) -> None:
+        """Stop renewing all leases."""
+        self._kept.clear()
+
+    def _of(self, outbox: OutboxTable) -> list[KeptLease]:
+        return [each for each in self._kept.copy().values() if each.outbox == outbox]
+
+    def _tend(self, outbox: OutboxTable) -> float | None:
+        for each in self._of(outbox):
+            if each.review:
+                with _logging_errors():
+                    each.review(each)
+        own = self._of(outbox)
+        if any(monotonic() > each.checked_at + _at_most(_QUERY_INTERVAL) for each in own):
+            for some in chunks(own):
+                with _logging_errors(some), querying(outbox):
+                    _check(outbox.database, some)
+        return _at_most(_REVIEW_INTERVAL) if own else None
+
+
+def _at_most(seconds: float) -> float:
+    return min(outbox_settings().lease.total_seconds() / 12, seconds)
+
+
+@contextmanager
+def querying(outbox: OutboxTable) -> Iterator[None]:
+    """Serve the outbox for a renewal, or for ``KeptLease.review``."""
+    with in_background(), shared_connection(outbox.database, is_urgent=True), outbox.served():
+        yield
+
+
+def _check(alias: str, leases: Sequence[KeptLease]) -> None:
+    now, duration = monotonic(), outbox_settings().lease
+    rows = Delivery.objects.using(alias).filter(
+        Q(message_id__in=[each.message_id for each in leases if each.message_id])
+        | Q(id__in=[pk for each in leases for pk in each.ids])
+    )
+    is_ending = Q(lease_expires_at__lt=DatabaseNow() + duration * _RENEW_BELOW)
+    urgent = rows.filter(is_ending | Q(stop_requested_at__isnull=False))
+    found = list(urgent.values_list("id", "lease_token", "stop_requested_at"))
+    stopped = {pk: token for pk, token, asked_at in found if asked_at}
+    for each in leases:  # This comes first, because on SQLite a handler can block the renewal.
+        ids = [pk for pk, token in stopped.items() if token == each.token or pk in each.ids]
+        if ids and each.on_stop:
+            each.on_stop(ids)
+    if tokens := {it.token for it in leases if it.is_renewed} & {row[1] for row in found}:
+        store_for(alias).renew(rows.filter(is_ending), tokens, duration)
+    for each in leases:
+        each.checked_at, each.is_warned_of = now, False
+
+
+@contextmanager
+def _logging_errors(renewed: Sequence[KeptLease] = ()) -> Iterator[None]:
+    try:
+        with untraced(), suppress(UnknownTenant):
+            yield
+    except DatabaseError as error:
+        _warn_if_late(renewed, class_name(error.__cause__ or error))
+    except Exception as error:
+        logger.error(
+            "The renewal of leases raised %s at %s. It will run again.",
+            class_name(error),
+            raised_at(error),
+            extra={"event": "job_failed", "error": class_name(error)},
+        )
+
+
+def _warn_if_late(leases: Sequence[KeptLease], cause: str) -> None:
+    """Log a failed renewal once. The handler's own connection may work, so nothing else would show it."""
+    now, seconds, late = monotonic(), outbox_settings().lease.total_seconds(), {}
+    for each in leases:
+        if each.consumer and not each.is_warned_of and now > each.checked_at + seconds / 6:
+            each.is_warned_of, late[each.consumer] = True, each
+    for name, each in late.items():
+        extra = {"consumer": name, "database": each.outbox.database, "error": cause}
+        logger.warning(
+            "%s: the lease of a running handler could not be renewed in the database %r (%s). Unless that works"
+            " within %.0f s, another worker can start the same message. Renewing needs a second"
+            " connection, so check the database's limit of connections.",
+            *extra.values(),
+            max(each.checked_at + seconds * _RENEW_BELOW - now, 0),
+            extra={"event": "lease_not_renewed", **extra},
+        )
+
+
+#: The leases of the calls and handlers that run in this process.
+own_leases: Final = Leases()
+if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+    os.register_at_fork(after_in_child=own_leases.clear)
