@@ -68,7 +68,8 @@ class MainProcess:
 
     def share_connections(self) -> None:
         """Limit the connections of this process's own threads, and of the processes that it forks."""
-        inherit(share_connections, _CONNECTIONS if self.keeper.pool == "prefork" else _WITH_THREADS)
+        inherit(share_connections, 1)
+        share_connections(_CONNECTIONS if self.keeper.pool == "prefork" else _WITH_THREADS)
 
     def connect(self, consumer: Any) -> None:
         """Begin to search, because the worker has connected to its broker."""

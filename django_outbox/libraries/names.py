@@ -160,7 +160,7 @@ DURABLE_RUNS: Final = Feature(
     {
         "celery.app.trace": "build_tracer task_has_custom fast_trace_task",
         "celery.app.trace:fast_trace_task": "_loc",
-        "celery.app.task:Task": "__trace__",
+        "celery.app.task:Task": "__trace__ Strategy",
         "celery.backends.base:Backend": "_call_task_errbacks",
         "celery.worker.request:Request": (
             "_context _eta _already_revoked _announce_revoked request_dict maybe_expire revoked"

@@ -80,6 +80,8 @@ def test_check_names_the_library_and_its_version(tmp_path, no_forks):
     [
         ("kombu", "__connection__"),
         ("celery", "send_task_message"),
+        pytest.param("celery", "Strategy", marks=pytest.mark.deep),
+        pytest.param("celery", "task_has_custom", marks=pytest.mark.deep),
         pytest.param("celery", "_tasks", marks=pytest.mark.deep),
         pytest.param("celery", "amqp_cls", marks=pytest.mark.deep),
         pytest.param("celery", "control_cls", marks=pytest.mark.deep),
@@ -88,7 +90,7 @@ def test_check_names_the_library_and_its_version(tmp_path, no_forks):
 def test_a_caller_that_cannot_store_its_call_is_told_why(tmp_path, no_forks, package, name):
     rename(tmp_path, package, name)
     with small_project(tmp_path, "sqlite", "django_outbox") as project:
-        project.write("tasks_app.py", f"{APP}@app.task\ndef pay(): ...")
+        project.write("tasks_app.py", f"{APP}@app.task(atomic=True)\ndef pay(): ...")
         project.write("settings.py", f"{WITH_CELERY}\nOUTBOX['CELERY']['DURABLE'] = ['#']")
         error = project.run("import tasks_app; tasks_app.pay.delay()", fails=True).splitlines()[-1]
     assert f"ImproperlyConfigured: {package} {version(package)} has no" in error

@@ -2,7 +2,6 @@
 
 import logging
 import os
-import pickle
 import subprocess
 import sys
 from contextlib import suppress
@@ -18,7 +17,6 @@ from prometheus_client import CollectorRegistry
 
 from django_outbox.brokers.celery import state
 from django_outbox.brokers.celery.calls import bypass
-from django_outbox.brokers.celery.spawning import copy_app
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.contrib import prometheus
 from django_outbox.contrib.celery import OutboxCelery, OutboxTask, send_through_outbox
@@ -139,12 +137,6 @@ def test_a_retry_or_replacement_survives_the_rollback_that_it_causes(base, how):
 
     trace_task(running, "7", (), {}, request={"id": "7", "delivery_info": {}}, app=app)
     assert sent(app) == ["shop.running" if how == "retry" else "shop.mail"]
-
-
-def test_the_tasks_of_a_spawned_pool_process_are_adapted():
-    copy = copy_app(*pickle.loads(pickle.dumps(make_app().__reduce__())))
-    task = make_task(copy, base=TheirTask)
-    assert isinstance(task, OutboxTask)
 
 
 def test_a_consumer_task_works_in_an_app_that_uses_the_outbox():

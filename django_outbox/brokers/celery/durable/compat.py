@@ -13,11 +13,11 @@ from weakref import WeakSet
 from celery.app import trace as celery_trace
 from celery.worker import state, strategy
 from celery.worker.request import Request
-from kombu.serialization import prepare_accept_content
+from kombu import serialization
 from kombu.utils.imports import symbol_by_name
 
 from django_outbox.libraries.guards import needs
-from django_outbox.libraries.names import WORKER_REPORTS
+from django_outbox.libraries.names import DURABLE_RUNS, WORKER_REPORTS
 
 _trace: Final[Any] = celery_trace
 _state: Final[Any] = state
@@ -26,6 +26,7 @@ _request: Final[Any] = Request
 _has_new_tracer: Final = WeakSet[Any]()
 
 
+@needs(DURABLE_RUNS)
 def has_own_call(task: Any) -> bool:
     """Return whether Celery's tracer would call the task itself, and not its ``run`` method."""
     return bool(_trace.task_has_custom(task, "__call__"))
@@ -60,7 +61,8 @@ def pool_arguments(request: Any) -> tuple[Any, ...]:
 def trace(app: Any, *arguments: Any) -> Any:
     """Call the function of Celery's pool, but for this app's task, and even without a worker."""
     __traceback_hide__ = True
-    worker = app.tasks, prepare_accept_content(app.conf.accept_content), arguments[2]["hostname"]
+    accepted = serialization.prepare_accept_content(app.conf.accept_content)
+    worker = app.tasks, accepted, arguments[2]["hostname"]
     return _trace.fast_trace_task(*arguments, _loc=worker)
 
 

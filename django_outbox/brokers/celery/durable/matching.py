@@ -22,6 +22,8 @@ from django_outbox.brokers.celery.state import durable_apps, is_migrating
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries, store_destinations
+from django_outbox.libraries.guards import needs
+from django_outbox.libraries.names import DURABLE_RUNS
 from django_outbox.messages.routing import DURABLE_CONSUMER, matches
 from django_outbox.models import Destination
 from django_outbox.tenants import current_tenant
@@ -45,6 +47,7 @@ def is_ordinary(task: Any) -> bool:
     return not hasattr(type(task), "outbox_consumer")
 
 
+@needs(DURABLE_RUNS)
 def has_own_strategy(task: Any) -> bool:
     """Return whether the task decides itself how a worker runs its messages, as in celery-batches."""
     return bool(task.Strategy != Task.Strategy)
