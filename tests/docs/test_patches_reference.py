@@ -142,7 +142,7 @@ def changes_in(file):
     """Yield the changes in a module's source that only a message, a call or an option would show."""
     source = file.read_text("utf-8")
     owners = "sys|threading|logging"
-    if "celery" in file.parts:
+    if {"celery", "celery_workers"} & set(file.parts):
         owners += "|app|conf|consumer|worker|message|task"
     targets = re.findall(rf"\b(?:{owners})\.[a-z_]+(?=(?:\[.*\])? [+|]?= )", source)
     yield from (each for each in targets if ".outbox_" not in each)

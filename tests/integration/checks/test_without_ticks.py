@@ -55,4 +55,4 @@ def test_beat_only_prunes_and_warns_if_the_ticks_are_needed(tmp_path, configured
     if warning:
         assert printed.count(warning) == 2  # From the check and from beat.
     else:
-        assert "W215" not in printed
+        assert "django_outbox.W215" not in printed
