@@ -1,6 +1,7 @@
 """The dashboard's first screen has the verdict, the counts, the queues and one chart.
 
 Set ``TEST_SCREENSHOTS`` to a directory to keep pictures in light, in dark and at the width of a phone.
+``dashboard-healthy-light.png`` and ``dashboard-unfolded.png`` are the two pictures in ``docs/images``.
 """
 
 import os
@@ -8,6 +9,7 @@ from math import sin
 
 import pytest
 from axe_playwright_python.sync_playwright import Axe
+from django.contrib.auth.models import User
 from playwright.sync_api import expect
 
 from django_outbox.admin import dashboard
@@ -47,6 +49,9 @@ def healthy(shop):
         delivered(task, 1, queue, last_attempted_at=ago(0), **running())
         for minute in range(this_minute() - 2, this_minute() + 1):
             store(minute, {Series("task", task): Figures(170 // (position + 1), 0)})
+    shop.task(queue="billing")(lambda message: None)
+    deliver("ledger", 6)
+    worker("celery@web-2", "billing", consumer="ledger", recently_handled=118)
     in_outbox(next(iter(TASKS)), 140, available_at=ago(-60))
 
 
@@ -73,6 +78,7 @@ def visit(sit_down, durable, monkeypatch):
         monkeypatch.setattr(dashboard, "left_out", list)  # The other databases of the tests.
         scenario(durable.shop)
         somebody = sit_down("view", "requeue", "view_pause", viewport=SCREEN, **options)
+        User.objects.update(first_name="Operator")
         somebody.visit(f"{LIST}dashboard/")
         return somebody
 
@@ -127,5 +133,7 @@ def test_the_advice_and_the_switch_need_no_script(visit):
     expect(advice).to_be_hidden()
     page.get_by_text("No worker is running.").click()
     expect(advice).to_be_visible()
+    if folder := os.environ.get("TEST_SCREENSHOTS"):
+        page.screenshot(path=f"{folder}/dashboard-unfolded.png")
     page.get_by_role("radio", name="Waiting time").check()
     expect(page.locator(".outbox-plot:visible")).to_contain_text("Waiting time")

@@ -1,6 +1,6 @@
 """The person on call answers the daily questions about tasks, cancels a backlog and brings it back.
 
-Set ``TEST_SCREENSHOTS`` to a directory to keep a picture of each page, and ``task-queues.png`` for the manual.
+Set ``TEST_SCREENSHOTS`` to a directory to keep a picture of each page.
 """
 
 import os
@@ -68,8 +68,6 @@ def test_the_daily_questions(sit_down, busy_day, width, monkeypatch):
     expect(queue.get_by_title("celery@web-1, celery@web-2")).to_be_visible()
     expect(queue.locator("td")).to_have_text(figures)
     look("dashboard")
-    if folder and width == 1280:
-        page.locator(".outbox-queues").screenshot(path=f"{folder}/task-queues.png")
 
     # What floods, and what runs?
     task = page.locator("[data-step^='task ']").first

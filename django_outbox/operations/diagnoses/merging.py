@@ -98,8 +98,9 @@ def _key(cause: Diagnosis) -> object:
     return cause.advice or id(cause)
 
 
-def _worst_first(problem: Problem) -> int:
-    return min(map(_rank, (problem.first, *problem.others)))
+def _worst_first(problem: Problem) -> tuple[int, bool]:
+    rank = min(map(_rank, (problem.first, *problem.others)))
+    return rank, not any(each.cause for each in problem.others)
 
 
 def _cause_of(symptom: Diagnosis, diagnoses: Sequence[Diagnosis]) -> Diagnosis:

@@ -19,7 +19,7 @@ from django_outbox.operations.diagnoses import celery
 from django_outbox.operations.diagnoses.absence import fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level
 from django_outbox.operations.diagnoses.merging import LATE_SCHEDULES
-from django_outbox.operations.monitoring.flow import QUEUE
+from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE
 from django_outbox.operations.monitoring.queue_table import stored_queues
 from django_outbox.operations.monitoring.stats import Stats
 
@@ -86,6 +86,9 @@ def _of_missing_workers(diagnoses: Sequence[Diagnosis], stats: Stats) -> dict[in
     if len(found) < 2:
         return {}
     queues = sorted({name for each in found for name in each.queues})
+    if queues and not has_workers:  # The events of these consumers are still in the outbox.
+        parts = ((each.name, part) for each in stored_queues(stats) for part in each.parts)
+        queues = sorted({*queues, *(name for name, part in parts if part.kind == CONSUMER)})
     summary, advice = _("No worker is running."), _advice(found, queues, stats)
     if has_workers:
         summary = ngettext(
@@ -104,7 +107,7 @@ def _of_missing_workers(diagnoses: Sequence[Diagnosis], stats: Stats) -> dict[in
         summary,
         advice,
         Button(_("View the waiting messages"), view="consumers", query={"state": "due"}),
-        fate(last) if last and not has_workers else "",
+        fate(last) if last and not has_workers else found[0].details,
     )
     if "disconnected" in states and not has_workers:
         brokers = (it for it in diagnoses if it.code in ("broker_down", "broker_unreachable"))

@@ -66,7 +66,15 @@ def test_workers_without_a_connection_are_not_called_stopped(backlog):
 
 def test_a_consumer_that_no_worker_would_run_is_a_problem_of_its_own(backlog):
     deliver("removed", available_at=ago(3))
-    assert sum("does not declare" in each.first.advice for each in by_cause(diagnoses())) == 1
+    workers, removed = (each.first for each in by_cause(diagnoses()))
+    assert (workers.summary, removed.subject) == ("No worker is running.", "removed")
+
+
+def test_the_advice_names_the_queue_of_a_consumer_whose_events_no_relay_has_reached(durable):
+    durable.shop.task(queue="billing")(lambda message: None)
+    deliver("ledger", 0)
+    in_outbox(available_at=ago(2))
+    assert "-Q billing,mail." in by_cause(diagnoses())[0].first.advice
 
 
 def test_several_outboxes_without_workers_are_one_problem(backlog):
