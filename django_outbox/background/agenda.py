@@ -1,7 +1,7 @@
 """Run the background jobs of this process at their times, but never during a fork.
 
 The jobs of one lane run one after the other, and lanes do not wait for each other. A lane has a thread
-only while one of its jobs runs, so a job must leave nothing in its thread, such as an open connection.
+only while one of its jobs runs, and Django's connections in that thread are closed after the job.
 
 A child inherits every lock that is held during its fork, and nothing would release it. So a fork waits
 for the running jobs, and new jobs wait for the fork. See docs/decisions/forks.md.
@@ -12,13 +12,15 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Hashable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from heapq import heappop, heappush
 from itertools import count
 from math import inf
 from time import monotonic, sleep
 from typing import Final, NamedTuple, TypeAlias
+
+from django.db import connections
 
 #: A job returns the seconds after which it must run again, or None. It must not raise.
 AgendaJob: TypeAlias = Callable[[], float | None]
@@ -60,11 +62,15 @@ class _Agenda:
         self._planned, self._calmer = (threading.Condition(self._lock) for _ in range(2))
         self._jobs: dict[tuple[Lane, Hashable], tuple[float, AgendaJob]] = {}
         self._queues: dict[Lane, list[tuple[float, int, Hashable]]] = {}
-        self._numbers, self._spare, self._busy = count(), 0, set[Lane]()
+        self._numbers, self._spare = count(), set[threading.Thread]()
+        self._busy: dict[Lane, bool] = {}
+        """The lanes with a running job, and whether that job may be repeated."""
         self._working: dict[int, float] = {}
         """When each thread began the work that it is doing."""
         self._forking: list[int] = []
-        self._wanted_at = self._wanted_until = -inf
+        self._wanted_until = -inf
+        self.fork_wanted_at = -inf
+        """The monotonic time at which the latest fork began to wait."""
 
     def plan(
         self, job: AgendaJob, after: float = 0.0, key: Hashable = None, lane: Lane = CHORES
@@ -76,14 +82,16 @@ class _Agenda:
 
     def _add(self, job: AgendaJob, after: float, key: Hashable, lane: Lane) -> None:
         if (due_at := monotonic() + after) < self._jobs.get((lane, key), (inf,))[0]:
-            heappush(self._queues.setdefault(lane, []), (due_at, next(self._numbers), key))
             self._jobs[lane, key] = due_at, job
+            heappush(self._queues.setdefault(lane, []), (due_at, next(self._numbers), key))
             if lane not in self._busy:
                 self._planned.notify()
 
     def cancel(self, lane: Lane) -> None:
-        """Drop the lane's waiting jobs."""
+        """Drop the lane's waiting jobs, and do not repeat its running one."""
         with self._lock:
+            if lane in self._busy:
+                self._busy[lane] = False
             for _, _, key in self._queues.pop(lane, ()):
                 self._jobs.pop((lane, key), None)
             self._planned.notify_all()
@@ -101,41 +109,43 @@ class _Agenda:
 
     def _provide_thread(self) -> None:
         with self._lock:
-            if self._spare or self._queues.keys() <= self._busy:
+            if self._spare or self._queues.keys() <= self._busy.keys():
                 return
-            self._spare += 1
-        try:  # The thread must not keep the user or the trace of a request.
-            Context().run(threading.Thread(target=self._run, name="outbox", daemon=True).start)
-        except RuntimeError:  # The interpreter is shutting down, or has too many threads.
-            with self._lock:
-                self._spare -= 1
+            thread = threading.Thread(target=self._run, name="outbox", daemon=True)
+            self._spare.add(thread)
+        try:
+            Context().run(thread.start)  # It must not keep the user or the trace of a request.
+        except BaseException as error:  # A time limit may interrupt the caller.
+            self._spare.discard(thread)
+            if not isinstance(error, RuntimeError):  # No thread can start during the shutdown.
+                raise
 
     def _run(self) -> None:
+        thread = threading.current_thread()
         try:
-            while self._run_next():
+            while self._run_next(thread):
                 sleep(0)  # Under gevent, nothing else could run otherwise.
         finally:
             with self._lock:
-                self._spare -= 1
+                self._spare.discard(thread)
                 self._planned.notify()
             self._provide_thread()
 
-    def _run_next(self) -> bool:
-        thread, ends, again = threading.current_thread(), monotonic() + _LINGER, None
+    def _run_next(self, thread: threading.Thread) -> bool:
+        ends, again = monotonic() + _LINGER, None
         with self._lock:
             while not isinstance(lane := self._next(), Lane):
-                if self._spare > _SPARE or (not self._queues and monotonic() >= ends):
+                if len(self._spare) > _SPARE or (not self._queues and monotonic() >= ends):
                     return False
                 self._planned.wait(min(lane, _LINGER))
-            due_at, _, key = heappop(self._queues[lane])
-            if not self._queues[lane]:
-                del self._queues[lane]
-            if self._jobs.get((lane, key), (inf,))[0] != due_at:  # An earlier job has replaced it.
-                self._calmer.notify_all()
-                return True
+            _, _, key = heappop(queue := self._queues[lane])
             _, job = self._jobs.pop((lane, key))
-            self._spare -= 1
-            self._busy.add(lane)
+            while queue and self._jobs.get((lane, queue[0][2]), (inf,))[0] != queue[0][0]:
+                heappop(queue)  # An earlier job has replaced it.
+            if not queue:
+                del self._queues[lane]
+            self._spare.discard(thread)
+            self._busy[lane] = True
             self._working[threading.get_ident()] = monotonic()
             self._planned.notify()
         try:
@@ -143,12 +153,12 @@ class _Agenda:
             thread.name = f"outbox {lane.name}"
             again = Context().run(job)
         finally:
+            _forget_connections()
             thread.name = "outbox"
             with self._lock:
-                if again is not None:
+                if self._busy.pop(lane, False) and again is not None:
                     self._add(job, again, key, lane)
-                self._spare += 1
-                self._busy.discard(lane)
+                self._spare.add(thread)
                 self._end_work()
         return True
 
@@ -167,7 +177,7 @@ class _Agenda:
         return not self._forking and (
             now > self._wanted_until
             or (is_urgent and bool(self._working))
-            or (due_at < self._wanted_at and now < self._wanted_at + _HEAD_START)
+            or (due_at < self.fork_wanted_at and now < self.fork_wanted_at + _HEAD_START)
         )
 
     def _end_work(self) -> None:
@@ -205,7 +215,7 @@ class _Agenda:
 
         with self._lock:
             if (now := monotonic()) > self._wanted_until:
-                self._wanted_at = now
+                self.fork_wanted_at = now
             self._wanted_until = now + seconds + _TURN
             if is_paused := self._calmer.wait_for(is_quiet, seconds):
                 self._forking.append(thread)
@@ -223,12 +233,19 @@ class _Agenda:
     def fork_delay(self) -> float:
         """Return the seconds for which a fork has been waiting. A long job should end early for it."""
         now = monotonic()
-        return now - self._wanted_at if now < self._wanted_until else 0.0
+        return now - self.fork_wanted_at if now < self._wanted_until else 0.0
 
     def _before_fork(self) -> None:
         ends = max(self._working.copy().values(), default=monotonic()) + _LONGEST_WAIT
         while not self.pause(_HEAD_START) and monotonic() < ends:
             pass
+
+
+def _forget_connections() -> None:
+    with suppress(Exception):  # Django may have no settings yet.
+        for connection in connections.all(initialized_only=True):
+            del connections[connection.alias]
+            connection.close()
 
 
 agenda: Final = _Agenda()

@@ -1,6 +1,6 @@
 """Keep the row of a consumer process in ``ConsumerProcess`` up to date.
 
-One thread writes the row for all workers of the process, so a slow handler does not delay the heartbeat and a
+One background job writes the row for all workers of the process, so a slow handler does not delay the heartbeat and a
 slow database does not delay the handlers. The row is only for monitoring, and a failure to write it is ignored.
 """
 
@@ -19,6 +19,7 @@ from typing import Any, Final
 from django.db import connections
 
 import django_outbox
+from django_outbox.background.agenda import Lane
 from django_outbox.consumers.activity import SENDER, Activity, ActivityReport
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow
@@ -50,7 +51,7 @@ _heartbeats: dict[tuple[int, str, str | None], _Heartbeat] = {}
 def heartbeat(activity: Activity) -> Iterator[None]:
     """Include a worker's statistics in this process's heartbeats while the block runs.
 
-    The first worker starts the heartbeat thread. When the last worker leaves its block, the
+    The first worker starts the heartbeat. When the last worker leaves its block, the
     process's ``ConsumerProcess`` row is marked as stopped.
     """
     key = os.getpid(), outbox_alias(), current_tenant()
@@ -74,7 +75,7 @@ def heartbeat(activity: Activity) -> Iterator[None]:
 
 
 class _Heartbeat:
-    """A background thread that regularly writes this process's ``ConsumerProcess`` row."""
+    """A background job that regularly writes this process's ``ConsumerProcess`` row."""
 
     def __init__(self, alias: str, tenant: str | None, first: Activity) -> None:
         self._alias, self._tenant = alias, tenant
@@ -87,9 +88,9 @@ class _Heartbeat:
         self._has_begun = False
         self._wake, self._due = threading.Event(), 0.0
         self.add(first)
-        last = partial(self._beat, stopped=True)
+        last, lane = partial(self._beat, stopped=True), Lane("heartbeat", alias)
         self.ticker = Ticker(
-            "outbox heartbeat", self._beat, 0, last=last, timeout=_LAST_BEAT_TIMEOUT
+            "outbox heartbeat", self._beat, 0, last=last, timeout=_LAST_BEAT_TIMEOUT, lane=lane
         )
 
     def add(self, activity: Activity) -> None:

@@ -13,6 +13,9 @@ client is the slow side, or while data is still moving.
 Once connecting has timed out, only a background thread waits for further timeouts. Cleaning up takes
 several steps that each connect, so a process that is stopping would otherwise need minutes.
 
+A fork waits for the process's background jobs. While one does, the server is asked sooner, and a statement
+that has kept it waiting for long is ended even if the server is working on it.
+
 This costs one query for each new connection, and a short connection every quarter of a lease during
 a slow statement. A pooler gives a session to another client after each transaction, so a session is
 ended only while the handler's transaction lasts.
@@ -36,8 +39,8 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from django_outbox.background.agenda import Lane, agenda
 from django_outbox.conf import outbox_settings
-from django_outbox.context import start_detached
 from django_outbox.databases import compat
 from django_outbox.databases.sessions import SESSIONS, Session
 from django_outbox.logs.safety import get_logger
@@ -52,9 +55,9 @@ _SHORTEST: Final = 1.0
 _CONNECT_TIMEOUTS: Final = (3, 10)
 #: If connecting takes this many seconds and fails, the server counts as silent.
 _SLOW_FAILURE: Final = 1.5
-#: The watchdog's thread ends when no statement has been waiting at this many looks in a row.
-_IDLE_TICKS: Final = 40
-#: For this many seconds, a thread tries to reach the server in order to end an abandoned session.
+#: The seconds for which a statement may keep a fork waiting. For as long, another fork is expected.
+_FORK_PATIENCE: Final = 15.0
+#: For this many seconds, a job tries to reach the server in order to end an abandoned session.
 _KEEP_TRYING: Final = 600.0
 #: From Linux's ``struct tcp_info``: the number of retransmissions, and the milliseconds since data
 #: was last sent and received.
@@ -234,7 +237,7 @@ class _Watch:
         if not is_watched(self._connection) or _is_pooled(self._connection):
             return connect(params)
         if silence := self._silence:
-            _watchdog.probe(self._server, self._probe)
+            agenda.plan(self._probe, key="probe", lane=Lane("watchdog", self._server))
             raise silence.error()
         self._link = self._open(connect, params)
         return self._link.driver
@@ -252,6 +255,7 @@ class _Watch:
     def _probe(self) -> None:
         with suppress(self._error), self._second_connection():
             pass
+        agenda.cancel(Lane("watchdog", self._server))  # This also answers the later requests.
 
     def _open(self, connect: Callable[[Any], Any], params: dict[str, Any]) -> _Link:
         __traceback_hide__ = True  # The parameters include the password.
@@ -305,7 +309,7 @@ class _Watch:
         try:
             now = monotonic()
             waits[self] = _Wait(link, threading.get_ident(), now, now)
-            if not _watchdog.is_running:
+            if now > _watchdog.looks_until:
                 _watchdog.start()
             return call(*args)
         finally:
@@ -326,7 +330,9 @@ class _Watch:
         return monotonic() > wait.since + self._allowance(wait)
 
     def _allowance(self, wait: _Wait) -> float:
-        return _SHORTEST if self._is_suspect(wait) else self._patience
+        return (
+            _SHORTEST if self._is_suspect(wait) or agenda.fork_delay() > _TICK else self._patience
+        )
 
     def _is_suspect(self, wait: _Wait) -> bool:
         # Connections usually go silent together, and threads may use them one after the other.
@@ -335,7 +341,8 @@ class _Watch:
     def examine(self, wait: _Wait) -> None:
         """Cut the connection if two tests in a row show that no answer is coming."""
         try:
-            if self._is_known_silent(wait):
+            delay = min(agenda.fork_delay(), monotonic() - wait.began)
+            if self._is_known_silent(wait) or (delay > _FORK_PATIENCE and self._is_pending(wait)):
                 self._abandon(wait.link)
             elif self._is_in_vain(wait):
                 sleep(_SHORTEST)
@@ -383,12 +390,15 @@ class _Watch:
             alias,
             extra={"event": "connection_silent", "database": alias},
         )
+
+        def end_session() -> float | None:
+            is_over = self._end_session(session) or monotonic() > began + _KEEP_TRYING
+            return None if is_over else self._patience
+
         # The session ends first, because a process that is stopping exits right after the cut.
-        is_ended = not self._silence and self._end_session(session)
+        if self._silence or end_session():
+            agenda.plan(end_session, self._patience, lane=Lane("watchdog", link))
         link.cut()
-        while not is_ended and monotonic() < began + _KEEP_TRYING:
-            sleep(self._patience)
-            is_ended = self._end_session(session)
 
     def _end_session(self, session: Session) -> bool:
         if session is None:
@@ -405,74 +415,45 @@ class _Watch:
         settings = self._connection.settings_dict
         options = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
         other = type(self._connection)({**settings, "OPTIONS": options}, self._connection.alias)
-        params = {**other.get_connection_params(), "connect_timeout": self._connect_timeout}
+        is_forking = monotonic() < agenda.fork_wanted_at + _FORK_PATIENCE
+        seconds = min(_CONNECT_TIMEOUTS) if is_forking else self._connect_timeout
+        params = {**other.get_connection_params(), "connect_timeout": seconds}
         link = self._open(other.get_new_connection, params)
-        deadline = threading.Timer(self._connect_timeout, link.cut)
-        deadline.daemon = True
+        deadline = Lane("watchdog", link, is_urgent=True)
         with closing(link.driver):
-            deadline.start()
+            agenda.plan(link.cut, seconds, lane=deadline)
             try:
                 yield link.driver
             finally:
-                deadline.cancel()
+                agenda.cancel(deadline)
 
 
 class _Watchdog:
-    """The thread of this process that looks for overdue statements."""
+    """The job of this process that looks for overdue statements."""
 
     def __init__(self) -> None:
         self.forget()
 
     def forget(self) -> None:
-        """Start from scratch, as a forked process must: it has none of its parent's threads."""
+        """Start from scratch, as a forked process must: it has none of its parent's jobs."""
         self.waits: dict[_Watch, _Wait] = {}
         self.last_cut: dict[_Server, float] = {}
         """The monotonic time at which a connection was last found to be silent."""
         self.silences: dict[_Server, _Silence] = {}
-        self._probed: set[_Server] = set()
-        self.is_running = False
-        self._lock = threading.Lock()
+        self.looks_until = -inf
+        """The monotonic time until which a statement can rely on the look that is planned."""
 
     def start(self) -> None:
-        with self._lock:
-            if not self.is_running:
-                _in_background(self._run)
-                self.is_running = True
+        self.looks_until = monotonic() + _TICK / 2
+        agenda.plan(self._look, _TICK, self, Lane("watchdog", is_urgent=True))
 
-    def probe(self, server: _Server, connect: Callable[[], object]) -> None:
-        """Call ``connect`` in the background, unless such a call for this server is running."""
-
-        def run() -> None:
-            try:
-                connect()
-            finally:
-                self._probed.discard(server)
-
-        with self._lock:
-            if server not in self._probed:
-                self._probed.add(server)
-                _in_background(run)
-
-    def _run(self) -> None:
-        idle = 0
-        while idle < _IDLE_TICKS or not self._retire():
-            sleep(_TICK)
-            waits = self.waits.copy()
-            idle = 0 if waits else idle + 1
-            for watched, wait in waits.items():
-                if watched.is_overdue(wait):
-                    wait.since = inf
-                    _in_background(partial(watched.examine, wait))
-
-    def _retire(self) -> bool:
-        with self._lock:
-            self.is_running = False  # A statement that begins from now on starts another thread.
-            self.is_running = bool(self.waits)
-            return not self.is_running
-
-
-def _in_background(work: Callable[[], object]) -> None:
-    start_detached(threading.Thread(target=work, name="outbox watchdog", daemon=True))
+    def _look(self) -> float | None:
+        self.looks_until = -inf
+        for watched, wait in (waits := self.waits.copy()).items():
+            if watched.is_overdue(wait):
+                wait.since, lane = inf, Lane("watchdog", wait, is_urgent=True)
+                agenda.plan(partial(watched.examine, wait), lane=lane)
+        return _TICK if waits else None
 
 
 _watchdog: Final = _Watchdog()

@@ -18,7 +18,7 @@ from datetime import timedelta
 from time import monotonic
 from typing import Final, TypeAlias
 
-from django_outbox.context import start_detached
+from django_outbox.background.agenda import Lane, agenda
 from django_outbox.logs import package_loggers
 from django_outbox.logs.times import in_words
 
@@ -226,25 +226,24 @@ def counting_repeats() -> Iterator[None]:
 
     It is meant for unattended processes, such as relays and consumers.
     """
-    repeats, ended = Repeats(), threading.Event()
+    repeats, lane = Repeats(), Lane("logs", object())
 
-    def write_due() -> None:
-        while not ended.wait(_DUE_INTERVAL):
-            add_filter()  # Modules that were imported later have new loggers.
-            _write(repeats.due())
+    def write_due() -> float:
+        add_filter()  # Modules that were imported later have new loggers.
+        _write(repeats.due())
+        return _DUE_INTERVAL
 
     def add_filter() -> None:
         for logger in package_loggers():
             logger.addFilter(repeats)
 
     add_filter()
-    writer = threading.Thread(target=write_due, name="outbox logs", daemon=True)
-    start_detached(writer)
+    agenda.plan(write_due, _DUE_INTERVAL, lane=lane)
     try:
         yield
     finally:
-        ended.set()
-        writer.join()
+        agenda.cancel(lane)
+        agenda.finish(lane)
         for logger in package_loggers():
             logger.removeFilter(repeats)
         _write(repeats.due(at_the_end=True))

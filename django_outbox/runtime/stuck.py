@@ -23,7 +23,7 @@ from django_outbox.runtime.board import Flag
 from django_outbox.runtime.limits import Call, process, running_in
 from django_outbox.runtime.stop import StopFlag
 from django_outbox.runtime.threads import give_up_on, join_workers, start_thread
-from django_outbox.runtime.ticker import Ticker
+from django_outbox.runtime.ticker import call_logged
 
 logger = get_logger("django_outbox.consumers")
 
@@ -58,12 +58,19 @@ class StuckHandlers:
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Watch during the block. If a handler got stuck, raise ``HandlerStuck`` unless supervised."""
-        ticker = Ticker(
-            "outbox handlers", partial(self._look, threading.current_thread()), _INTERVAL
-        )
-        ticker.start(start_thread)
-        with ticker, process.owned():
-            yield
+        main, ended = threading.current_thread(), threading.Event()
+
+        def watch() -> None:
+            while not ended.wait(_INTERVAL):
+                call_logged("outbox handlers", partial(self._look, main))
+
+        thread = start_thread(watch, "outbox handlers", ended.wait)
+        try:
+            with process.owned():
+                yield
+        finally:
+            ended.set()
+            thread.join()
         if self._stuck_since < inf and process.board is None:
             raise HandlerStuck(f"Stopped by {_REASON}. Restart the command.")
 

@@ -1,15 +1,16 @@
 """Repeat a job in the background, such as renewing a lease or writing a heartbeat.
 
-Each job has a thread of its own, so a slow job never delays another one.
+By default, each job has a lane of its own, so a slow job never delays another one.
 """
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable
-from typing import Final, Self
+from typing import Any, Final, Self
 
-from django_outbox.context import start_detached
+from django_outbox.background.agenda import Lane, agenda
 from django_outbox.logs import class_name, raised_at
 from django_outbox.logs.safety import get_logger
 from django_outbox.observers import untraced
@@ -31,17 +32,19 @@ class Ticker:
         *,
         last: Callable[[], object] | None = None,
         timeout: float | None = None,
+        lane: Lane | None = None,
     ) -> None:
         """Prepare to call ``job`` every ``interval`` seconds. It may return a new interval.
 
         With an interval of 0, the job is called at least once and at once. If it raises
-        an exception, that is logged, and it is still called again. At the end, the thread calls
-        ``last``, and the caller waits up to ``timeout`` seconds for the thread.
+        an exception, that is logged, and it is still called again. At the end, ``last`` is called
+        in the background too, and the caller waits up to ``timeout`` seconds for that.
         """
         self._name, self._job, self._interval = name, job, interval
         self._last, self._timeout = last, timeout
-        self._ending = threading.Event()
-        self._thread: threading.Thread | None = None
+        self._lane = lane or Lane(name.removeprefix("outbox "), object(), is_urgent=True)
+        self._is_due, self._is_ending, self._ended = interval == 0, False, threading.Event()
+        self._process: int | None = None
 
     def __enter__(self) -> Self:
         self.start()
@@ -50,40 +53,41 @@ class Ticker:
     def __exit__(self, *exception: object) -> None:
         self.stop()
 
-    def start(self, start_thread: Callable[..., threading.Thread] | None = None) -> None:
-        """Start the thread unless it is running. Pass ``threads.start_thread`` if it needs the tenant."""
-        if self._thread and self._thread.is_alive():
-            return
-        self._ending.clear()
-        if start_thread:
-            self._thread = start_thread(self._run, self._name, self._ending.wait)
-        else:
-            self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
-            start_detached(self._thread)
+    def start(self) -> None:
+        """Begin to call the job. A ticker can be started only once."""
+        self._process = os.getpid()
+        agenda.plan(self._tick, self._interval, self, self._lane)
 
     def stop(self) -> None:
-        """End the thread, and wait for it."""
-        self._ending.set()
-        if self._thread:
-            self._thread.join(self._timeout)
+        """Stop calling the job, and wait for the end of its current call."""
+        if self._process == os.getpid():
+            self._is_ending = True
+            agenda.plan(self._tick, 0, self, self._lane)
+            self._ended.wait(self._timeout)
 
-    def _run(self) -> None:
+    def _tick(self) -> float | None:
+        if self._is_due or not self._is_ending:
+            self._is_due = False
+            self._interval = call_logged(self._name, self._job) or self._interval or _AFTER_ERROR
+        if not self._is_ending:
+            return self._interval
+        if self._last and not self._ended.is_set():
+            call_logged(self._name, self._last)
+        self._ended.set()
+        return None
+
+
+def call_logged(name: str, job: Callable[[], Any]) -> Any:
+    """Return the result of a background job, or log its exception and return None."""
+    try:
         with untraced():
-            self._repeat()
-
-    def _repeat(self) -> None:
-        is_due, seconds = self._interval == 0, self._interval or _AFTER_ERROR
-        while is_due or not self._ending.wait(min(seconds, threading.TIMEOUT_MAX)):
-            is_due = False
-            try:
-                seconds = self._job() or seconds
-            except Exception as error:
-                logger.error(
-                    "The background job %r raised %s at %s. It will run again.",
-                    self._name,
-                    class_name(error),
-                    raised_at(error),
-                    extra={"event": "job_failed", "error": class_name(error)},
-                )
-        if self._last:
-            self._last()
+            return job()
+    except Exception as error:
+        logger.error(
+            "The background job %r raised %s at %s. It will run again.",
+            name,
+            class_name(error),
+            raised_at(error),
+            extra={"event": "job_failed", "error": class_name(error)},
+        )
+        return None

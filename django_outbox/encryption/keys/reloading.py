@@ -20,6 +20,7 @@ from weakref import WeakSet
 
 from django.db import connections
 
+from django_outbox.background.agenda import agenda
 from django_outbox.encryption.exceptions import EncryptionError, provider_outage
 from django_outbox.libraries.loggers import lasting_logger
 
@@ -162,10 +163,11 @@ class LoadedKeys(Generic[Keys]):
         return done
 
     def _run_in_thread(self, done: threading.Event) -> None:
-        try:
-            self._run(done)
-        finally:
-            connections.close_all()  # A provider may have used the database.
+        with agenda.working():
+            try:
+                self._run(done)
+            finally:
+                connections.close_all()  # A provider may have used the database.
 
     def _run(self, done: threading.Event) -> None:
         old = self.keys

@@ -21,6 +21,7 @@ from django.db import Error as DatabaseError
 from django.db import connections
 from django.db.models import F
 
+from django_outbox.background.agenda import agenda
 from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import has_keyring
@@ -168,13 +169,16 @@ class DeadLetterMover:
             }
             ended_at = monotonic()
             while not stop.is_set:
-                if monotonic() > ended_at + _ENDING_INTERVAL:
-                    with suppress(Exception):  # It must not stop the moving. A list raises it too.
-                        end_handled(outbox_alias())
-                    _release_connections()
-                    ended_at = monotonic()
-                empty = {key for each in monitors.items() for key in self._empty(*each)}
-                moved = self._move(stop, skip=empty)
+                with agenda.working():
+                    if monotonic() > ended_at + _ENDING_INTERVAL:
+                        with suppress(
+                            Exception
+                        ):  # It must not stop the moving. A list raises it too.
+                            end_handled(outbox_alias())
+                        _release_connections()
+                        ended_at = monotonic()
+                    empty = {key for each in monitors.items() for key in self._empty(*each)}
+                    moved = self._move(stop, skip=empty)
                 # Even a busy mover pauses, so that other readers get the queue's lock.
                 stop.wait(0.2 if moved else INTERVAL)
 
@@ -210,7 +214,7 @@ class DeadLetterMover:
             if stop.is_set or queue.key in skip or monotonic() < self._not_before.get(name, 0):
                 continue
             try:
-                visit = move_queue(queue, lambda: stop.is_set)
+                visit = move_queue(queue, lambda: stop.is_set or agenda.fork_delay() > INTERVAL)
             except Exception as error:  # No failure here may stop the consumers of this process.
                 visit = Visit(total=0, interruption=_in_words(error))
             finally:

@@ -10,13 +10,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from functools import partial
 from importlib.util import find_spec
 from typing import Any, Final
 
 from django.core.signals import setting_changed
 
+from django_outbox.background.agenda import Lane, agenda
 from django_outbox.conf import outbox_settings
-from django_outbox.context import start_detached
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
 from django_outbox.logs import class_name
@@ -155,11 +156,8 @@ class _Watched:
         with self._lock:
             if self._answer is None or self._answer.done():
                 self._answer = Future()
-                start_detached(
-                    threading.Thread(
-                        target=self._read, args=[self._answer], name="outbox monitor", daemon=True
-                    )
-                )
+                lane = Lane("monitor", self, is_urgent=True)  # Another job may be waiting for it.
+                agenda.plan(partial(self._read, self._answer), lane=lane)
             return self._answer
 
     def close(self) -> None:
