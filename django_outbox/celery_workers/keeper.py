@@ -1,14 +1,13 @@
 """The keeper, which does the database work of a Celery worker's main process in the background.
 
-It renews the worker's leases, stores what only the main process knows, and looks for due work. Its threads
-share the process's few connections. Each database has its own threads, so that an outage of one does not
+It renews the worker's leases, stores what only the main process knows, and looks for due work. Its jobs
+share the process's few connections. Each database has its own lanes, so that an outage of one does not
 delay the others, and leases have their own, so that a slow search does not delay them.
 """
 
 from __future__ import annotations
 
 import socket
-import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable
 from contextlib import suppress
@@ -19,8 +18,8 @@ from typing import Any, Final
 from uuid import UUID
 
 from django.db import Error as DatabaseError
-from django.db import connections
 
+from django_outbox.background.agenda import AgendaJob, Lane, agenda
 from django_outbox.databases.connecting import without_pools
 from django_outbox.databases.connection_cache import shared_connection
 from django_outbox.databases.errors import is_transient, is_unmigrated
@@ -31,7 +30,6 @@ from django_outbox.logs import class_name, raised_at
 from django_outbox.logs.safety import get_logger
 from django_outbox.observers import untraced
 from django_outbox.orm.tenancy import UnknownTenant
-from django_outbox.runtime.agenda import Agenda, AgendaJob
 
 logger = get_logger("django_outbox.contrib.celery")
 
@@ -59,8 +57,8 @@ class Keeper:
         self.failed_at = defaultdict[str, float](lambda: -inf)
         """The monotonic time at which each database was last unavailable."""
         self._warned_at = defaultdict[str, float](lambda: -inf)
-        self._agendas: dict[tuple[str, str], Agenda] = {}
-        self._lock, self._is_stopped = threading.Lock(), False
+        self._lanes: set[Lane] = set()
+        self._is_stopped = False
         self._for_main_loop = deque[Callable[[], object]]()
         self._bell: tuple[socket.socket, socket.socket] | None = None
 
@@ -69,7 +67,7 @@ class Keeper:
     ) -> None:
         """Run the job in the outbox after this many seconds, and again until its database is available.
 
-        ``key`` is as for ``Agenda.add()``.
+        ``key`` is as for ``agenda.plan()``.
         """
         work = partial(self._serve, outbox, job, is_urgent=False)
         self.plan("keeper", outbox.database, work, after, key and (outbox, key))
@@ -79,14 +77,11 @@ class Keeper:
         work = partial(self._serve, outbox, job, is_urgent=True)
         self.plan("leases", outbox.database, work, after, (outbox, key))
 
-    def plan(self, thread: str, alias: str, job: AgendaJob, after: float, key: Hashable) -> None:
-        """Run a job that takes a connection itself, in the named thread of this database."""
-        with self._lock:
-            if self._is_stopped:
-                return
-            if (thread, alias) not in self._agendas:
-                self._agendas[thread, alias] = Agenda(f"outbox {thread}")
-        self._agendas[thread, alias].add(partial(self._guarded, alias, job), after, key)
+    def plan(self, name: str, alias: str, job: AgendaJob, after: float, key: Hashable) -> None:
+        """Run a job that takes a connection itself, in the named lane of this database."""
+        if not self._is_stopped:
+            self._lanes.add(lane := Lane(name, (self, alias), is_urgent=name == "leases"))
+            agenda.plan(partial(self._guarded, alias, job), after, key, lane)
 
     def _serve(self, outbox: OutboxTable, job: AgendaJob, *, is_urgent: bool) -> float | None:
         if not is_urgent and monotonic() < self.failed_at[outbox.database] + _AGAIN / 2:
@@ -97,10 +92,7 @@ class Keeper:
     def _guarded(self, alias: str, job: AgendaJob) -> float | None:
         try:
             with untraced(), hiding_event_loop(), without_pools():
-                try:
-                    return job()
-                finally:
-                    connections.close_all()  # The pool forks from this process.
+                return job()
         except UnknownTenant:
             return None  # It has been deleted.
         except Exception as error:
@@ -147,17 +139,14 @@ class Keeper:
             self._for_main_loop.popleft()()
 
     def stop(self, patience: float) -> None:
-        """Finish the jobs that are due, and end the threads. Unsettled runs get ``patience`` seconds first."""
+        """Finish the jobs that are due, and drop the others. Unsettled runs get ``patience`` seconds first."""
         ends = monotonic() + patience
         while self.unsettled and monotonic() < ends:
             sleep(_AGAIN / 5)
-        with self._lock:
-            self._is_stopped, self.consumer = True, None
-        ends = monotonic() + _LAST_JOBS
-        for each in self._agendas.values():
-            each.stop()
-        for each in self._agendas.values():
-            each.join(ends - monotonic())
+        self._is_stopped, self.consumer, ends = True, None, monotonic() + _LAST_JOBS
+        for lane in self._lanes.copy():
+            agenda.finish(lane, ends - monotonic())
+            agenda.cancel(lane)
         self.leases.clear()
         self._answer()
         for end in self._bell or ():

@@ -116,7 +116,7 @@ class MainProcess:
             )
         elif wake_up := WakeUp.read(kwargs):  # That of a countdown is dated to its end.
             hints, after = wake_up.hints, max(wake_up.sent_at - time(), 0.0)
-            self.keeper.do(outbox, lambda: self._search_of(outbox).answer(hints), after)
+            self.keeper.do(outbox, lambda: self._search_of(outbox).offer(hints), after)
         ack()
         return True
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from django_outbox.background.agenda import CHORES
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
 from django_outbox.brokers.celery.wakeups.jobs import WakeUp
@@ -33,7 +34,7 @@ def passing_on_prefetched() -> Ticker:
             replaced.update([each for each in waiting - replaced if _replace(held[each])])
         waiting = set(held)
 
-    return Ticker("outbox prefetching", look, _INTERVAL, timeout=1)
+    return Ticker("outbox prefetching", look, _INTERVAL, timeout=1, lane=CHORES)
 
 
 def _replace(request: Any) -> bool:

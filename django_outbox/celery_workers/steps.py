@@ -6,7 +6,7 @@ from typing import Any
 
 from celery import bootsteps
 
-from django_outbox.startup.lazy import on_use
+from django_outbox.celery_workers.main_process import MainProcess
 
 
 class KeepsWork(bootsteps.StartStopStep):
@@ -14,8 +14,7 @@ class KeepsWork(bootsteps.StartStopStep):
 
     def include(self, worker: Any) -> bool:
         """Go before all other steps, so that the leases are renewed until the pool has stopped."""
-        # This also imports everything that the pool's processes need, before they are forked.
-        worker.outbox_main = on_use("celery_workers.main_process.MainProcess")(worker)
+        worker.outbox_main = MainProcess(worker)
         worker.outbox_main.share_connections()
         worker.steps.insert(0, self)
         return True
@@ -33,9 +32,9 @@ class FindsWork(bootsteps.StartStopStep):
     requires = ("celery.worker.consumer.tasks:Tasks",)
 
     def start(self, consumer: Any) -> None:
-        consumer.controller.outbox_jobs.set_connected(True)
+        consumer.controller.outbox_heartbeats.set_connected(True)
         consumer.controller.outbox_main.connect(consumer)
 
     def stop(self, consumer: Any) -> None:
-        consumer.controller.outbox_jobs.set_connected(False)
+        consumer.controller.outbox_heartbeats.set_connected(False)
         consumer.controller.outbox_main.disconnect()

@@ -42,6 +42,13 @@ BUSY_WORKERS: Final = Feature(
     "a busy worker is shown as idle, and does not pass on the wake-ups that it has prefetched",
     {"celery.worker.state": "active_requests reserved_requests"},
 )
+SAFE_FORKS: Final = Feature(
+    "a new pool process may inherit a lock from a slow background job, and hang",
+    {
+        "billiard.pool:Pool": "_create_worker_process _repopulate_pool _pool _processes maintain_pool threads",
+        "celery.concurrency.prefork:TaskPool": "Pool BlockingPool",
+    },
+)
 WORKER_REPORTS: Final = Feature(
     "the reports and warnings about Celery's workers are incomplete",
     {
@@ -100,6 +107,7 @@ REDIS_AND_SQS: Final = Feature(
 CELERY: Final = (
     RATE_LIMITS,
     BUSY_WORKERS,
+    SAFE_FORKS,
     WORKER_REPORTS,
     QUEUE_LENGTHS,
     MESSAGE_GUARD,

@@ -543,3 +543,33 @@ def current_app_itself() -> Any:
     """Return this thread's current app. The proxy ``current_app`` is another app in another thread."""
     untyped: Any = current_app
     return untyped._get_current_object()
+
+
+def guard_forks(task_pool: Any, guard: Callable[..., None]) -> None:
+    """Make a prefork pool that has not started call ``guard(fork, retry)`` whenever it needs processes.
+
+    In the event loop, the guard may call ``retry`` later instead of ``fork`` now. Elsewhere, it is None.
+    """
+
+    def guarded(base: Any) -> type:
+        exit_codes: list[int] = []  # They count towards billiard's limit of restarts.
+
+        def create(pool: Any, index: int) -> None:
+            guard(lambda: base._create_worker_process(pool, index), None)
+
+        def repopulate(pool: Any, new_codes: list[int]) -> None:
+            def fork() -> None:
+                codes, exit_codes[:] = exit_codes[:], []
+                base._repopulate_pool(pool, codes)
+
+            if len(pool._pool) < pool._processes:
+                exit_codes.extend(new_codes)
+                guard(fork, None if pool.threads else pool.maintain_pool)
+
+        methods = {"_create_worker_process": create, "_repopulate_pool": repopulate}
+        return type(base.__name__, (base,), methods)
+
+    if hasattr(task_pool, "BlockingPool"):
+        task_pool.Pool, task_pool.BlockingPool = map(
+            guarded, (task_pool.Pool, task_pool.BlockingPool)
+        )

@@ -23,6 +23,7 @@ import pika
 from pika import exceptions, frame, spec
 from pika.adapters.select_connection import IOLoop
 
+from django_outbox.background.agenda import agenda
 from django_outbox.brokers.rabbitmq import compat
 from django_outbox.brokers.rabbitmq.frames import RawDelivery
 from django_outbox.brokers.rabbitmq.options import Address, ConnectionOptions, host_and_port
@@ -80,6 +81,17 @@ def refusal(error: exceptions.ConnectionClosed | exceptions.ChannelClosed) -> Cl
 CLOSED_HERE: Final = CloseReason("closed by this process", Outcome.NOT_SENT)
 
 
+class _Loop(IOLoop):  # type: ignore[misc]
+    """pika's event loop, which calls nothing during a fork."""
+
+    def add_handler(self, fd: int, handler: Callable[..., None], events: int) -> None:
+        super().add_handler(fd, agenda.working()(handler), events)
+
+    @agenda.working()
+    def process_timeouts(self) -> None:
+        super().process_timeouts()
+
+
 class Connection:
     """A connection with its own I/O thread, which starts connecting on construction.
 
@@ -101,7 +113,7 @@ class Connection:
         """The address to which the connection was opened, or None if it has not opened."""
         self.close_reason: CloseReason | None = None
         """Why the connection closed, or None if it has not closed. It cannot be reopened."""
-        self.loop = IOLoop()
+        self.loop = _Loop()
         self.pika: Any = None
         """The ``pika.SelectConnection`` for the address that is currently being tried or used."""
         self._timeout = options.connect_timeout

@@ -1,43 +1,34 @@
-"""The Celery bootsteps that report a worker's state and task results to the dashboard.
-
-The worker's main process writes these heartbeats, because it holds the connection to the broker and
-outlives the pool's processes. A process that has run a task sends the outcome to the main process
-through a datagram socket, which never blocks.
-"""
+"""What a worker's heartbeat says about its queues and the results of its tasks."""
 
 from __future__ import annotations
 
-import json
 import threading
-from contextlib import ExitStack, suppress
 from dataclasses import replace
 from datetime import timedelta
 from time import monotonic
-from typing import Any
+from typing import Any, Final
 
 from celery import bootsteps, signals, states
 from celery.exceptions import Retry
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
+from django_outbox.brokers.celery.spawning import inherit
 from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.brokers.rabbitmq.topology import Binding, topology
 from django_outbox.causes import Cause
-from django_outbox.celery_workers.heartbeats.datagrams import (
-    DATAGRAM_BYTES,
-    datagram_pair,
-    fitting_error,
-)
 from django_outbox.celery_workers.heartbeats.reading import Reading
+from django_outbox.celery_workers.heartbeats.writing import WritesHeartbeats, fitting_error, report
 from django_outbox.conf import celery_app_path
 from django_outbox.consumers.activity import Activity, ActivityReport, Attempted, attempted
-from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.policy import Ack, Failed, Postpone, RetryLater, has_run
 from django_outbox.databases import outbox_alias
 from django_outbox.history.recorder import Recorder
 from django_outbox.logs import class_name
 from django_outbox.signals import consumer_failed
 from django_outbox.transports.headers import still_to_wait
+
+_failure: Final = threading.local()
 
 
 class _WorkerActivity(Activity):
@@ -116,96 +107,79 @@ def _message_of(task: Any, task_id: str, args: Any, retries: Any) -> Attempted |
     return attempted(task_id, topic if isinstance(topic, str) else task.name, attempt)
 
 
+def _note_failure(failed: Failed, **kwargs: Any) -> None:
+    _failure.found = failed.cause, fitting_error(failed.reason)
+
+
+def _send_result(task: Any, state: str | None, retval: Any, **kwargs: Any) -> None:
+    failure = vars(_failure).pop("found", None)
+    request = task.request
+    # A task that only waits for the next part of a long delay has made no attempt.
+    if request.is_eager or state == states.IGNORED or still_to_wait(request.headers or {}):
+        return
+    if task.name in (RELAY_TASK, WAKE_UP_TASK) and celery_app_path():
+        return  # Their jobs are reported instead.
+    decided = getattr(request, "outbox_disposition", None)
+    delay: object = retval.when if isinstance(retval, Retry) else None
+    if state == states.SUCCESS:
+        failure = None, ""
+    elif decided and not isinstance(decided, Ack):
+        failure = decided.cause, fitting_error(decided.reason)
+        if isinstance(decided, RetryLater | Postpone):
+            delay = decided.delay.total_seconds()
+    cause, error = failure or (
+        Cause.RAISED,
+        class_name(retval) if isinstance(retval, BaseException) else "",
+    )
+    routing_key = (request.delivery_info or {}).get("routing_key")
+    message = _message_of(task, request.id, request.args, request.retries)
+    is_skipped = decided is not None and not has_run(decided)
+    seconds = None if is_skipped else monotonic() - request.outbox_began
+    report("result", routing_key, _name_of(task), cause, error, message, delay, seconds)
+
+
+_RECEIVERS: Final[dict[Any, Any]] = {
+    consumer_failed: _note_failure,
+    signals.task_prerun: _note_start,
+    signals.task_postrun: _send_result,
+}
+
+
+def _report_results() -> None:
+    for signal, receiver in _RECEIVERS.items():
+        signal.connect(receiver)
+
+
 class SendsHeartbeats(bootsteps.StartStopStep):
-    """A Celery bootstep that sends the worker's heartbeats, with counts of task outcomes."""
+    """A Celery bootstep that adds the counts of task outcomes to the worker's heartbeat."""
 
-    requires = ("celery.worker.components:Pool",)
-
-    def __init__(self, worker: Any, **kwargs: Any) -> None:
-        super().__init__(worker, **kwargs)
-        self._running = ExitStack()
-        self._failure = threading.local()
+    requires = (WritesHeartbeats,)
 
     def create(self, worker: Any) -> None:
-        """Set up the socket through which pool processes report the outcome of each task.
-
-        This runs before the pool starts, so that its processes inherit the socket and the signal
-        receivers.
-        """
         self._activity = worker.outbox_activity = _WorkerActivity()
-        self._reading, self._writing = datagram_pair()
-        self._reading.settimeout(None)  # The project may have set a default timeout.
-        self._running.enter_context(self._writing).setblocking(False)
-        consumer_failed.connect(self._note_failure)
-        signals.task_prerun.connect(_note_start)
-        self._running.callback(signals.task_prerun.disconnect, _note_start)
-        signals.task_postrun.connect(self._send_result)
-        self._running.callback(consumer_failed.disconnect, self._note_failure)
-        self._running.callback(signals.task_postrun.disconnect, self._send_result)
+        worker.outbox_heartbeats.receivers["result"] = self._count
+        inherit(_report_results)
+        for signal, receiver in _RECEIVERS.items():
+            worker.outbox_heartbeats.until_stop.callback(signal.disconnect, receiver)
 
     def start(self, worker: Any) -> None:
-        self._running.enter_context(heartbeat(self._activity))
         self._recorder = Recorder(outbox_alias())
-        self._running.enter_context(self._recorder.running())
-        counting = threading.Thread(target=self._count_results, name="outbox results", daemon=True)
-        counting.start()
-        self._running.callback(counting.join, 1)
-        self._running.callback(self._send, None)
+        worker.outbox_heartbeats.add(self._activity)
+        worker.outbox_heartbeats.until_stop.enter_context(self._recorder.running())
 
-    def stop(self, worker: Any) -> None:
-        self._running.close()
-
-    def terminate(self, worker: Any) -> None:
-        self._running.close()
-
-    def _note_failure(self, failed: Failed, **kwargs: Any) -> None:
-        self._failure.found = failed.cause, fitting_error(failed.reason)
-
-    def _send_result(self, task: Any, state: str | None, retval: Any, **kwargs: Any) -> None:
-        failure = vars(self._failure).pop("found", None)
-        request = task.request
-        # A task that only waits for the next part of a long delay has made no attempt.
-        if request.is_eager or state == states.IGNORED or still_to_wait(request.headers or {}):
-            return
-        if task.name in (RELAY_TASK, WAKE_UP_TASK) and celery_app_path():
-            return  # Their jobs are reported instead.
-        decided = getattr(request, "outbox_disposition", None)
-        delay: object = retval.when if isinstance(retval, Retry) else None
-        if state == states.SUCCESS:
-            failure = None, ""
-        elif decided and not isinstance(decided, Ack):
-            failure = decided.cause, fitting_error(decided.reason)
-            if isinstance(decided, RetryLater | Postpone):
-                delay = decided.delay.total_seconds()
-        cause, error = failure or (
-            Cause.RAISED,
-            class_name(retval) if isinstance(retval, BaseException) else "",
-        )
-        routing_key = (request.delivery_info or {}).get("routing_key")
-        message = _message_of(task, request.id, request.args, request.retries)
-        is_skipped = decided is not None and not has_run(decided)
-        seconds = None if is_skipped else monotonic() - request.outbox_began
-        self._send([routing_key, _name_of(task), cause, error, message, delay, seconds])
-
-    def _send(self, result: list[Any] | None) -> None:
-        with suppress(OSError):  # If the buffer is full, this result is not counted.
-            self._writing.send(json.dumps(result, default=str).encode())
-
-    def _count_results(self) -> None:
-        with self._reading:
-            while result := json.loads(self._reading.recv(DATAGRAM_BYTES)):
-                routing_key, name, cause, error, message, delay, seconds = result
-                if seconds is not None:
-                    self._recorder.add_running_time(name, "", seconds)
-                queue = self._activity.queue_of(routing_key)
-                self._activity.count(queue, name, cause, error)
-                if message and isinstance(delay, int | float):
-                    again = RetryLater(timedelta(seconds=delay), error, cause)
-                    self._activity.expect_again((queue, name), Attempted(*message), again)
-                elif message:
-                    self._activity.finish((queue, name), message[0])
-                if cause != Cause.HANDLER_POSTPONED:
-                    self._recorder.add_attempt(queue, name, has_failed=cause is not None)
+    def _count(self, *result: Any) -> None:
+        routing_key, name, cause, error, message, delay, seconds = result
+        if seconds is not None:
+            self._recorder.add_running_time(name, "", seconds)
+        queue = self._activity.queue_of(routing_key)
+        self._activity.count(queue, name, cause, error)
+        if message and isinstance(delay, int | float):
+            again = RetryLater(timedelta(seconds=delay), error, cause)
+            self._activity.expect_again((queue, name), Attempted(*message), again)
+        elif message:
+            self._activity.finish((queue, name), message[0])
+        if cause != Cause.HANDLER_POSTPONED:
+            self._recorder.add_attempt(queue, name, has_failed=cause is not None)
 
 
 class ReportsConnection(bootsteps.StartStopStep):
@@ -234,12 +208,12 @@ class ReportsConnection(bootsteps.StartStopStep):
                         each.key: _bind(consumer.connection, each) for each in wanted
                     }
             activity.reading.consumer = consumer
-            activity.set_connected(True)
+            consumer.controller.outbox_heartbeats.set_connected(True)
 
     def stop(self, consumer: Any) -> None:
         if activity := _activity_of(consumer):
             activity.reading.consumer = None
-            activity.set_connected(False)
+            consumer.controller.outbox_heartbeats.set_connected(False)
 
 
 def _bind(connection: Any, binding: Binding) -> bool:

@@ -1,60 +1,53 @@
-"""The Celery bootsteps that list a worker on the dashboard with the jobs whose queues it reads.
-
-The worker's main process writes the heartbeat, so a call does not look like a worker that starts and stops.
-Pool processes send it their counts through a datagram socket, which never blocks.
-"""
+"""What a worker's heartbeat says about the jobs whose queues it reads, in each outbox."""
 
 from __future__ import annotations
 
 import json
-import socket
-import threading
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import nullcontext
 from dataclasses import replace
 from time import monotonic, time
 from typing import Any, Final
 
 from celery import bootsteps
 from django.db import Error as DatabaseError
-from django.db import connections
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.durable.compat import pool_name
 from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of
 from django_outbox.brokers.celery.wakeups.routes import queue_of, route_of
-from django_outbox.celery_workers.heartbeats.datagrams import (
+from django_outbox.celery_workers.heartbeats.writing import (
     DATAGRAM_BYTES,
-    datagram_pair,
+    WritesHeartbeats,
     fitting_error,
+    report,
 )
 from django_outbox.celery_workers.prefetching import passing_on_prefetched
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import RELAY_READER, SENDER, Activity, ActivityReport
-from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.registry import all_consumers, with_reactions
+from django_outbox.databases import main_alias
 from django_outbox.databases.connecting import without_pools
+from django_outbox.databases.connection_cache import shared_connection
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes
 from django_outbox.deliveries.runners import needed_runners
 from django_outbox.libraries.guards import needs, skip
 from django_outbox.libraries.names import WORKER_REPORTS
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import DURABLE_CONSUMER
-from django_outbox.orm.tenancy import UnknownTenant
+from django_outbox.orm.tenancy import UnknownTenant, configured
 from django_outbox.runtime.ticker import Ticker
 
 logger = get_logger("django_outbox.contrib.celery")
 
-#: The key of a datagram about a lease, and the most deliveries that fit into it.
-_LEASE, _MOST_IDS = "lease", 400
+#: The most deliveries that fit into a datagram about a lease.
+_MOST_IDS: Final = 400
 #: The seconds between two searches for the outboxes of new tenants, and after a failed one.
 _SEARCH_INTERVAL: Final = 60.0
 _SEARCH_AGAIN: Final = 5.0
 #: By Celery's id for a call, the consumer whose slow handler it is running, and since when.
 _running: dict[str, tuple[str, float]] = {}
-#: The socket to the worker's main process. It is None in a process that was not forked from one.
-_to_worker: socket.socket | None = None
 
 
 def report_attempts(
@@ -68,14 +61,14 @@ def report_attempts(
             streak, error = min(new.streak, failed), fitting_error(new.error)
             rows.append([outbox, new.consumer, failed - streak, handled, streak, new.cause, error])
     # Each datagram wakes the main process, so the rows share one if they fit.
-    fits = len(json.dumps(rows)) <= DATAGRAM_BYTES // 4  # macOS allows no more by default.
+    fits = len(json.dumps(rows)) <= DATAGRAM_BYTES // 5  # macOS allows little more by default.
     for some in [rows] if rows and fits else [[each] for each in rows]:
-        _send(some)
+        report("attempts", *some)
 
 
 def report_running(call_id: str, consumer: str, seconds: float) -> None:
     """Tell the worker's heartbeat that a call has been in this consumer's handler for ``seconds``."""
-    _send({call_id: [consumer, time() - seconds]})
+    report("running", {call_id: [consumer, time() - seconds]})
 
 
 def report_lease(
@@ -83,13 +76,7 @@ def report_lease(
 ) -> None:
     """Ask the keeper to renew a lease. The handler's own process cannot while compiled code blocks it."""
     if compat.is_pool_process() and len(ids) <= _MOST_IDS:
-        _send({_LEASE: [call_id, outbox, consumer, token, ids]})
-
-
-def _send(counts: list[Any] | dict[str, Any] | None) -> None:
-    if _to_worker is not None:
-        with suppress(OSError):  # If the buffer is full, these attempts are not counted.
-            _to_worker.send(json.dumps(counts).encode())
+        report("lease", call_id, outbox, consumer, token, ids)
 
 
 def _jobs() -> Iterator[Job]:
@@ -167,95 +154,47 @@ def _note_running(reported: dict[str, tuple[str, float]]) -> None:
     _running.update(reported)
 
 
-class _Heartbeats:
-    """The worker's heartbeat in each outbox, with the attempts that it has made there."""
-
-    def __init__(self, worker: Any) -> None:
-        self._worker, self._is_connected, self._lock = worker, False, threading.Lock()
-        self.activities: dict[OutboxTable, _JobActivity] = {}
-        self._running: dict[OutboxTable, ExitStack] = {}
-
-    def follow_outboxes(self) -> float:
-        """Start and stop heartbeats to match the outboxes. Return the seconds until the next call."""
-        try:
-            with without_pools():
-                outboxes = all_outboxes()
-                for gone in self._running.keys() - set(outboxes):
-                    self._running.pop(gone).close()
-                for each in outboxes:
-                    if each not in self._running:
-                        self._start(each)
-        except (DatabaseError, UnknownTenant):
-            return _SEARCH_AGAIN  # The tasks report an outage.
-        finally:
-            connections.close_all()  # The pool forks from this process.
-        return _SEARCH_INTERVAL
-
-    def _start(self, outbox: OutboxTable) -> None:
-        activity, running = _JobActivity(self._worker), ExitStack()
-        with outbox.served(), self._lock:
-            activity.set_connected(self._is_connected)
-            running.enter_context(heartbeat(activity))
-            self.activities[outbox], self._running[outbox] = activity, running
-
-    def set_connected(self, is_connected: bool) -> None:
-        with self._lock:
-            self._is_connected = is_connected
-            for each in self.activities.values():
-                each.set_connected(is_connected)
-
-    def close(self) -> None:
-        while self._running:
-            self._running.popitem()[1].close()
-
-
 class ReportsJobs(bootsteps.StartStopStep):
-    """A Celery bootstep that sends the worker's heartbeats, with the attempts of its consumers."""
+    """A Celery bootstep that adds the attempts of the worker's consumers to its heartbeat."""
 
-    requires = ("celery.worker.components:Pool",)
+    requires = (WritesHeartbeats,)
 
     def create(self, worker: Any) -> None:
-        """Open the socket before the pool starts, so that its processes inherit it."""
-        global _to_worker
-        self._running = ExitStack()
-        self._heartbeats = worker.outbox_jobs = _Heartbeats(worker)
-        self._reading, _to_worker = datagram_pair()
-        self._reading.settimeout(None)  # The project may have set a default timeout.
-        self._running.enter_context(_to_worker).setblocking(False)
+        self._worker, self._heartbeats, worker.outbox_jobs = worker, worker.outbox_heartbeats, self
+        self.activities: dict[OutboxTable, _JobActivity] = {}
 
     def start(self, worker: Any) -> None:
         _warn_of_weak_limits(worker, _JobActivity(worker).served())
-        self._running.callback(self._heartbeats.close)
-        self._running.enter_context(
-            Ticker("outbox heartbeats", self._heartbeats.follow_outboxes, 0, timeout=1)
+        self._heartbeats.receivers.update(
+            attempts=self._count, running=_note_running, lease=worker.outbox_main.keep_lease
         )
-        self._running.enter_context(passing_on_prefetched())
-        counting = threading.Thread(
-            target=self._count, args=[worker], name="outbox attempts", daemon=True
-        )
-        counting.start()
-        self._running.callback(counting.join, 1)
-        self._running.callback(_send, None)
+        following = Ticker("outbox tenants", self._follow_outboxes, 0, timeout=1)
+        self._heartbeats.until_stop.enter_context(following)
+        self._heartbeats.until_stop.enter_context(passing_on_prefetched())
 
-    def stop(self, worker: Any) -> None:
-        self._running.close()
+    def _follow_outboxes(self) -> float:
+        """Start and stop heartbeats to match the outboxes. Return the seconds until the next call."""
+        try:
+            with (
+                without_pools(),
+                shared_connection(main_alias()) if configured() else nullcontext(),
+            ):
+                outboxes = set(all_outboxes())
+                for each in outboxes - self.activities.keys():
+                    with each.served():
+                        self._heartbeats.add(activity := _JobActivity(self._worker))
+                        self.activities[each] = activity
+        except (DatabaseError, UnknownTenant):
+            return _SEARCH_AGAIN  # The tasks report an outage.
+        for gone in self.activities.keys() - outboxes:
+            self._heartbeats.remove(self.activities.pop(gone))
+        return _SEARCH_INTERVAL
 
-    def terminate(self, worker: Any) -> None:
-        self._running.close()
-
-    def _count(self, worker: Any) -> None:
-        with self._reading:
-            while counts := json.loads(self._reading.recv(DATAGRAM_BYTES)):
-                if isinstance(counts, dict) and _LEASE in counts:
-                    worker.outbox_main.keep_lease(*counts[_LEASE])
-                    continue
-                if isinstance(counts, dict):
-                    _note_running(counts)
-                    continue
-                for outbox, consumer, earlier, handled, streak, cause, error in counts:
-                    if activity := self._heartbeats.activities.get(OutboxTable(*outbox)):
-                        for outcome in [cause] * earlier + [None] * handled + [cause] * streak:
-                            activity.count("", consumer, outcome, error)
+    def _count(self, *rows: Any) -> None:
+        for outbox, consumer, earlier, handled, streak, cause, error in rows:
+            if activity := self.activities.get(OutboxTable(*outbox)):
+                for outcome in [cause] * earlier + [None] * handled + [cause] * streak:
+                    activity.count("", consumer, outcome, error)
 
 
 @needs(WORKER_REPORTS, otherwise=skip)

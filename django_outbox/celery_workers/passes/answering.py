@@ -26,7 +26,7 @@ from django_outbox.brokers.celery.wakeups.jobs import (
 )
 from django_outbox.brokers.celery.wakeups.sender import continue_in_background, wake_in_background
 from django_outbox.celery_workers.passes.consuming import Budget, RouteWorker, Share
-from django_outbox.celery_workers.passes.publishing import Publishing
+from django_outbox.celery_workers.passes.publishing import Published, Publishing
 from django_outbox.celery_workers.passes.waking import Waker, hints_for, lanes_in
 from django_outbox.conf import outbox_settings, with_durable_route
 from django_outbox.consumers.registry import Consumer
@@ -49,9 +49,12 @@ _SHORTEST_SPACING: Final = 5.0
 class Passes:
     """Makes this process's passes over one outbox. Any thread may use it, inside ``serving()``."""
 
-    def __init__(self, relay: Job) -> None:
+    #: A tick's searches may use this many times the share of its time that a single loop may.
+    _search_share = 1
+
+    def __init__(self, relay: Job, waker: Waker | None = None) -> None:
         self.settings = outbox_settings()
-        self.waker = Waker(relay)
+        self.waker = waker or Waker(relay)
         self.recorder = Recorder(relay.database)
         self._relay, self._database = relay, database_for(relay.database)
         self._mail = relay.on_same_outbox(Work.MAIL)
@@ -68,7 +71,7 @@ class Passes:
         if wake_up.job.work is Work.MAIL:
             self._publish(self._mail, wake_up, budget.seconds)
         elif wake_up.job.work is Work.TICK:
-            self.sweep(budget.seconds, runs_schedules=wake_up.job.name == SCHEDULES)
+            self.tick(budget.seconds, runs_schedules=wake_up.job.name == SCHEDULES)
         elif wake_up.job.work is Work.RUNNER:
             self._call_runner(wake_up)
         else:
@@ -88,33 +91,35 @@ class Passes:
                 unfinished = worker.handle(share, wake_up, budget)
             self._continue_lanes(unfinished, wake_up.route)
 
-    def sweep(self, seconds: float, *, runs_schedules: bool) -> Totals:
+    def tick(self, seconds: float, *, runs_schedules: bool) -> Totals:
         """Publish for about ``seconds``, and wake the workers for all due work.
 
         If searching for that work is slow, as it is beside an old snapshot, some calls leave it out.
         """
-        publishing, searches = self._publishing[self._relay], monotonic() >= self._searches_at
-        if searches:
-            publishing.note(Hints(since=0))
-        with self._borrowed_relays(
-            self._relay, is_tick=True, runs_schedules=runs_schedules
-        ) as relays:
-            published = publishing.publish_due(relays, seconds)
-        if publishing.is_behind:
-            wake_in_background(self._relay, hints=Hints(publishing.position))
-        if searches:
+        is_full = monotonic() >= self._searches_at
+        published = self._catch_up(Hints(since=0 if is_full else None), seconds, runs_schedules)
+        if is_full:
+            began = monotonic()
             self._search()
+            self._spacing.record((monotonic() - began) / self._search_share)
+            if (interval := self._spacing.interval()) > _SHORTEST_SPACING:
+                self._searches_at = began + interval
         else:
             self.waker.wake_if_due(published.lanes)
         self.waker.wake_runners(is_tick=True)
         return published.totals
 
+    def _catch_up(self, hints: Hints, seconds: float, runs_schedules: bool) -> Published:
+        job, publishing = self._relay, self._publishing[self._relay]
+        publishing.note(hints)
+        with self._borrowed_relays(job, is_tick=True, runs_schedules=runs_schedules) as relays:
+            published = publishing.publish_due(relays, seconds)
+        if publishing.is_behind:
+            wake_in_background(job, hints=Hints(publishing.position))
+        return published
+
     def _search(self) -> None:
-        began = monotonic()
         self.waker.search()
-        self._spacing.record(monotonic() - began)
-        if (interval := self._spacing.interval()) > _SHORTEST_SPACING:
-            self._searches_at = began + interval
 
     def _publish(self, job: Job, wake_up: WakeUp, seconds: float) -> list[Lane]:
         """Publish if the wake-up asks for that, and return the lanes that have got deliveries."""

@@ -125,7 +125,7 @@ def tick(max_seconds: float, *, measures: bool = False) -> Totals:
             recording(measure=measure, at_once=True) if is_measured else nullcontext(),
             recording_in(outbox.recorder),
         ):
-            totals.add(outbox.sweep(min(SLICE, max_seconds), runs_schedules=True))
+            totals.add(outbox.tick(min(SLICE, max_seconds), runs_schedules=True))
 
     _visit_each("tick", relay, max_seconds)
     _ticked_at = monotonic()
@@ -225,7 +225,7 @@ def _outbox_of(job: Job) -> Passes:
 
 @cache
 def _prepare_process() -> None:
-    """Start the thread that writes the history. This waits for the first call, which follows any fork."""
+    """Start the job that writes the history. This waits for the first call, which follows any fork."""
 
     def write(*, is_last: bool = False) -> None:
         for each in list(_outboxes.values()):
