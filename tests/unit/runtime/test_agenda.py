@@ -1,0 +1,69 @@
+import threading
+from types import SimpleNamespace
+
+import pytest
+from celery.concurrency.prefork import TaskPool
+
+from django_outbox.background.agenda import Lane, agenda
+from django_outbox.brokers.celery.compat import guard_forks
+from tests.support.threads import PATIENCE, wait_until
+
+
+@pytest.fixture
+def slow_job():
+    """The event that ends a running job."""
+    began, ends = threading.Event(), threading.Event()
+
+    def job():
+        began.set()
+        ends.wait(PATIENCE)
+
+    agenda.plan(job, lane=Lane("search"))
+    assert began.wait(PATIENCE)
+    yield ends
+    ends.set()
+    agenda.resume()
+
+
+def test_a_lane_keeps_its_order_and_the_earliest_job_of_a_key(slow_job):
+    ran, lane = [], Lane("search")
+    for name, after, key in [("late", 3600, "key"), ("first", 0, "key"), ("second", 0, None)]:
+        agenda.plan(lambda name=name: ran.append(name), after, key, lane)
+    assert not agenda.finish(lane, 0)
+    slow_job.set()
+    assert agenda.finish(lane, PATIENCE)
+    assert ran == ["first", "second"]
+
+
+def test_only_urgent_jobs_start_while_a_fork_waits(slow_job, monkeypatch):
+    monkeypatch.setattr("django_outbox.background.agenda._TURN", PATIENCE)
+    renewed, searched = threading.Event(), threading.Event()
+    assert not agenda.pause(0.001)
+    agenda.plan(searched.set, lane=Lane("other"))
+    agenda.plan(renewed.set, lane=Lane("leases", is_urgent=True))
+    assert renewed.wait(PATIENCE)
+    slow_job.set()
+    assert agenda.pause(PATIENCE)
+    agenda.plan(renewed.clear, lane=Lane("leases", is_urgent=True))
+    assert (searched.wait(0.05), renewed.is_set()) == (False, True)
+    agenda.resume()
+    wait_until(lambda: searched.is_set() and not renewed.is_set(), "both jobs have run")
+
+
+def test_a_fork_that_stops_asking_loses_its_turn(slow_job, monkeypatch):
+    monkeypatch.setattr("django_outbox.background.agenda._TURN", 0.01)
+    assert not agenda.pause(0)
+    agenda.plan((ran := threading.Event()).set, lane=Lane("other"))
+    assert ran.wait(PATIENCE)
+
+
+@pytest.mark.canary
+@pytest.mark.parametrize(("name", "threads"), [("Pool", False), ("BlockingPool", True)])
+def test_billiard_starts_every_process_through_the_guard(name, threads):
+    asked, classes = [], SimpleNamespace(Pool=TaskPool.Pool, BlockingPool=TaskPool.BlockingPool)
+    guard_forks(classes, lambda fork, retry: asked.append(retry))
+    pool = getattr(classes, name)(1, threads=False)
+    pool.threads = threads
+    pool.maintain_pool()
+    pool._terminate.cancel()
+    assert (asked, pool._pool) == ([None, None if threads else pool.maintain_pool], [])
