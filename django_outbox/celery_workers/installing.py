@@ -75,18 +75,19 @@ def _install(worker: Any) -> None:
 
 def _bootsteps(app: Any) -> Iterator[tuple[str, str]]:
     """Yield the blueprint and the path of each bootstep that the app's worker needs."""
+    yield "worker", "forking:ForksSafely"
     if _has_consumer_tasks(app):
         yield "consumer", "events.worker:LoseNoMessage"
     if not _is_in_project():
         return
     if _has_tasks(app) and _has_messages_in_broker(app):
-        yield "worker", "heartbeats.heartbeat:SendsHeartbeats"
-        yield "consumer", "heartbeats.heartbeat:ReportsConnection"
+        yield "worker", "heartbeats.task_reports:ReportsTasks"
+        yield "consumer", "heartbeats.task_reports:ReportsConnection"
         yield "worker", "events.dead_letters:MovesDeadLetters"
     # A second app with another broker gets no wake-ups, so its worker must not be listed for any job.
     is_woken = celery_app_path() and app.conf.broker_url == project_app().conf.broker_url
     if is_woken and WAKE_UP_TASK in app.tasks:
-        yield "worker", "heartbeats.presence:ReportsJobs"
+        yield "worker", "heartbeats.job_reports:ReportsJobs"
         yield "worker", "steps:KeepsWork"
         yield "consumer", "steps:FindsWork"
 

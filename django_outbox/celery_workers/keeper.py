@@ -20,10 +20,8 @@ from uuid import UUID
 from django.db import Error as DatabaseError
 
 from django_outbox.background.agenda import AgendaJob, Lane, agenda
-from django_outbox.databases.connecting import without_pools
-from django_outbox.databases.connection_cache import shared_connection
+from django_outbox.databases.connection_cache import in_background, shared_connection
 from django_outbox.databases.errors import is_transient, is_unmigrated
-from django_outbox.databases.event_loops import hiding_event_loop
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.leases import Leases
 from django_outbox.logs import class_name, raised_at
@@ -91,7 +89,7 @@ class Keeper:
 
     def _guarded(self, alias: str, job: AgendaJob) -> float | None:
         try:
-            with untraced(), hiding_event_loop(), without_pools():
+            with untraced(), in_background():
                 return job()
         except UnknownTenant:
             return None  # It has been deleted.

@@ -13,6 +13,7 @@ from math import inf
 from time import monotonic
 
 from django_outbox import signals
+from django_outbox.background.agenda import agenda
 from django_outbox.context import start_detached
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import EVERY_TOPIC, Routes, TopicSelection, server_of
@@ -52,6 +53,7 @@ class Probe:
         """Wait until the probe has finished, or for at most ``seconds``."""
         self._thread.join(seconds)
 
+    @agenda.working()
     def _run(self) -> None:
         try:
             self.answer = self._publisher.probe()

@@ -267,7 +267,8 @@ def _note_next_call(sender, **kwargs):
 
 
 def _note_connection(connection, **kwargs):
-    _connections.add(connection.connection)
+    if connection.vendor != "sqlite":  # Its connections allow no weak references.
+        _connections.add(connection.connection)
 
 
 if IS_WORKER:

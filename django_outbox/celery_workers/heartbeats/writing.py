@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 from celery import bootsteps
+from celery.worker.components import Pool
 
 from django_outbox.background.agenda import agenda
 from django_outbox.brokers.celery.spawning import inherit
@@ -43,7 +44,7 @@ def _report_to(writing: socket.socket) -> None:
 class WritesHeartbeats(bootsteps.StartStopStep):
     """A Celery bootstep that writes the activities which other steps add to ``worker.outbox_heartbeats``."""
 
-    requires = ("celery.worker.components:Pool",)
+    requires = (Pool,)  # Celery resolves no path in a step that it finds only through another.
 
     def create(self, worker: Any) -> None:
         """Open the socket before the pool starts, so that its processes inherit it."""

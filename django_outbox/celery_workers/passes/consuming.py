@@ -15,7 +15,7 @@ from django.db import connections
 from django_outbox.brokers.celery.state import is_from_pool
 from django_outbox.brokers.celery.wakeups.jobs import LONG_SLICE, Job, WakeUp, has_rate_limit
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
-from django_outbox.celery_workers.heartbeats.presence import (
+from django_outbox.celery_workers.heartbeats.job_reports import (
     report_attempts,
     report_lease,
     report_running,

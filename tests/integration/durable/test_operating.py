@@ -12,7 +12,7 @@ from django.db import connection, connections
 from django.db.models import F
 from django.test.utils import CaptureQueriesContext
 
-from django_outbox.celery_workers.heartbeats import presence
+from django_outbox.celery_workers.heartbeats import job_reports
 from django_outbox.conf import celery_app_path
 from django_outbox.consumers.registry import consumer
 from django_outbox.databases.clock import DatabaseNow
@@ -64,7 +64,7 @@ def start_worker(durable, *queues):
     """Store the heartbeat that a worker of these queues sends."""
     durable.app.amqp.queues.select([durable.shop.queue, *queues])
     worker = SimpleNamespace(app=durable.app, pool=SimpleNamespace(num_processes=1))
-    reports = [asdict(each) for each in presence._JobActivity(worker).reports()]
+    reports = [asdict(each) for each in job_reports._JobActivity(worker).reports()]
     ConsumerProcess.objects.all().delete()
     ConsumerProcess.objects.create(name="host:1", reports=reports, is_connected=True)
 

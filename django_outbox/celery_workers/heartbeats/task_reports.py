@@ -150,7 +150,7 @@ def _report_results() -> None:
         signal.connect(receiver)
 
 
-class SendsHeartbeats(bootsteps.StartStopStep):
+class ReportsTasks(bootsteps.StartStopStep):
     """A Celery bootstep that adds the counts of task outcomes to the worker's heartbeat."""
 
     requires = (WritesHeartbeats,)
