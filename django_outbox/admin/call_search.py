@@ -1,12 +1,12 @@
 """The search among one task's calls by an argument.
 
 Arguments may be encrypted and have no index, so each request reads a limited number of calls, newest
-first. The term is posted and compared in this process. It reaches no URL, log or SQL statement.
+first. The term is posted and compared in this process. Neither it nor a value that matches
+reaches a URL, a log or an SQL statement.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from time import monotonic
@@ -19,13 +19,18 @@ from django.utils.translation import gettext as _
 from django.views.decorators.debug import sensitive_variables
 
 from django_outbox.admin.arguments import arguments_of, as_call, may_reveal_arguments
+from django_outbox.admin.audit import audit_rows
 from django_outbox.admin.badges import badge, note_outcomes
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.choosing import row_id
 from django_outbox.admin.deliveries import is_name
 from django_outbox.admin.links import Links
+from django_outbox.admin.rows import age, id_link, short_ids
+from django_outbox.admin.terms import Term
+from django_outbox.logs.text import printable
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 from django_outbox.operations.audit import Actor, audited
+from django_outbox.operations.messages.pasted import ids_in, unwrapped
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import with_state
 from django_outbox.operations.monitoring.tallies import TASK
@@ -37,6 +42,8 @@ SECONDS = 3.0
 #: The number of payloads that one query reads. A payload of more than ``_LARGE`` bytes is read alone.
 _CHUNK: Final = 100
 _LARGE: Final = 100_000
+#: The most matching values that are shown for one call.
+_VALUES: Final = 3
 
 
 @dataclass(slots=True)
@@ -45,7 +52,8 @@ class Searched:
 
     looked_to: int | None
     """The id of the row before which the search can continue, or None if no older call is left."""
-    matches: list[int] = field(default_factory=list)
+    matches: dict[int, str] = field(default_factory=dict, repr=False)
+    """The values that have matched, by the id of their row."""
     read: int = 0
     unreadable: int = 0
     shortened: int = 0
@@ -69,8 +77,25 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     with audited("messages.search", selection, by=Actor.of_request(request)) as entry:
         searched = _search(among, selection, term)
         entry.count, entry.details = len(searched.matches), f"Calls searched: {searched.read:,}."
-    found = list(with_state(among.filter(pk__in=searched.matches).order_by("-id")))
+    found = list(with_state(among.filter(pk__in=list(searched.matches)).order_by("-id")))
     note_outcomes(found)
+    if found:
+        which = Selection(message_ids=tuple(each.message_id for each in found))
+        with audited("messages.reveal", which, by=Actor.of_request(request)) as entry:
+            audit_rows(request, found, _("Matching arguments revealed"))
+            entry.count, entry.details = len(found), "Only the arguments that matched a search."
+    short = short_ids(each.message_id for each in found)
+
+    def cells(call: Any) -> dict[str, Any]:
+        return {
+            "link": id_link(
+                call.message_id, short[call.message_id], admin.page_address(call.pk), new_tab=True
+            ),
+            "badge": badge(call),
+            "age": age(call.created_at, call.clock),
+            "value": lambda: printable(searched.matches[call.pk]),
+        }
+
     context = {
         "title": _("Calls of %s") % task,
         "task": task,
@@ -78,7 +103,7 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         "searched": searched,
         "is_continued": bool(selection.before),
         "oldest": among.filter(pk=searched.looked_to or 0).first(),
-        "found": [(each, badge(each)) for each in found],
+        "found": [(each, cells(each)) for each in found],
         # A function, so that the term is not among the variables of a template's error report.
         "term": lambda: term,
     }
@@ -90,15 +115,19 @@ def _search(among: OutboxMessageQuerySet, selection: Selection, term: str) -> Se
     __traceback_hide__ = True
     calls = selection.find(among=among, newest_first=True, most=CALLS, seconds=SECONDS)
     ids, searched = [each.id for each in calls.matches], Searched(calls.looked_to)
-    word = re.compile(rf"(?<![^\W_]){re.escape(term.casefold())}(?![^\W_])")
+    wanted, own_ids = Term(term), {unwrapped(term), *ids_in(term)}
     until = monotonic() + SECONDS
     for row in _rows(among, ids):
         searched.read += 1
+        for own in own_ids & {row.correlation_id, str(row.message_id)} - {""}:
+            searched.matches[row.pk] = own
         try:
             arguments = arguments_of(as_call(row))
             searched.shortened += isinstance(arguments["args"], str)
-            if any(word.search(each.casefold()) for each in _values(arguments)):
-                searched.matches.append(row.pk)
+            values = dict.fromkeys(filter(wanted.matches, _values(arguments)))
+            if values:
+                closest = sorted(values, key=len)[:_VALUES]
+                searched.matches[row.pk] = " · ".join(map(wanted.excerpt, closest))
         except Exception:  # A key is missing, or another program has written the row.
             searched.unreadable += 1
         if row.pk != ids[-1] and (len(searched.matches) >= MATCHES or monotonic() >= until):
@@ -121,12 +150,13 @@ def _rows(among: OutboxMessageQuerySet, ids: list[int]) -> Iterator[OutboxMessag
 def _values(value: Any) -> Iterator[str]:
     """Yield the text of each key, string and number in the arguments, however deeply it is nested."""
     __traceback_hide__ = True
-    if (
-        isinstance(value, dict) and value.get("__type__") == "uuid"
-    ):  # kombu stores it without hyphens.
-        yield from (str(UUID(each)) for each in _values(value["__value__"]) if each != "hex")
+    if isinstance(value, dict) and value.keys() == {"__type__", "__value__"}:
+        if value["__type__"] == "uuid":  # kombu stores it without hyphens.
+            yield from (str(UUID(each)) for each in _values(value["__value__"]) if each != "hex")
+            return
+        value = value["__value__"]
     if isinstance(value, dict):
-        yield from (key for key in value if key not in ("args", "kwargs", "__type__", "__value__"))
+        yield from (key for key in value if key not in ("args", "kwargs"))
     if isinstance(value, dict | list):
         for each in value.values() if isinstance(value, dict) else value:
             yield from _values(each)

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from typing import Any
-from uuid import UUID
 
 from django.contrib import admin
-from django.db.models import Q, QuerySet
+from django.db.models import QuerySet
 from django.http import HttpRequest
 from django.template.loader import render_to_string
 from django.utils.html import format_html_join
@@ -152,18 +151,18 @@ class ByMessageId(CompactAdmin[Row]):
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
     ) -> tuple[QuerySet[Any], bool]:
-        """Return the rows with this message id if the search term is a UUID, and otherwise the rows
+        """Return the rows with this message id if the search term has a UUID, and otherwise the rows
         of the consumer with this exact name.
         """
         term = search_term.strip()
         if not term:
             return queryset, False
-        try:
-            message_id = UUID(term)
-        except ValueError:
-            return queryset.filter(consumer=term), False
+        from django_outbox.operations.messages.pasted import readings, uuids_in
+
+        if not (found := uuids_in(term)):
+            return queryset.filter(consumer__in=readings(term)), False
         # Consumers may also have stored this service's event under an id derived from its source.
-        ids = {message_id, event_identity(outbox_settings().source, term)}
+        ids = {*found, *(event_identity(outbox_settings().source, it) for it in readings(term))}
         names = consumer_names(queryset.order_by())
         return queryset.filter(consumer__in=names, message_id__in=ids), False
 
@@ -229,9 +228,10 @@ class AggregateCursorAdmin(ReadOnlyAdmin[AggregateCursor]):
         if not search_term.strip():
             return queryset, False
         from django_outbox.admin.lists import split_aggregate
+        from django_outbox.operations.messages.pasted import readings
 
-        kind, number = split_aggregate(search_term.strip())
-        names = consumer_names(queryset.order_by())
-        return queryset.filter(
-            Q(consumer__in=names), aggregate_type=kind, aggregate_id=number
-        ), False
+        own = queryset.filter(consumer__in=consumer_names(queryset.order_by()))
+        for kind, number in map(split_aggregate, readings(search_term.strip())):
+            if (found := own.filter(aggregate_type=kind, aggregate_id=number)).exists():
+                return found, False
+        return queryset.none(), False

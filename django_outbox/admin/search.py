@@ -10,6 +10,7 @@ from uuid import UUID
 from django.apps import apps
 from django.contrib import messages
 from django.db import Error as DatabaseError
+from django.db.models import Q
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
@@ -21,12 +22,14 @@ from django_outbox.admin.outboxes import in_outbox
 from django_outbox.conf import task_backends
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.outboxes import listed_aliases
+from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.encryption.conf import INDEX, encryption_settings
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.logs.safety import get_logger
-from django_outbox.models import OutboxMessageQuerySet
+from django_outbox.models import Delivery, DeliveryStatus, OutboxMessageQuerySet
 from django_outbox.operations.messages.outcomes import has_outcomes
+from django_outbox.operations.messages.pasted import ids_in, readings, unwrapped
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import declared_durable_tasks
 from django_outbox.operations.personal_data.index_tags import tags_to_search
@@ -39,6 +42,9 @@ logger = get_logger("django_outbox.admin.messages")
 _NOTHING = "?unmatched=1"
 #: An e-mail address, with or without a display name. An aggregate as ``type:id`` does not match.
 _ADDRESS = re.compile(r"(?:[^<]*<|mailto:)?[^:<@]*@.*", re.DOTALL)
+_SHORT_ID = re.compile(r"(?:-?[0-9a-f]){8,31}-?")
+#: A part of an id has no index, so it is searched for among this many of the latest messages.
+RECENT = 100_000
 
 # The search uses POST, so that the search term does not appear in URLs, logs or the browser
 # history. The browser is then redirected to the list of matches. That URL contains only values that
@@ -72,11 +78,24 @@ def search_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
 @sensitive_variables()
 def _search(admin: MessagesAdmin, request: HttpRequest, text: str) -> str | None:
     """Return the URL of what the text finds in the current outbox, or None."""
-    among = admin.get_queryset(request)
+    among, tried = admin.get_queryset(request), readings(text)
+    if " " in text:  # The rest of a log line is slow to search for, and may be personal.
+        tried.sort(key=ids_in(text).__contains__, reverse=True)
+    for each in tried:
+        if address := _search_exactly(admin, request, among, each):
+            return address
+    pk = _by_short_id(among, unwrapped(text))
+    return None if pk is None else admin.page_address(pk)
+
+
+@sensitive_variables()
+def _search_exactly(
+    admin: MessagesAdmin, request: HttpRequest, among: OutboxMessageQuerySet, text: str
+) -> str | None:
     if (pk := _by_message_id(among, text)) is not None:
         return admin.page_address(pk)
     # The search by aggregate sends the text to the database, which may log it.
-    is_withheld = _ADDRESS.fullmatch(text) and people_can_be_searched()
+    is_withheld = _ADDRESS.fullmatch(unwrapped(text)) and people_can_be_searched()
     selection = None if is_withheld else _by_aggregate_or_correlation(admin, request, among, text)
     selection = selection or _by_person(admin, request, among, text)
     selection = selection or _by_task(among, text)
@@ -148,6 +167,14 @@ def _report_failure(admin: MessagesAdmin, request: HttpRequest, alias: str, kind
     admin.message_user(request, words % {"alias": alias, "error": kind}, messages.ERROR)
 
 
+def _tell_once(admin: MessagesAdmin, request: HttpRequest, text: str, level: int) -> None:
+    """Show a notice, unless another reading of the same search text has already caused it."""
+    told = vars(request).setdefault("outbox_search_notices", set())
+    if text not in told:
+        told.add(text)
+        admin.message_user(request, text, level)
+
+
 def _not_found(*, is_address: bool) -> str:
     """Return the text for a search without a result, with the reasons why an address may be missed."""
     sentences = [_("No message was found.")]
@@ -185,10 +212,27 @@ def _by_message_id(among: OutboxMessageQuerySet, text: str) -> int | None:
 
 
 @sensitive_variables()
+def _by_short_id(among: OutboxMessageQuerySet, text: str) -> int | None:
+    """Return the only recent or dead message whose id ends or begins like this, as the lists show it."""
+    if not _SHORT_ID.fullmatch(part := text.strip("…").lower()):
+        return None
+    has_part = Q(message_id__endswith=part) | Q(message_id__startswith=part)
+    last = among.order_by("-pk").values_list("pk", flat=True).first() or 0
+    places = [among.filter(has_part, pk__gt=last - RECENT), among.dead().filter(has_part)]
+    if has_deliveries(among.db):
+        dead = Delivery.objects.using(among.db).filter(has_part, status=DeliveryStatus.DEAD)
+        ids = dead.order_by().values_list("message_id", flat=True).distinct()[:2]
+        places.append(among.filter(message_id__in=list(ids)))
+    found = {pk for rows in places for pk in rows.order_by().values_list("pk", flat=True)[:2]}
+    return found.pop() if len(found) == 1 else None
+
+
+@sensitive_variables()
 def _by_task(among: OutboxMessageQuerySet, text: str) -> Selection | None:
     """Return the calls of the task with this name. The last part of a durable task's name is enough."""
     declared = declared_durable_tasks()
     names = [text] if text in declared else [it for it in declared if it.endswith(f".{text}")]
+    names = names or [it for it in declared if f".{it}".lower().endswith(f".{text}".lower())]
     if len(names) == 1:
         return Selection(task=names[0])
     is_path = "." in text and len(text) <= 255 and all(it.isidentifier() for it in text.split("."))
@@ -225,7 +269,7 @@ def _by_aggregate_or_correlation(
             "The search timed out before it had checked all pending messages, so a match"
             " may have been missed."
         )
-        admin.message_user(request, told, messages.WARNING)
+        _tell_once(admin, request, told, messages.WARNING)
     return None
 
 
@@ -239,7 +283,7 @@ def _by_person(
         tags = tags_to_search(text, among.db)
     except EncryptionError as error:
         # The error is safe to show: it names the keyring and the key, but not the searched value.
-        admin.message_user(request, str(error), messages.ERROR)
+        _tell_once(admin, request, str(error), messages.ERROR)
         return None
     selection = Selection(index_tags=tuple(tags))
     return selection if tags and selection.messages(among).exists() else None

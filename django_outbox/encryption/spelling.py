@@ -102,7 +102,8 @@ def fold(text: str) -> str:
     return unicodedata.normalize("NFC", text.translate(_FOLDING))
 
 
-def _fold_to_digraphs(text: str) -> str:
+def fold_to_digraphs(text: str) -> str:
+    """Return the folded text with letters such as ``ö`` written as two."""
     __traceback_hide__ = True
     text = unicodedata.normalize("NFC", text).lower()
     return fold(_HAS_DIGRAPH.sub(lambda found: _DIGRAPHS[found[0]], text))
@@ -126,6 +127,12 @@ _NAME_GAP = r"(?:(?<=\b\w)\.)?[\s'-]*+"
 _NAME_SEPARATORS = re.compile(r"(?:[\s'-]|(?<=\b\w)\.(?!\w\w))+")
 #: A longer word is only compared literally, because compiling its pattern would be slow.
 _LONGEST_PATTERN = 200
+
+
+def visible(text: str) -> str:
+    """Return the text without any invisible characters."""
+    __traceback_hide__ = True
+    return _INVISIBLE.sub("", text)
 
 
 def trim(text: str) -> str:
@@ -152,7 +159,7 @@ class Word:
         __traceback_hide__ = True
         self.typed = typed
         self.folded = fold(typed)
-        self._with_digraphs = _fold_to_digraphs(typed)
+        self._with_digraphs = fold_to_digraphs(typed)
         spellings = {self.folded, self._with_digraphs}
         self._search = re.compile("|".join(map(_pattern, spellings))).search
         self._has_digraph = any(each in self.folded for each in _DIGRAPHS.values())
@@ -164,7 +171,7 @@ class Word:
             return True
         if not self._has_digraph or text.isascii():
             return False
-        other = _fold_to_digraphs(text)
+        other = fold_to_digraphs(text)
         return self._with_digraphs in other or bool(self._search(other))
 
 

@@ -47,6 +47,7 @@ from django_outbox.operations.messages.deliveries import (
     operable_destinations,
     option_value,
 )
+from django_outbox.operations.messages.pasted import readings
 from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.states import count_overtaken
@@ -86,6 +87,7 @@ class ChangingCommand(ActionCommand):
         self.action = self._action_for(selection)
         selection = replace(selection, is_for_undo=self.action is RESTORE)
         self._mention_similar(selection.tasks)
+        self._mention_pasted(selection.correlation_id)
         self._mention_dead_letters(selection)
         destinations = self._destinations(selection, options)
         if not destinations:
@@ -232,6 +234,17 @@ class ChangingCommand(ActionCommand):
                 self.stderr.write(
                     f"No durable task is named {name!r}. Did you mean {similar[0]!r}?"
                 )
+
+    def _mention_pasted(self, given: str) -> None:
+        """Suggest the correlation id that the admin's search would find. A change never guesses."""
+        others = readings(given)[1:]
+        for each in [given, *others] if others else ():
+            if Selection(correlation_id=each).find(most=1, seconds=1).matches:
+                if each != given:
+                    self.stderr.write(
+                        f"--correlation-id is compared exactly. Did you mean {each!r}?"
+                    )
+                return
 
     def _mention_dead_letters(self, selection: Selection) -> None:
         of_message = selection.aggregate_type or selection.aggregate_id or selection.correlation_id

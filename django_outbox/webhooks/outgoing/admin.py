@@ -548,14 +548,13 @@ class AttemptAdmin(CompactAdmin[Attempt]):
         """Return the attempts whose message id is the search term, and False as Django's
         ``may_have_duplicates``.
 
-        An empty term matches all attempts, and any other term that is not a UUID matches none.
+        An empty term matches all attempts, and any other term without a UUID matches none.
         """
         if not search_term.strip():
             return queryset, False
-        try:
-            return queryset.filter(message_id=UUID(search_term.strip())), False
-        except ValueError:
-            return queryset.none(), False
+        from django_outbox.operations.messages.pasted import uuids_in
+
+        return queryset.filter(message_id__in=uuids_in(search_term)), False
 
     @admin.display(description=_("endpoint"))
     def endpoint_link(self, attempt: Attempt) -> str:

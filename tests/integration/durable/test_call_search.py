@@ -1,16 +1,19 @@
 """Support finds calls by their task's name, and within one task by an argument."""
 
+from datetime import UTC, datetime
+from decimal import Decimal
 from uuid import uuid4
 
 import pytest
+from django.contrib.admin.models import LogEntry
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from django_outbox.admin import call_search
-from django_outbox.models import AuditEntry
+from django_outbox.admin import call_search, search
+from django_outbox.models import AuditEntry, OutboxMessage
 from tests.integration.admin.conftest import LIST, browse, hidden
 from tests.support.databases import on_every_database, on_postgresql
-from tests.support.stored_calls import in_outbox
+from tests.support.stored_calls import delivered, in_outbox, run
 
 pytestmark = pytest.mark.slow
 
@@ -56,10 +59,10 @@ def test_the_search_is_audited_without_its_term(mail, support, caplog):
     mail.delay(ADDRESS)
     with caplog.at_level("DEBUG"), CaptureQueriesContext(connection) as queries:
         page = support.post(SEARCH, {"term": ADDRESS})
-    entry = AuditEntry.objects.get()
+    entry = AuditEntry.objects.get(action="messages.search")
     assert (entry.action, entry.selection, entry.count) == ("messages.search", "task shop.mail", 1)
     assert ADDRESS not in f"{list(queries)} {caplog.text} {page.headers}"
-    assert page.text.count("example.org") == page.text.count(f'name="term" value="{ADDRESS}"')
+    assert page.text.count("example.org") == 2  # in the search box, and as the matching value
     assert "no-store" in page["Cache-Control"]
 
 
@@ -112,6 +115,53 @@ def test_pickled_and_unreadable_calls_are_counted(durable, mail, support):
     page = support.post(SEARCH, {"term": "4711"})
     searched = page.context["searched"]
     assert (found(page), searched.shortened, searched.unreadable) == ([call.id], 1, 1)
+
+
+def test_the_matching_value_is_shown_and_audited_as_a_reveal(mail, support, caplog):
+    mail.delay("Anna <anna.smith@example.com>", "another secret")
+    with caplog.at_level("DEBUG"), CaptureQueriesContext(connection) as queries:
+        page = support.post(SEARCH, {"term": "smith@example.com"})
+    assert "Anna &lt;anna.smith@example.com&gt;" in page.text
+    assert "another secret" not in page.text
+    assert "anna.smith" not in f"{list(queries)} {caplog.text} {page.context}"
+    call = OutboxMessage.objects.get()
+    assert str(call.message_id) in AuditEntry.objects.get(action="messages.reveal").selection
+    assert LogEntry.objects.get().object_id == str(call.pk)
+
+
+def test_numbers_and_days_are_found_as_celery_stores_them(mail, support):
+    call = mail.delay(19.9, Decimal("5.50"), datetime(2027, 3, 4, 12, tzinfo=UTC))
+    for term in ("19.90", "5,5", "2027-03-04"):
+        assert found(support.post(SEARCH, {"term": term})) == [call.id]
+
+
+@on_every_database
+def test_both_boxes_find_a_pasted_task_id(mail, support):
+    key = mail.delay().id
+    mail.apply_async(task_id="Order-7")
+    line = f"[2027-01-01 10:00:00,123: INFO/MainProcess] Task shop.mail[{key}] succeeded: 'a@b.c'"
+    forms = dict.fromkeys([key.upper(), key.replace("-", ""), f"\u200e“{key}”", line], key)
+    for text, wanted in (forms | {"shop.mail[Order-7]": "Order-7"}).items():
+        assert support.post(f"{LIST}search/", {"text": text}).url == f"{LIST}?correlation={wanted}"
+        assert found(support.post(SEARCH, {"term": text})) == [wanted]
+
+
+@on_every_database
+def test_a_short_id_finds_a_recent_or_dead_call(mail, support, monkeypatch):
+    monkeypatch.setattr(search, "RECENT", 1)
+    for call in delivered(status="dead") + in_outbox():
+        page = support.post(f"{LIST}search/", {"text": call.message_id.hex[-8:].upper()})
+        assert page.url == f"{LIST}{call.pk}/change/"
+
+
+def test_the_exact_text_comes_first_and_a_command_never_guesses(mail, support):
+    in_outbox(correlation_id="4711")
+    assert support.post(f"{LIST}search/", {"text": "#4711"}).url.endswith("=4711")
+    said = run("outbox_discard", "--status=pending", "--correlation-id=#4711")
+    assert "Did you mean '4711'?" in said
+    assert OutboxMessage.objects.get().status == "pending"
+    in_outbox(correlation_id="#4711")
+    assert support.post(f"{LIST}search/", {"text": "#4711"}).url.endswith("=%234711")
 
 
 def test_the_keys_of_a_dictionary_are_found(mail, support):
