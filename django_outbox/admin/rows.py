@@ -38,10 +38,10 @@ def short_ids(ids: Iterable[UUID]) -> dict[UUID, str]:
     return texts
 
 
-def id_link(full: UUID, short: str, url: str) -> SafeString:
+def id_link(full: UUID, short: str, url: str, *, new_tab: bool = False) -> SafeString:
     """Return a link that shows a short id. Screen readers get the full one."""
-    html = '<a class="outbox-short-id" href="{0}" aria-label="{1}" title="{1}">{2}</a>'
-    return format_html(html, url, full, short)
+    html = '<a class="outbox-short-id" href="{0}" aria-label="{1}" title="{1}"{3}>{2}</a>'
+    return format_html(html, url, full, short, SafeString(' target="_blank"' * new_tab))
 
 
 def age(moment: datetime | None, now: datetime, label: object = "") -> str:

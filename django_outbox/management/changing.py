@@ -239,7 +239,11 @@ class ChangingCommand(ActionCommand):
         """Suggest the correlation id that the admin's search would find. A change never guesses."""
         others = readings(given)[1:]
         for each in [given, *others] if others else ():
-            if Selection(correlation_id=each).find(most=1, seconds=1).matches:
+            if (
+                Selection(correlation_id=each)
+                .find(among=every_message(), most=1, seconds=1)
+                .matches
+            ):
                 if each != given:
                     self.stderr.write(
                         f"--correlation-id is compared exactly. Did you mean {each!r}?"

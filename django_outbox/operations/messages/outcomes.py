@@ -203,10 +203,10 @@ def _ranked(paused: Paused) -> QuerySet[Any]:
 
 def has_delivery(condition: Q, outcome: MessageOutcome | None = None) -> Q:
     """Return a filter for the messages with a delivery that meets the condition, and has any given outcome."""
-    rows = _operable()
+    rows: QuerySet[Any] = _operable()
     if outcome:
-        rows = _ranked(outcome._pauses(outbox_alias()))
-        rows = rows.filter(rank__in=[_rank(it) for it in outcome.parts])
+        ranked = _ranked(outcome._pauses(outbox_alias()))
+        rows = ranked.filter(rank__in=[_rank(it) for it in outcome.parts])
     return ~has_none(rows.filter(condition, message_id=OuterRef("message_id")))
 
 

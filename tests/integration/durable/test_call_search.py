@@ -142,7 +142,8 @@ def test_both_boxes_find_a_pasted_task_id(mail, support):
     line = f"[2027-01-01 10:00:00,123: INFO/MainProcess] Task shop.mail[{key}] succeeded: 'a@b.c'"
     forms = dict.fromkeys([key.upper(), key.replace("-", ""), f"\u200e“{key}”", line], key)
     for text, wanted in (forms | {"shop.mail[Order-7]": "Order-7"}).items():
-        assert support.post(f"{LIST}search/", {"text": text}).url == f"{LIST}?correlation={wanted}"
+        url = support.post(f"{LIST}search/", {"text": text}).url
+        assert url.lower() == f"{LIST}?correlation={wanted.lower()}"  # MySQL ignores case.
         assert found(support.post(SEARCH, {"term": text})) == [wanted]
 
 
