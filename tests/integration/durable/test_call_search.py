@@ -88,7 +88,7 @@ def test_the_steps_find_each_call_once(mail, support, monkeypatch, limit, value)
 def test_large_calls_are_not_kept_in_memory_together(mail, support, monkeypatch):
     def count_payloads(execute, sql, params, many, context):
         result = execute(sql, params, many, context)
-        if '"payload"' in sql.partition(" FROM ")[0]:
+        if any(column[0] == "payload" for column in context["cursor"].description or ()):
             loaded.append(context["cursor"].rowcount)
         return result
 
