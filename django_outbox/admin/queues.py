@@ -122,7 +122,7 @@ def _with_broker(row: QueueRow, broker: Step) -> QueueRow:
         step.figures[state] = replace(own, count=count, url=own.url if own.number else figure.url)
         if state == "due":
             row.contents.append((_("%s in the broker") % Count(more), broker.url))
-            step.flow = broker.flow
+            step.flow = None if own.number else broker.flow  # Its wait is only an estimate.
     step.problems += broker.problems
     step.is_paused = broker.is_paused
     row.members.add((QUEUE, broker.name))

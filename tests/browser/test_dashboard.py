@@ -1,7 +1,7 @@
 """The dashboard's first screen has the verdict, the counts, the queues and one chart.
 
 Set ``TEST_SCREENSHOTS`` to a directory to keep pictures in light, in dark and at the width of a phone.
-``dashboard-healthy-light.png`` and ``dashboard-unfolded.png`` are the two pictures in ``docs/images``.
+``dashboard-healthy-light.png`` and ``dashboard-incident-light.png`` are the two pictures in ``docs/images``.
 """
 
 import os
@@ -30,7 +30,7 @@ SCREEN = {"width": 1440, "height": 900}
 
 def store_history(until):
     now = this_minute()
-    for minutes in range(60, until, -1):
+    for minutes in range(61, until, -1):
         backlog = round(24 + 11 * sin(minutes / 6) + 4 * sin(minutes * 1.3))
         store(now - minutes, {TOTAL: Figures(20 * backlog, 0, backlog, 2), ANY_TASK: IDLE})
 
@@ -133,7 +133,5 @@ def test_the_advice_and_the_switch_need_no_script(visit):
     expect(advice).to_be_hidden()
     page.get_by_text("No worker is running.").click()
     expect(advice).to_be_visible()
-    if folder := os.environ.get("TEST_SCREENSHOTS"):
-        page.screenshot(path=f"{folder}/dashboard-unfolded.png")
     page.get_by_role("radio", name="Waiting time").check()
     expect(page.locator(".outbox-plot:visible")).to_contain_text("Waiting time")
