@@ -30,7 +30,6 @@ from django_outbox.models import AuditEntry, Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.messages.changes import Action, Changed, Progress
 from django_outbox.operations.messages.forgotten import discarded_text, forgotten_text
-from django_outbox.operations.messages.pasted import unwrapped
 from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import YEARS, Selection
 
@@ -225,6 +224,8 @@ def aggregate_name(text: str) -> str:
 
 def message_id(text: str) -> UUID:
     """Parse a command-line argument as a UUID, ignoring surrounding quotes and punctuation."""
+    from django_outbox.operations.messages.pasted import unwrapped
+
     try:
         return UUID(unwrapped(text))
     except ValueError:
