@@ -32,7 +32,7 @@ from django_outbox.operations.messages.outcomes import (
 )
 from django_outbox.operations.messages.states import MessageState, state_of
 from django_outbox.operations.messages.story import Progress
-from django_outbox.operations.messages.task_names import task_of
+from django_outbox.operations.messages.task_names import queue_in_topic, task_of
 from django_outbox.operations.monitoring.waits import due_since
 from django_outbox.pauses.state import Paused, read_pauses
 from django_outbox.recovery.marks import without_notes
@@ -83,10 +83,10 @@ def note_outcomes(messages: Iterable[OutboxMessage]) -> None:
     published = [each.message_id for each in rows if each.status == Status.PUBLISHED]
     deliveries, held = _deliveries(published, paused), held_in_outbox(paused)
     on_brokers, queue_of = failures_among(rows), cache(queue_of_destination)
-    calls = _calls([each.pk for each in rows if task_of(each.topic)])
+    calls = _durable_calls([each.pk for each in rows if each.kind == Kind.DURABLE_TASK])
     for message in rows:
         own, failed = deliveries.get(message.message_id, []), on_brokers.get(message.message_id, [])
-        queue, is_revoked = calls.get(message.pk, ("", False))
+        queue, is_revoked = calls.get(message.pk, (queue_in_topic(message.topic), False))
         summary = _in_outbox(message)
         has_succeeded = all(outcome_of(each) in _SUCCEEDED for each in own)
         if failed and (has_succeeded or any(each.is_in_table for each in failed)):
@@ -144,7 +144,7 @@ def _deliveries(ids: Collection[UUID], paused: Paused) -> dict[UUID, list[Any]]:
     return found
 
 
-def _calls(keys: Collection[int]) -> dict[int, tuple[str, bool]]:
+def _durable_calls(keys: Collection[int]) -> dict[int, tuple[str, bool]]:
     """Return the queue of each call, and whether it was revoked in the outbox, without loading arguments."""
     if not keys:
         return {}

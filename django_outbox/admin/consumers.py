@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from django.core.paginator import Paginator
 from django.http import HttpRequest, HttpResponse
+from django.utils import timezone
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
@@ -20,6 +21,7 @@ from django_outbox.admin.links import Links
 from django_outbox.admin.lists import SECONDS, query_string
 from django_outbox.admin.problems import problems
 from django_outbox.admin.queues import queue_rows
+from django_outbox.admin.rows import age, id_link, short_ids
 from django_outbox.admin.running_times import times_of
 from django_outbox.admin.steps import (
     IN_OUTBOX,
@@ -238,7 +240,19 @@ def _stored_failures(
         if step.kind != TASK or task_of(topic) == step.name:
             groups[Fault(each.exception or each.reason, each.location)].append((each, pk))
     largest = sorted(groups.items(), key=lambda each: -len(each[1]))[:_GROUPS]
+    short, now = short_ids(known), timezone.now()
+
+    def example(row: StoredFailure, pk: int | None) -> tuple[object, str]:
+        # Another service's message has no page, so its full id must be there to copy.
+        full = row.message_id
+        shown = id_link(full, short[full], admin.page_address(pk)) if pk else full
+        return shown, age(row.failed_at, now)
+
     return [
-        {"fault": fault, "rows": [row for row, _ in own], "examples": own[:_EXAMPLES]}
+        {
+            "fault": fault,
+            "rows": [row for row, _ in own],
+            "examples": [example(*it) for it in own[:_EXAMPLES]],
+        }
         for fault, own in largest
     ]

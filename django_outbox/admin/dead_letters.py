@@ -35,7 +35,7 @@ from django_outbox.operations.monitoring.flow import QUEUE
 from django_outbox.publishers.registry import all_brokers
 
 #: The number of rows on one page.
-PER_PAGE = 100
+PER_PAGE = 50
 _LABELS: Final = {**KINDS, QUEUE: gettext_lazy("Dead-letter queue"), OUTBOX: ""}
 
 

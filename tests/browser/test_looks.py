@@ -75,6 +75,10 @@ def test_dead_letters_can_be_read_by_everybody_and_on_a_telephone(
         found = Axe().run(page, context={"exclude": [[each] for each in DJANGOS]})
         assert found.violations_count == 0, found.generate_report()
         somebody.complaints.clear()  # about what Axe has put into the page
+    page.go_back()
+    page.set_viewport_size({"width": 1440, "height": 900})
+    row = page.locator(".outbox-letters tbody tr").first.bounding_box()
+    assert row["y"] + 12 * row["height"] <= 900
 
 
 def background(page: Page) -> str:

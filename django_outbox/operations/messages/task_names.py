@@ -111,6 +111,12 @@ def task_of(topic: str) -> str:
     return "" if "*" in name or "#" in rest else name
 
 
+def queue_in_topic(topic: str) -> str:
+    """Return the queue that the topic of a Django task names, or "" for any other topic."""
+    prefix, _, rest = topic.partition(".")
+    return rest.removesuffix(f".{task_of(topic)}") if prefix == DJANGO_TASKS else ""
+
+
 def declared_durable_tasks() -> set[str]:
     """Return the names of the durable tasks that this process has loaded, except for Celery's own."""
     if has_durable_setting():
