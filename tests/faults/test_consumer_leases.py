@@ -30,7 +30,7 @@ def start(request, woken):
         database = {"HOST": "127.0.0.1", "PORT": proxy.port}
         if request.param == "celery":
             return woken.worker("--concurrency=1", "--prefetch-multiplier=1", database=database)
-        outbox = {**SETTINGS, **TIMES, "NOTIFY": False}
+        outbox = {**SETTINGS, **TIMES}
         return woken.workers.outbox_consume(outbox, "--relay", database=database)
 
     return start

@@ -15,11 +15,13 @@ from django.test import override_settings
 
 from django_outbox import Unique
 from django_outbox.consumers import consumer
+from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries import source, workers
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
-from django_outbox.deliveries.vendors import PostgreSQLStore
+from django_outbox.deliveries.grace import EndedLeases
+from django_outbox.deliveries.vendors import PostgreSQLStore, store_for
 from django_outbox.models import Delivery, ProcessedMessage
 from django_outbox.relay.loop import Relay
 from django_outbox.runtime import recycling
@@ -398,3 +400,17 @@ def test_outbox_consume_refuses_invalid_options(arguments, named):
     consumer("order.#", name="ledger")(book)
     with pytest.raises(CommandError, match=named):
         call_command("outbox_consume", "--once", *arguments, stderr=StringIO())
+
+
+def test_a_batch_of_one_aggregate_needs_only_one_grace_period():
+    consumer("order.*", name="ledger", batch=10)(lambda messages: None)
+    send(1, 2, 3, aggregate="7"), fan_out()
+    Delivery.objects.update(is_running=True, lease_expires_at=DatabaseNow() - timedelta(minutes=1))
+    store, lease = store_for(), Lease.new(timedelta(minutes=1), "test", takes_over=False)
+    [lane] = store.survey("consumer", ["ledger"]).lanes
+    assert store.claim(lane, 10, 10_000, lease) == []
+    assert EndedLeases(store, lane).take_over()
+    assert (
+        list(Delivery.objects.values_list("is_running", "was_interrupted")) == [(False, True)] * 3
+    )
+    assert len(store.claim(lane, 10, 10_000, lease)) == 1
