@@ -364,7 +364,7 @@ def test_a_broker_that_hangs_makes_its_figures_unknown_and_not_zero(
             assert scraped("broker_up") == {("TOPOLOGY",): 0}
             page = browse("view").get(f"{LIST}dashboard/").content
             assert page.count(b"outbox-unknown") >= 7
-            assert b"Broker</span> RabbitMQ" in page
+            assert b"Broker RabbitMQ" in page
             assert b"TOPOLOGY" not in page
         proxy.flow()
         assert scraped("broker_up") == {("TOPOLOGY",): 1}
