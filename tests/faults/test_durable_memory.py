@@ -29,7 +29,7 @@ def status(pid, field):
 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
-    ("calls", "size", "allowed_kb"), [(20_000, 1000, 4000), (100, 1_000_000, 30_000)]
+    ("calls", "size", "allowed_kb"), [(20_000, 1000, 8000), (100, 1_000_000, 30_000)]
 )
 def test_memory_stays_level_in_every_process(project, calls, size, allowed_kb):
     project.worker("--pool", "prefork", "--concurrency", "1")

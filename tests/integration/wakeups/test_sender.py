@@ -7,7 +7,7 @@ import pytest
 
 from django_outbox.background.agenda import agenda
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.connecting import BrokerBlocked, connect
+from django_outbox.brokers.celery.connecting import BrokerBlocked, abandon, connect
 from django_outbox.brokers.celery.names import PRUNE_TASK
 from django_outbox.brokers.celery.wakeups import sender
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work
@@ -56,12 +56,10 @@ def test_the_sender_asks_the_routers_again_after_a_tick(shop, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("broker", ["redis", "rabbitmq", "rabbitmq with gevent"])
+@pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
 def test_a_silent_connection_is_logged_and_replaced(shop, request, monkeypatch, caplog, broker):
     monkeypatch.setattr(sender, "_TIMEOUT", 1.0)
     monkeypatch.setattr(sender, "_IDLE", 3.0)
-    if "gevent" in broker:
-        monkeypatch.setattr("amqp.transport.socket", pytest.importorskip("gevent.socket"))
     url = request.getfixturevalue("redis_server").url if broker == "redis" else services.AMQP_URL
     services.require(url, broker)
     server, job = urlsplit(url), Job(Work.RELAY, "default")
@@ -76,6 +74,18 @@ def test_a_silent_connection_is_logged_and_replaced(shop, request, monkeypatch, 
         direct.default_channel.queue_delete(shop.queue)
         direct.default_channel.exchange_delete(shop.queue)
     assert "wake_up_failed" in [getattr(each, "event", "") for each in caplog.records]
+
+
+@pytest.mark.slow
+def test_a_silent_rabbitmq_times_out_on_a_socket_of_gevent(shop, rabbitmq, monkeypatch):
+    monkeypatch.setattr("amqp.transport.socket", pytest.importorskip("gevent.socket"))
+    with rabbitmq.proxy() as proxy:
+        connection = connect(shop.app, 0.2, rabbitmq.through(proxy))
+        proxy.silence()
+        with pytest.raises(TimeoutError):
+            connection.channel()
+        abandon(connection)
+        assert not connection.connected
 
 
 def test_the_timeout_for_rabbitmq_is_set_before_a_channel_is_opened(shop):
