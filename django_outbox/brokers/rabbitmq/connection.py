@@ -81,7 +81,7 @@ def refusal(error: exceptions.ConnectionClosed | exceptions.ChannelClosed) -> Cl
 CLOSED_HERE: Final = CloseReason("closed by this process", Outcome.NOT_SENT)
 
 
-class _Loop(IOLoop):  # type: ignore[misc]
+class _Loop(IOLoop):
     """pika's event loop, which calls nothing during a fork."""
 
     def add_handler(self, fd: int, handler: Callable[..., None], events: int) -> None:
