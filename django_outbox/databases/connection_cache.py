@@ -236,16 +236,12 @@ def shared_in_worker(alias: str) -> AbstractContextManager[None]:
 
 @contextmanager
 def in_background() -> Iterator[None]:
-    """Let a job of the agenda query any database, and leave no connection in its thread."""
-    with hiding_event_loop():  # Under gevent, the job would see the loop of any task.
+    """Let a job of the agenda query any database. Under gevent, it would see the loop of any task."""
+    with hiding_event_loop(), without_pools():
         try:
-            with without_pools():
-                yield
+            yield
         finally:
-            for connection in connections.all(initialized_only=True):
-                del connections[connection.alias]
-                with suppress(DatabaseError):
-                    connection.close()
+            connections.close_all()
 
 
 def _in_child() -> None:

@@ -1,6 +1,7 @@
 """A handler that outlives an outage of the database gets time to renew its lease."""
 
 import time
+from datetime import timedelta
 
 import pytest
 
@@ -72,3 +73,14 @@ def test_a_handler_is_taken_over_only_if_its_worker_stays_away(
         woken.diary.wait_for("handling", slow, times=2)
         (tmp_path / "released").touch()
         wait_until(row.filter(status="done").exists, "the rival has handled the event")
+
+
+@pytest.mark.deep
+def test_a_handler_that_holds_the_gil_keeps_its_lease(woken):
+    woken.outbox |= TIMES
+    woken.worker("--concurrency=1")
+    woken.diary.wait_for("handling", *woken.send("invoice.issued", {"do": "freeze"}))
+    first = Delivery.objects.get()
+    later = first.lease_expires_at + timedelta(seconds=TIMES["LEASE"])
+    wait_until(Delivery.objects.filter(lease_expires_at__gt=later).exists, "it has been renewed")
+    assert Delivery.objects.get().lease_token == first.lease_token
