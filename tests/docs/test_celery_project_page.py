@@ -240,9 +240,7 @@ def test_events_take_effect_once_and_other_tasks_run_as_before(project):
     )
     for table in ("relayprocess", "consumerprocess"):
         project.query(f"UPDATE django_outbox_{table} SET seen_at = now() - interval '5 minutes'")
-    assert "No Celery worker reads the queue 'celery'" in project.run(
-        "python manage.py outbox_stats"
-    )
+    assert "No worker is running." in project.run("python manage.py outbox_stats")
     project.start("worker", f"{WORKER} -l info", VISIBILITY="1")
     project.start("mail", MAIL_WORKER)
     project.start("beat", BEAT)
