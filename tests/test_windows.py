@@ -78,7 +78,7 @@ stop_afterwards(StopFlag, StopFlag.wait)
 CELERY = """
 import sys
 del sys.modules["resource"], sys.modules["fcntl"]  # Celery decides by sys.platform.
-from django_outbox.celery_workers.heartbeats.writing import datagram_pair
+from django_outbox.celery_workers.heartbeats.datagrams import datagram_pair
 reading, writing = datagram_pair()
 writing.send(b"a"), writing.send(b"b")
 assert reading.recv(9) == b"a"

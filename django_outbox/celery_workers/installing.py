@@ -80,16 +80,15 @@ def _bootsteps(app: Any) -> Iterator[tuple[str, str]]:
         yield "consumer", "events.worker:LoseNoMessage"
     if not _is_in_project():
         return
-    if _has_tasks(app) and _has_messages_in_broker(app):
-        yield "worker", "heartbeats.task_reports:ReportsTasks"
-        yield "consumer", "heartbeats.task_reports:ReportsConnection"
+    if has_messages := has_messages_in_broker(app):
         yield "worker", "events.dead_letters:MovesDeadLetters"
     # A second app with another broker gets no wake-ups, so its worker must not be listed for any job.
-    is_woken = celery_app_path() and app.conf.broker_url == project_app().conf.broker_url
-    if is_woken and WAKE_UP_TASK in app.tasks:
-        yield "worker", "heartbeats.job_reports:ReportsJobs"
-        yield "worker", "steps:KeepsWork"
-        yield "consumer", "steps:FindsWork"
+    shares_broker = celery_app_path() and app.conf.broker_url == project_app().conf.broker_url
+    if is_woken := shares_broker and WAKE_UP_TASK in app.tasks:
+        yield "worker", "main_process:KeepsWork"
+    if has_messages or is_woken:
+        yield "worker", "heartbeats.steps:WritesHeartbeats"
+        yield "consumer", "heartbeats.steps:FollowsConnection"
 
 
 def _is_in_project() -> bool:
@@ -105,9 +104,9 @@ def _has_tasks(app: Any) -> bool:
     return uses_outbox(app) or _has_consumer_tasks(app)
 
 
-def _has_messages_in_broker(app: Any) -> bool:
+def has_messages_in_broker(app: Any) -> bool:
     """Return whether the app's queues may hold events or task calls, and not only wake-ups."""
-    return (
+    return _has_tasks(app) and (
         not celery_app_path()
         or uses_outbox(app)
         or outbox_settings().consumers.dead_letters_in == "table"

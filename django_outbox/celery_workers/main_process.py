@@ -16,6 +16,7 @@ from typing import Any, Final
 from uuid import UUID
 from zlib import crc32
 
+from celery import bootsteps
 from django.db import connections
 
 from django_outbox.brokers.celery import compat
@@ -51,6 +52,23 @@ _CONNECTIONS, _WITH_THREADS = 2, 4
 _BETWEEN_SEARCHES: Final = 0.5
 #: The seconds between two writes of the history, which happen only if there is a new minute to add.
 _HISTORY_INTERVAL: Final = 10.0
+
+
+class KeepsWork(bootsteps.StartStopStep):
+    """A Celery bootstep that gives the worker its keeper."""
+
+    def include(self, worker: Any) -> bool:
+        """Go before all other steps, so that the leases are renewed until the pool has stopped."""
+        worker.outbox_main = MainProcess(worker)
+        worker.outbox_main.share_connections()
+        worker.steps.insert(0, self)
+        return True
+
+    def stop(self, worker: Any) -> None:
+        worker.outbox_main.stop(is_warm=True)
+
+    def terminate(self, worker: Any) -> None:
+        worker.outbox_main.stop(is_warm=False)
 
 
 class MainProcess:
@@ -228,7 +246,7 @@ class MainProcess:
         reason: str,
         seconds: float | None,
     ) -> None:
-        if activity := self._worker.outbox_jobs.activities.get(outbox):
+        if activity := self._worker.outbox_heartbeats.activities.get(outbox):
             activity.count("", DURABLE_CONSUMER, cause, reason)
         recorder = self._recorder_of(outbox)
         if cause is not Cause.HANDLER_POSTPONED:

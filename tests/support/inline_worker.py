@@ -25,7 +25,7 @@ class InlineWorker:
 
     def __init__(self, app):
         self.app, self.pool_cls, self.state = app, TaskPool, state
-        self.outbox_jobs = SimpleNamespace(activities={})
+        self.outbox_heartbeats = SimpleNamespace(activities={})
         self.main, self.jobs = MainProcess(self), {}
         self.has_started = False
         self.main.keeper.plan = self._plan

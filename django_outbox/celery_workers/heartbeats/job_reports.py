@@ -4,48 +4,30 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Sequence
-from contextlib import nullcontext
 from dataclasses import replace
 from time import monotonic, time
 from typing import Any, Final
-
-from celery import bootsteps
-from django.db import Error as DatabaseError
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.durable.compat import pool_name
 from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of
 from django_outbox.brokers.celery.wakeups.routes import queue_of, route_of
-from django_outbox.celery_workers.heartbeats.writing import (
-    DATAGRAM_BYTES,
-    WritesHeartbeats,
-    fitting_error,
-    report,
-)
-from django_outbox.celery_workers.prefetching import passing_on_prefetched
+from django_outbox.celery_workers.heartbeats.datagrams import DATAGRAM_BYTES, fitting_error, report
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import RELAY_READER, SENDER, Activity, ActivityReport
 from django_outbox.consumers.registry import all_consumers, with_reactions
-from django_outbox.databases import main_alias
-from django_outbox.databases.connecting import without_pools
-from django_outbox.databases.connection_cache import shared_connection
-from django_outbox.databases.outboxes import OutboxTable, all_outboxes
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.runners import needed_runners
 from django_outbox.libraries.guards import needs, skip
 from django_outbox.libraries.names import WORKER_REPORTS
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import DURABLE_CONSUMER
-from django_outbox.orm.tenancy import UnknownTenant, configured
-from django_outbox.runtime.ticker import Ticker
 
 logger = get_logger("django_outbox.contrib.celery")
 
 #: The most deliveries that fit into a datagram about a lease.
 _MOST_IDS: Final = 400
-#: The seconds between two searches for the outboxes of new tenants, and after a failed one.
-_SEARCH_INTERVAL: Final = 60.0
-_SEARCH_AGAIN: Final = 5.0
 #: By Celery's id for a call, the consumer whose slow handler it is running, and since when.
 _running: dict[str, tuple[str, float]] = {}
 
@@ -86,7 +68,7 @@ def _jobs() -> Iterator[Job]:
         yield from jobs_of(consumer.name)
 
 
-class _JobActivity(Activity):
+class JobActivity(Activity):
     """What a Celery worker reports about the jobs whose queues it currently reads."""
 
     def __init__(self, worker: Any) -> None:
@@ -147,58 +129,16 @@ def _oldest_task(running: list[Any]) -> dict[str, float]:
     return {name: round(max(time() - start, 0.0), 3) for start, name in starts[:1]}
 
 
-def _note_running(reported: dict[str, tuple[str, float]]) -> None:
+def note_running(reported: dict[str, tuple[str, float]]) -> None:
+    """Receive what ``report_running()`` has sent, and forget the calls that have ended."""
     running, _ = compat.running_and_waiting()
     for ended in _running.keys() - {each.id for each in running}:
         del _running[ended]
     _running.update(reported)
 
 
-class ReportsJobs(bootsteps.StartStopStep):
-    """A Celery bootstep that adds the attempts of the worker's consumers to its heartbeat."""
-
-    requires = (WritesHeartbeats,)
-
-    def create(self, worker: Any) -> None:
-        self._worker, self._heartbeats, worker.outbox_jobs = worker, worker.outbox_heartbeats, self
-        self.activities: dict[OutboxTable, _JobActivity] = {}
-
-    def start(self, worker: Any) -> None:
-        _warn_of_weak_limits(worker, _JobActivity(worker).served())
-        self._heartbeats.receivers.update(
-            attempts=self._count, running=_note_running, lease=worker.outbox_main.keep_lease
-        )
-        following = Ticker("outbox tenants", self._follow_outboxes, 0, timeout=1)
-        self._heartbeats.until_stop.enter_context(following)
-        self._heartbeats.until_stop.enter_context(passing_on_prefetched())
-
-    def _follow_outboxes(self) -> float:
-        """Start and stop heartbeats to match the outboxes. Return the seconds until the next call."""
-        try:
-            with (
-                without_pools(),
-                shared_connection(main_alias()) if configured() else nullcontext(),
-            ):
-                outboxes = set(all_outboxes())
-                for each in outboxes - self.activities.keys():
-                    with each.served():
-                        self._heartbeats.add(activity := _JobActivity(self._worker))
-                        self.activities[each] = activity
-        except (DatabaseError, UnknownTenant):
-            return _SEARCH_AGAIN  # The tasks report an outage.
-        for gone in self.activities.keys() - outboxes:
-            self._heartbeats.remove(self.activities.pop(gone))
-        return _SEARCH_INTERVAL
-
-    def _count(self, *rows: Any) -> None:
-        for outbox, consumer, earlier, handled, streak, cause, error in rows:
-            if activity := self.activities.get(OutboxTable(*outbox)):
-                for outcome in [cause] * earlier + [None] * handled + [cause] * streak:
-                    activity.count("", consumer, outcome, error)
-
-
 @needs(WORKER_REPORTS, otherwise=skip)
-def _warn_of_weak_limits(worker: Any, jobs: dict[Job, str]) -> None:
+def warn_of_weak_limits(worker: Any, jobs: dict[Job, str]) -> None:
     """Log the consumers with a time limit that this kind of pool cannot enforce."""
     pool = pool_name(worker)
     consumers = {each.name: each for each in with_reactions(all_consumers())}

@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 import threading
+from collections import Counter
 from dataclasses import replace
 from datetime import timedelta
 from time import monotonic
 from typing import Any, Final
 
-from celery import bootsteps, signals, states
+from celery import signals, states
 from celery.exceptions import Retry
 
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.events.redis_dead_letters import queue_of_delivery
 from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
-from django_outbox.brokers.celery.spawning import inherit
 from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.brokers.rabbitmq.topology import Binding, topology
 from django_outbox.causes import Cause
-from django_outbox.celery_workers.heartbeats.reading import Reading
-from django_outbox.celery_workers.heartbeats.writing import WritesHeartbeats, fitting_error, report
+from django_outbox.celery_workers.heartbeats.datagrams import fitting_error, report
 from django_outbox.conf import celery_app_path
 from django_outbox.consumers.activity import Activity, ActivityReport, Attempted, attempted
 from django_outbox.consumers.policy import Ack, Failed, Postpone, RetryLater, has_run
@@ -31,7 +31,7 @@ from django_outbox.transports.headers import still_to_wait
 _failure: Final = threading.local()
 
 
-class _WorkerActivity(Activity):
+class TaskActivity(Activity):
     """The task counts and running times that a Celery worker reports in its heartbeats."""
 
     def __init__(self) -> None:
@@ -40,7 +40,12 @@ class _WorkerActivity(Activity):
         """Maps a routing key or queue name to the queue name under which tasks are reported."""
         self.bindings: dict[str, dict[str, bool]] = {}
         """For each queue, the topic patterns that the worker has tried to bind, and whether it could."""
-        self.reading = Reading()
+        self.consumer: Any = None
+        """Celery's consumer object, or None while the worker is not connected."""
+        self.recorder = Recorder(outbox_alias())
+        self._held: Counter[str] = Counter()
+        """On Redis, how many messages of each queue the worker has held since the previous heartbeat."""
+        self._tags: set[str] = set()
         self._running_since: dict[str, float] = {}
         self._busy_from: float | None = None
 
@@ -52,11 +57,50 @@ class _WorkerActivity(Activity):
         """
         return self.queues.get(routing_key or "") or next(iter(self.queues.values()), "celery")
 
+    def connect(self, consumer: Any) -> None:
+        """Note the worker's queues. The first time, bind their topics in ``OUTBOX["TOPOLOGY"]``."""
+        queues = consumer.app.amqp.queues.consume_from.values()
+        # The partitions of a queue in OUTBOX["TOPOLOGY"] are reported as one queue.
+        names = {each.name: topology().work_queue(each.name).name for each in queues}
+        self.queues = {each.routing_key: names[each.name] for each in queues} | names
+        for name in names.values():
+            self.subscribe(name, "")
+            if name not in self.bindings and consumer.conninfo.transport.driver_type == "amqp":
+                wanted = topology().topic_bindings(topology().work_queue(name))
+                self.bindings[name] = {it.key: _bind(consumer.connection, it) for it in wanted}
+        self.consumer = consumer
+
+    def _inspect_connection(self) -> set[str] | None:
+        """Count the held messages. Return the queues that the worker reads, if it is connected."""
+        if (consumer := self.consumer) is None:
+            return None
+        messages = compat.held_messages(consumer)
+        self._held = Counter(
+            queue_of_delivery(consumer.app, messages[tag].delivery_info)
+            for tag in self._tags & messages.keys()
+        )
+        self._tags = set(messages)
+        return {self.queues.get(each, each) for each in compat.consumed_queues(consumer)}
+
+    def count_result(self, *result: Any) -> None:
+        """Count a result that the pool has reported."""
+        routing_key, name, cause, error, message, delay, seconds = result
+        if seconds is not None:
+            self.recorder.add_running_time(name, "", seconds)
+        queue = self.queue_of(routing_key)
+        self.count(queue, name, cause, error)
+        if message and isinstance(delay, int | float):
+            again = RetryLater(timedelta(seconds=delay), error, cause)
+            self.expect_again((queue, name), Attempted(*message), again)
+        elif message:
+            self.finish((queue, name), message[0])
+        if cause != Cause.HANDLER_POSTPONED:
+            self.recorder.add_attempt(queue, name, has_failed=cause is not None)
+
     def reports(self) -> list[ActivityReport]:
         """Return the heartbeat data for each queue and task: counts and current running times."""
-        now = monotonic()
-        self.reading.update(self.queues)
-        for name in self.reading.consumed or ():  # An operator can add queues.
+        now, consumed = monotonic(), self._inspect_connection()
+        for name in consumed or ():  # An operator can add queues.
             self.queues.setdefault(name, name)
             self.subscribe(name, "")
         running, waiting = compat.running_and_waiting()
@@ -80,7 +124,8 @@ class _WorkerActivity(Activity):
             replace(
                 each,
                 **longest.get((each.queue, each.consumer), {}),
-                **({} if each.consumer else self.reading.of_queue(each.queue)),
+                is_cancelled=not (each.consumer or consumed is None or each.queue in consumed),
+                prefetched=0 if each.consumer else self._held[each.queue],
                 busy_for=round(now - (self._busy_from or now), 3),
                 wait=None,
                 bindings={} if each.consumer else self.bindings.get(each.queue, {}),
@@ -138,82 +183,17 @@ def _send_result(task: Any, state: str | None, retval: Any, **kwargs: Any) -> No
     report("result", routing_key, _name_of(task), cause, error, message, delay, seconds)
 
 
-_RECEIVERS: Final[dict[Any, Any]] = {
+RECEIVERS: Final[dict[Any, Any]] = {
     consumer_failed: _note_failure,
     signals.task_prerun: _note_start,
     signals.task_postrun: _send_result,
 }
 
 
-def _report_results() -> None:
-    for signal, receiver in _RECEIVERS.items():
+def report_results() -> None:
+    """Make this process report the result of each task."""
+    for signal, receiver in RECEIVERS.items():
         signal.connect(receiver)
-
-
-class ReportsTasks(bootsteps.StartStopStep):
-    """A Celery bootstep that adds the counts of task outcomes to the worker's heartbeat."""
-
-    requires = (WritesHeartbeats,)
-
-    def create(self, worker: Any) -> None:
-        self._activity = worker.outbox_activity = _WorkerActivity()
-        worker.outbox_heartbeats.receivers["result"] = self._count
-        inherit(_report_results)
-        for signal, receiver in _RECEIVERS.items():
-            worker.outbox_heartbeats.until_stop.callback(signal.disconnect, receiver)
-
-    def start(self, worker: Any) -> None:
-        self._recorder = Recorder(outbox_alias())
-        worker.outbox_heartbeats.add(self._activity)
-        worker.outbox_heartbeats.until_stop.enter_context(self._recorder.running())
-
-    def _count(self, *result: Any) -> None:
-        routing_key, name, cause, error, message, delay, seconds = result
-        if seconds is not None:
-            self._recorder.add_running_time(name, "", seconds)
-        queue = self._activity.queue_of(routing_key)
-        self._activity.count(queue, name, cause, error)
-        if message and isinstance(delay, int | float):
-            again = RetryLater(timedelta(seconds=delay), error, cause)
-            self._activity.expect_again((queue, name), Attempted(*message), again)
-        elif message:
-            self._activity.finish((queue, name), message[0])
-        if cause != Cause.HANDLER_POSTPONED:
-            self._recorder.add_attempt(queue, name, has_failed=cause is not None)
-
-
-class ReportsConnection(bootsteps.StartStopStep):
-    """A Celery bootstep that records for the heartbeat whether the broker is connected.
-
-    Celery starts it whenever the worker connects, and stops it whenever the connection is lost. The
-    first time, it also binds the topics that ``OUTBOX["TOPOLOGY"]`` lists for the worker's queues.
-    """
-
-    requires = ("celery.worker.consumer.tasks:Tasks",)
-
-    def start(self, consumer: Any) -> None:
-        if activity := _activity_of(consumer):
-            queues = consumer.app.amqp.queues.consume_from.values()
-            # The partitions of a queue in OUTBOX["TOPOLOGY"] are reported as one queue.
-            names = {each.name: topology().work_queue(each.name).name for each in queues}
-            activity.queues = {each.routing_key: names[each.name] for each in queues} | names
-            for name in names.values():
-                activity.subscribe(name, "")
-                if (
-                    name not in activity.bindings
-                    and consumer.conninfo.transport.driver_type == "amqp"
-                ):
-                    wanted = topology().topic_bindings(topology().work_queue(name))
-                    activity.bindings[name] = {
-                        each.key: _bind(consumer.connection, each) for each in wanted
-                    }
-            activity.reading.consumer = consumer
-            consumer.controller.outbox_heartbeats.set_connected(True)
-
-    def stop(self, consumer: Any) -> None:
-        if activity := _activity_of(consumer):
-            activity.reading.consumer = None
-            consumer.controller.outbox_heartbeats.set_connected(False)
 
 
 def _bind(connection: Any, binding: Binding) -> bool:
@@ -226,7 +206,3 @@ def _bind(connection: Any, binding: Binding) -> bool:
         except connection.channel_errors:
             return False
     return True
-
-
-def _activity_of(consumer: Any) -> _WorkerActivity | None:
-    return getattr(consumer.controller, "outbox_activity", None)

@@ -64,7 +64,7 @@ def start_worker(durable, *queues):
     """Store the heartbeat that a worker of these queues sends."""
     durable.app.amqp.queues.select([durable.shop.queue, *queues])
     worker = SimpleNamespace(app=durable.app, pool=SimpleNamespace(num_processes=1))
-    reports = [asdict(each) for each in job_reports._JobActivity(worker).reports()]
+    reports = [asdict(each) for each in job_reports.JobActivity(worker).reports()]
     ConsumerProcess.objects.all().delete()
     ConsumerProcess.objects.create(name="host:1", reports=reports, is_connected=True)
 

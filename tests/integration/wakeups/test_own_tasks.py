@@ -128,5 +128,5 @@ def test_the_worker_of_a_second_app_names_its_tasks_that_get_no_events(shop, cap
         warn_of_second_app(worker)
     [warning] = logged(caplog, "tasks_of_other_app")
     assert ": tally." in warning
-    assert "ReportsJobs" in steps[shop.app]
-    assert "ReportsJobs" not in steps[second]
+    assert "KeepsWork" in steps[shop.app]
+    assert "KeepsWork" not in steps[second]
