@@ -10,26 +10,22 @@ import os
 import socket
 import threading
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import asdict, replace
 from functools import partial
 from time import monotonic
 from typing import Any, Final
-
-from django.db import connections
 
 import django_outbox
 from django_outbox.background.agenda import Lane
 from django_outbox.consumers.activity import SENDER, Activity, ActivityReport
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.connecting import own_connection
-from django_outbox.databases.connection_cache import shared_in_worker
+from django_outbox.databases.connection_cache import brief_connection
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import storable_text
 from django_outbox.models import ConsumerProcess
-from django_outbox.orm.tenancy import configured
 from django_outbox.runtime.ticker import Ticker
 from django_outbox.tenants import current_tenant
 
@@ -146,15 +142,7 @@ class _Heartbeat:
         }
 
     def _write(self, row: dict[str, Any]) -> None:
-        # A connection is opened for each heartbeat, so that consumers do not need twice as many. It bypasses
-        # Django's pool, which the handlers may have exhausted and which must not be opened before a fork.
-        connection = connections[self._alias] = own_connection(self._alias)
-        tenants = configured()
-        with (
-            closing(connection),
-            shared_in_worker(self._alias),
-            tenants.activate(self._tenant) if tenants else nullcontext(),
-        ):
+        with brief_connection(self._alias, self._tenant):
             processes = ConsumerProcess.objects.using(self._alias)
             if not processes.filter(name=self._name).update(**row):
                 processes.create(name=self._name, **row)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import closing, nullcontext, suppress
+from contextlib import closing, suppress
 from contextvars import copy_context
 from time import monotonic
 from typing import Final
@@ -35,7 +35,7 @@ from django_outbox.exceptions import (
 )
 from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage
-from django_outbox.orm.tenancy import configured
+from django_outbox.orm.tenancy import as_tenant
 from django_outbox.tenants import current_tenant
 
 #: How many times the database connection may be lost for one message before that message is
@@ -161,12 +161,12 @@ def _on_new_connection(alias: str, work: Callable[[], object]) -> None:
 
     Errors are ignored, because the database may be down.
     """
-    tenants, tenant = configured(), current_tenant()
+    tenant = current_tenant()
 
     def run() -> None:
         with suppress(Exception):
             connection = connections[alias] = own_connection(alias)
-            with closing(connection), tenants.activate(tenant) if tenants else nullcontext():
+            with closing(connection), as_tenant(tenant):
                 work()
         connections.close_all()
 

@@ -24,10 +24,17 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_outbox.background.agenda import agenda
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import compat
-from django_outbox.databases.connecting import copy_of, may_have_ended, refresh, without_pools
+from django_outbox.databases.connecting import (
+    copy_of,
+    may_have_ended,
+    own_connection,
+    refresh,
+    without_pools,
+)
 from django_outbox.databases.event_loops import hiding_event_loop
 from django_outbox.databases.sessions import SESSIONS
 from django_outbox.databases.watchdog import watching
+from django_outbox.orm.tenancy import as_tenant
 
 #: The seconds for which a shared connection may be idle, in a Celery worker and elsewhere.
 #: PostgreSQL waits five seconds for other sessions before it refuses to drop a test database.
@@ -229,9 +236,19 @@ def shared_connection(alias: str, *, is_urgent: bool = False, group: str = "") -
             pool.give_back(shared, may_keep=may_keep)
 
 
-def shared_in_worker(alias: str) -> AbstractContextManager[None]:
-    """Return ``shared_connection()`` in a Celery worker. In other processes, the thread uses its own."""
-    return shared_connection(alias) if are_shared() else nullcontext()
+@contextmanager
+def brief_connection(alias: str, tenant: str | None) -> Iterator[None]:
+    """Replace this background thread's connection for one write, and activate the tenant.
+
+    A Celery worker lends a shared connection, and other processes open one. Both bypass Django's pool,
+    which the handlers may have exhausted and which must not be opened before a fork.
+    """
+    connections[alias] = own_connection(alias)
+    try:
+        with shared_connection(alias) if are_shared() else nullcontext(), as_tenant(tenant):
+            yield
+    finally:
+        connections.close_all()
 
 
 @contextmanager

@@ -23,11 +23,6 @@ def has_jsonb(connection: BaseDatabaseWrapper) -> bool:
     return connection.vendor == "postgresql"
 
 
-def repeats_subqueries(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether the database runs an EXISTS again for each row, even if it has no index for it."""
-    return connection.vendor == "sqlite"
-
-
 def has_one_writer(connection: BaseDatabaseWrapper) -> bool:
     """Return whether an open transaction may keep every other connection from committing."""
     return connection.vendor == "sqlite"

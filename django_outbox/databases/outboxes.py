@@ -23,7 +23,7 @@ from django_outbox.databases import (
     set_to,
 )
 from django_outbox.encryption.scanning.locations import is_configured
-from django_outbox.orm.tenancy import Tenants, configured
+from django_outbox.orm.tenancy import Tenants, as_tenant, configured
 from django_outbox.tenants import current_tenant
 
 
@@ -37,8 +37,7 @@ class OutboxTable(NamedTuple):
     @contextmanager
     def served(self) -> Iterator[None]:
         """Serve this outbox during the block, with its tenant active."""
-        hook = configured()
-        with hook.activate(self.tenant) if hook else nullcontext(), serving(self.database):
+        with as_tenant(self.tenant), serving(self.database):
             yield
 
 
@@ -97,7 +96,7 @@ def all_outboxes() -> list[OutboxTable]:
     The tenants come in a random order, so that all get their turn if the time is not enough for all.
     """
     hook, model = configured(), apps.get_model("django_outbox", "OutboxMessage")
-    with hook.activate(None) if hook else nullcontext():
+    with as_tenant(None):
         routed, aliases = outbox_alias(), outbox_settings().databases
         if not aliases and is_configured(routed) and router.allow_migrate_model(routed, model):
             aliases = (routed,)

@@ -6,8 +6,8 @@ This step is called the fan-out. Repeating it for the same messages creates no d
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from hashlib import blake2b
 from typing import Final, NamedTuple
@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.context import fitted
-from django_outbox.databases import outbox_alias
+from django_outbox.databases import outbox_alias, set_to
 from django_outbox.deliveries.limits import offset_for, task_name
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.table import NewDelivery
@@ -47,18 +47,13 @@ class _Relayed(NamedTuple):
 _relayed: ContextVar[_Relayed | None] = ContextVar("django_outbox_relayed", default=None)
 
 
-@contextmanager
-def relaying(alias: str, lanes: set[Lane]) -> Iterator[None]:
+def relaying(alias: str, lanes: set[Lane]) -> AbstractContextManager[None]:
     """Within the block, create deliveries in the database ``alias``.
 
     A relay uses this so that deliveries are stored in the database whose outbox it reads. The lanes in
     which consumers get any are added to ``lanes``.
     """
-    token = _relayed.set(_Relayed(alias, lanes))
-    try:
-        yield
-    finally:
-        _relayed.reset(token)
+    return set_to(_relayed, _Relayed(alias, lanes))
 
 
 def fan_out_alias() -> str:

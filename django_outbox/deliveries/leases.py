@@ -25,11 +25,12 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connection_cache import in_background, shared_connection
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.logs import class_name, raised_at
+from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.models import Delivery
 from django_outbox.observers import untraced
 from django_outbox.orm.tenancy import UnknownTenant
+from django_outbox.runtime.ticker import log_failed_job
 
 logger = get_logger("django_outbox.consumers")
 
@@ -135,12 +136,7 @@ def _logging_errors(renewed: Sequence[KeptLease] = ()) -> Iterator[None]:
     except DatabaseError as error:
         _warn_if_late(renewed, class_name(error.__cause__ or error))
     except Exception as error:
-        logger.error(
-            "The renewal of leases raised %s at %s. It will run again.",
-            class_name(error),
-            raised_at(error),
-            extra={"event": "job_failed", "error": class_name(error)},
-        )
+        log_failed_job("outbox leases", error)
 
 
 def _warn_if_late(leases: Sequence[KeptLease], cause: str) -> None:

@@ -11,7 +11,7 @@ import random
 import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import lru_cache, partial
 from itertools import count
@@ -20,12 +20,9 @@ from secrets import token_hex
 from time import monotonic, time
 from typing import Final, TypeAlias, TypeVar
 
-from django.db import connections
-
 from django_outbox.databases import database_for, outbox_alias, serving, set_to
 from django_outbox.databases.clock import read_clock
-from django_outbox.databases.connecting import own_connection
-from django_outbox.databases.connection_cache import shared_in_worker
+from django_outbox.databases.connection_cache import brief_connection
 from django_outbox.history.figures import TOTAL, UNKNOWN, Figures, Series
 from django_outbox.history.running_times import RunningTimes
 from django_outbox.history.table import HOUR, MOST_SERIES, SETTLING, Batch, MinuteRows
@@ -34,7 +31,6 @@ from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable
 from django_outbox.messages import Message
 from django_outbox.messages.routing import DJANGO_TASKS, DURABLE_TASKS
-from django_outbox.orm.tenancy import configured
 from django_outbox.runtime.ticker import Ticker
 from django_outbox.tenants import claiming, current_tenant
 
@@ -147,7 +143,7 @@ class Recorder:
         if not self._unwritten and measure is None:
             return
         try:
-            with self._connected():
+            with brief_connection(self._alias, self._tenant), serving(self._alias):
                 self._store(now, measure)
         except Exception as error:
             if not self._is_failing:
@@ -181,22 +177,6 @@ class Recorder:
         measured = Batch(now, measure(alias))
         with claiming():
             rows.add(measured)
-
-    @contextmanager
-    def _connected(self) -> Iterator[None]:
-        # As for heartbeats, the connection bypasses Django's pool and is not kept.
-        connection = connections[self._alias] = own_connection(self._alias)
-        tenants = configured()
-        try:
-            with (
-                closing(connection),
-                shared_in_worker(self._alias),
-                tenants.activate(self._tenant) if tenants else nullcontext(),
-                serving(self._alias),
-            ):
-                yield
-        finally:
-            connections.close_all()
 
 
 @lru_cache(maxsize=MOST_SERIES)
@@ -253,14 +233,9 @@ def _recorder() -> Recorder | None:
     return _current.get() or (several.get(outbox_alias()) if several else None)
 
 
-@contextmanager
-def recording_in(recorder: Recorder) -> Iterator[None]:
+def recording_in(recorder: Recorder) -> AbstractContextManager[None]:
     """Record the attempts of this block in a recorder that the caller keeps and writes."""
-    token = _current.set(recorder)
-    try:
-        yield
-    finally:
-        _current.reset(token)
+    return set_to(_current, recorder)
 
 
 def count_attempts(series: Series, *, handled: int, failed: int) -> None:

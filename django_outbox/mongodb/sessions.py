@@ -18,6 +18,7 @@ from pymongo import ReadPreference, WriteConcern
 from pymongo.errors import BulkWriteError, DuplicateKeyError, PyMongoError
 from pymongo.read_concern import ReadConcern
 
+from django_outbox.databases import set_to
 from django_outbox.databases.errors import is_unknown_commit
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.mongodb import compat
@@ -139,11 +140,8 @@ def _commit_in_any_block(connection: Any, commit: Callable[[Any], None]) -> None
     That block is no transaction on MongoDB, but Django opens it in the admin, in ``get_or_create()``
     and in ``delete()``. The backend would commit, and then raise instead of running the callbacks.
     """
-    token = _committing.set(connection)
-    try:
+    with set_to(_committing, connection):
         commit(connection)
-    finally:
-        _committing.reset(token)
 
 
 def _validate_unless_committing(connection: Any, validate: Callable[[Any], None]) -> None:

@@ -5,15 +5,15 @@ An entry of the audit log describes only a filter, which cannot be evaluated aga
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection, Iterable
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from uuid import UUID
 
 from django.db.models import QuerySet
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases import database_for, outbox_alias, set_to
 from django_outbox.databases.base import chunks
 from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
 from django_outbox.encryption.scanning.locations import has_table
@@ -29,14 +29,9 @@ REQUEUES = ("requeue", ATTEMPTED)
 _entry = ContextVar[AuditEntry | None]("django_outbox.audit_entry", default=None)
 
 
-@contextmanager
-def acting_as(entry: AuditEntry) -> Iterator[None]:
+def acting_as(entry: AuditEntry) -> AbstractContextManager[None]:
     """Attribute the changes that are noted inside the block to this entry, if it has been saved."""
-    token = _entry.set(entry if entry.pk else None)
-    try:
-        yield
-    finally:
-        _entry.reset(token)
+    return set_to(_entry, entry if entry.pk else None)
 
 
 def note_changes(change: str, messages: Iterable[tuple[UUID, str]]) -> None:

@@ -220,6 +220,12 @@ def _reset(*, setting: str, **kwargs: Any) -> None:
 setting_changed.connect(_reset, dispatch_uid=__name__)
 
 
+def as_tenant(tenant: str | None) -> AbstractContextManager[object]:
+    """Return a block in which this tenant is active. It does nothing in a project without tenants."""
+    hook = configured()
+    return nullcontext() if hook is None else hook.activate(tenant)
+
+
 def same_tenant() -> Callable[[], AbstractContextManager[object]]:
     """Return a function whose block activates the present tenant later, or in another thread."""
     hook = configured()

@@ -68,11 +68,7 @@ def _join(threads: Sequence[threading.Thread], seconds: float) -> None:
 
 
 def start_thread(
-    work: Callable[[], object],
-    name: str,
-    wait: Callable[[float], bool] | None = None,
-    *,
-    after: float = 0.0,
+    work: Callable[[], object], name: str, wait: Callable[[float], bool] | None = None
 ) -> threading.Thread:
     """Run ``work`` in a new daemon thread that inherits the caller's tenant and context variables.
 
@@ -81,7 +77,6 @@ def start_thread(
 
     Activating a tenant may need the database. While that is down, the thread calls ``wait(seconds)``
     and tries again, until ``wait`` returns True. Without ``wait``, the error ends the thread.
-    With ``after``, it first waits for that many seconds, and does nothing if ``wait`` returns True.
     """
     hook = configured()
     tenant = None if hook is None else hook.current()
@@ -103,8 +98,6 @@ def start_thread(
 
     @hiding_event_loop()  # Under gevent, the thread would see the loop of any task.
     def run() -> None:
-        if after and wait and wait(after):
-            return
         try:
             with untraced(), without_pools(), ExitStack() as stack:
                 if activate(stack):

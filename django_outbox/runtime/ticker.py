@@ -83,11 +83,16 @@ def call_logged(name: str, job: Callable[[], Any]) -> Any:
         with untraced():
             return job()
     except Exception as error:
-        logger.error(
-            "The background job %r raised %s at %s. It will run again.",
-            name,
-            class_name(error),
-            raised_at(error),
-            extra={"event": "job_failed", "error": class_name(error)},
-        )
+        log_failed_job(name, error)
         return None
+
+
+def log_failed_job(name: str, error: Exception) -> None:
+    """Log an unexpected exception of a background job, without its text."""
+    logger.error(
+        "The background job %r raised %s at %s. It will run again.",
+        name,
+        class_name(error),
+        raised_at(error),
+        extra={"event": "job_failed", "error": class_name(error)},
+    )

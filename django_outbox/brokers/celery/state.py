@@ -8,8 +8,7 @@ This module can be imported before Django has its settings.
 from __future__ import annotations
 
 import atexit
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack
 from contextvars import ContextVar
 from functools import cache
 from typing import Any, Final
@@ -21,6 +20,7 @@ from django.db import connections, router
 from django.db.models.signals import post_migrate, pre_migrate
 
 from django_outbox.brokers.celery import compat
+from django_outbox.databases import set_to
 from django_outbox.databases.features import uses_sql
 from django_outbox.logs.repeats import counting_repeats
 from django_outbox.startup.lazy import on_use
@@ -57,17 +57,12 @@ is_for_commit: Final = ContextVar("django_outbox_for_commit", default=False)
 _is_resending: ContextVar[bool] = ContextVar("django_outbox_resending", default=False)
 
 
-@contextmanager
-def resending() -> Iterator[None]:
+def resending() -> AbstractContextManager[None]:
     """Make task messages that are sent inside the ``with`` block bypass the outbox.
 
     This is used when a running task retries or replaces itself.
     """
-    token = _is_resending.set(True)
-    try:
-        yield
-    finally:
-        _is_resending.reset(token)
+    return set_to(_is_resending, True)
 
 
 def is_resending() -> bool:
