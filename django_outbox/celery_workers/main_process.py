@@ -5,7 +5,6 @@ Envelopes, markers and beat's ticks end here. Only the wake-ups for events go on
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from datetime import timedelta
@@ -38,7 +37,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import main_alias
 from django_outbox.databases.connection_cache import share_connections, shared_connection
-from django_outbox.databases.outboxes import OutboxTable, all_outboxes
+from django_outbox.databases.outboxes import OutboxTable, all_outboxes, by_database
 from django_outbox.deliveries.leases import KeptLease
 from django_outbox.history.recorder import Recorder
 from django_outbox.messages.routing import DURABLE_CONSUMER
@@ -59,8 +58,9 @@ class KeepsWork(bootsteps.StartStopStep):
 
     def include(self, worker: Any) -> bool:
         """Go before all other steps, so that the leases are renewed until the pool has stopped."""
-        worker.outbox_main = MainProcess(worker)
-        worker.outbox_main.share_connections()
+        worker.outbox_main = main = MainProcess(worker)
+        inherit(share_connections, 1)
+        share_connections(_CONNECTIONS if main.keeper.pool == "prefork" else _WITH_THREADS)
         worker.steps.insert(0, self)
         return True
 
@@ -83,11 +83,6 @@ class MainProcess:
         self._measured: dict[OutboxTable, int] = {}
         """The minute in which this worker last had each outbox measured for the charts."""
         self._searched_at = -inf
-
-    def share_connections(self) -> None:
-        """Limit the connections of this process's own threads, and of the processes that it forks."""
-        inherit(share_connections, 1)
-        share_connections(_CONNECTIONS if self.keeper.pool == "prefork" else _WITH_THREADS)
 
     def connect(self, consumer: Any) -> None:
         """Begin to search, because the worker has connected to its broker."""
@@ -125,9 +120,8 @@ class MainProcess:
         elif ENVELOPE in kwargs:
             self.reception.receive(outbox, Envelope.read(kwargs[ENVELOPE]), ack, callbacks)
             return True
-        elif marker := kwargs.get(
-            MARKER
-        ):  # Other workers first get the time to say what they hold.
+        elif marker := kwargs.get(MARKER):
+            # Other workers first get the time to say what they hold.
             after = _tick().total_seconds() / 2
             self.keeper.do(
                 outbox, lambda: self.reception.recovery(outbox).note_marker(marker), after
@@ -138,15 +132,13 @@ class MainProcess:
         ack()
         return True
 
-    def keep_lease(
-        self, call_id: str, outbox: Any, consumer: str, token: str, ids: list[int]
-    ) -> None:
+    def keep_lease(self, call_id: str, outbox: Any, token: str, ids: list[int]) -> None:
         """Renew the lease of a consumer's claim while its wake-up runs, but not beyond ``CONSUMER_TIMEOUT``."""
         ends = monotonic() + outbox_settings().consumers.consumer_timeout.total_seconds()
 
         def review(lease: KeptLease) -> None:
             # A wake-up counts as prefetched until the main loop hears that the pool has accepted it.
-            known = (it.id for it in compat.prefetched() + compat.running_and_waiting()[0])
+            known = (it.id for it in compat.prefetched() + compat.running())
             if monotonic() > ends or call_id not in known:
                 self.keeper.leases.drop(lease.token)
 
@@ -200,17 +192,12 @@ class MainProcess:
 
     def _outboxes(self) -> dict[str, list[OutboxTable]]:
         with shared_connection(main_alias()) if configured() else nullcontext():
-            outboxes = sorted(all_outboxes(), key=lambda each: each.tenant or "")
-        by_database = defaultdict[str, list[OutboxTable]](list)
-        for each in outboxes:
-            by_database[each.database].append(each)
-        return by_database
+            return by_database(sorted(all_outboxes(), key=lambda each: each.tenant or ""))
 
     def _search_of(self, outbox: OutboxTable) -> DueWorkSearch:
         if outbox not in self._searches:
-            self._searches[outbox] = DueWorkSearch(
-                self.reception, outbox, self._recorder_of(outbox)
-            )
+            recorder = self._recorder_of(outbox)
+            self._searches[outbox] = DueWorkSearch(self.reception, outbox, recorder)
         return self._searches[outbox]
 
     def _plan(self, job: Callable[[], None], after: float) -> None:

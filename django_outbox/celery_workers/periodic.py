@@ -66,9 +66,8 @@ def add_periodic_tasks(app: Celery, *, ticks: bool = True) -> None:
     # The project may still assign beat_schedule. Beat sends this signal before it reads the schedule.
     signals.import_modules.connect(add, sender=app, weak=False, dispatch_uid=__name__)
     signals.beat_init.connect(_slow_down_behind_long_queues)
-    if command := click.get_current_context(
-        silent=True
-    ):  # The celery command is importing the app.
+    # The celery command may be importing the app.
+    if command := click.get_current_context(silent=True):
         command.call_on_close(partial(_warn_of_purge, command))
     for task in (RELAY_TASK, WAKE_UP_TASK):
         signals.before_task_publish.connect(name_project, sender=task)

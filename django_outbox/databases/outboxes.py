@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
 from typing import NamedTuple
@@ -105,6 +105,14 @@ def all_outboxes() -> list[OutboxTable]:
     own = [each for each in found if each]
     owned = {each.database for each in own} - {routed}
     return [*(OutboxTable(alias) for alias in aliases if alias not in owned), *own]
+
+
+def by_database(outboxes: Iterable[OutboxTable]) -> dict[str, list[OutboxTable]]:
+    """Group the outboxes by the alias of their database."""
+    groups: dict[str, list[OutboxTable]] = {}
+    for each in outboxes:
+        groups.setdefault(each.database, []).append(each)
+    return groups
 
 
 def other_owner(alias: str) -> str | None:

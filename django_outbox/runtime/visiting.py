@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import threading
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from time import monotonic
@@ -14,7 +13,7 @@ from django.db import OperationalError, connections
 
 from django_outbox.databases import database_for, serving
 from django_outbox.databases.connecting import temporary_connection
-from django_outbox.databases.outboxes import OutboxTable
+from django_outbox.databases.outboxes import OutboxTable, by_database
 from django_outbox.runtime.threads import start_thread
 
 T = TypeVar("T")
@@ -70,24 +69,22 @@ def take_turns(
     left running, and later calls with the same ``purpose`` skip its database until it has ended. The
     first exception is raised after all databases have had their turn.
     """
-    by_database = defaultdict[str, list[OutboxTable]](list)
-    for each in outboxes:
-        by_database[each.database].append(each)
+    groups = by_database(outboxes)
     errors: list[Exception] = []
 
     def visit(alias: str, *, is_own_thread: bool = True) -> None:
         try:
             if is_own_thread:
                 database_for(alias).notice_lost_server()
-            for each in by_database[alias]:
+            for each in groups[alias]:
                 work(each)
         except Exception as error:
             error.add_note(f"The outbox is in the database {alias!r}.")
             errors.append(error)
 
-    for alias in by_database:
+    for alias in groups:
         key = os.getpid(), purpose, alias
-        if len(by_database) == 1 or connections[alias].in_atomic_block:
+        if len(groups) == 1 or connections[alias].in_atomic_block:
             visit(alias, is_own_thread=False)
         elif not (key in _turns and _turns[key].is_alive()):
             _turns[key] = start_thread(partial(visit, alias), f"outbox {purpose}")

@@ -11,7 +11,7 @@ import inspect
 import json
 import threading
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
@@ -217,8 +217,10 @@ def redis_client(channel: Any) -> tuple[Any, str]:
     return Redis(connection_pool=channel.pool), channel.global_keyprefix or ""
 
 
+@needs(QUEUE_LENGTHS)
 def queue_length(connection: Any, queue: str) -> int:
     """Return the number of messages that wait in a queue of the broker."""
+    # On Redis, a passive queue_declare() finds no queue if the app has a global_keyprefix.
     if connection.transport.driver_type != "amqp":
         return int(connection.default_channel._size(queue))
     with connection.channel() as channel:  # An error closes the channel.
@@ -349,16 +351,18 @@ class IgnoresStoredSuccess:
         return False
 
 
-@needs(BUSY_WORKERS, otherwise=lambda: ([], 0))
-def running_and_waiting() -> tuple[list[Any], int]:
-    """Return the worker's running tasks, and the number of tasks waiting for a free process."""
+def _copy(items: Iterable[Any]) -> list[Any]:
+    while True:
+        with suppress(RuntimeError):  # The worker's own thread is changing the collection.
+            return list(items)
+
+
+@needs(BUSY_WORKERS, otherwise=list)
+def running() -> list[Any]:
+    """Return the worker's running requests."""
     from celery.worker import state
 
-    while True:
-        # The worker's own thread changes these sets.
-        with suppress(RuntimeError):
-            running = list(state.active_requests)
-            return running, max(len(state.reserved_requests) - len(running), 0)
+    return _copy(state.active_requests)
 
 
 @needs(BUSY_WORKERS, otherwise=list)
@@ -366,9 +370,7 @@ def prefetched() -> list[Any]:
     """Return the worker's requests that wait for a free process."""
     from celery.worker import state
 
-    while True:
-        with suppress(RuntimeError):  # The worker's own thread changes these sets.
-            return [each for each in state.reserved_requests if each not in state.active_requests]
+    return [each for each in _copy(state.reserved_requests) if each not in state.active_requests]
 
 
 # Brokers that kombu emulates, such as Redis and SQS.
@@ -499,15 +501,6 @@ class _SubscribesLate:
 # Waiting and unacknowledged messages.
 
 
-@needs(QUEUE_LENGTHS)
-def redis_queue_length(channel: Any, queue: str) -> int:
-    """Return the length of a queue on Redis, with all its priorities.
-
-    A passive ``queue_declare()`` finds no queue if the app has a ``global_keyprefix``.
-    """
-    return int(channel._size(queue))
-
-
 def unacknowledged_on_redis(channel: Any, before: float, most: int) -> Iterator[dict[str, Any]]:
     """Yield up to ``most`` messages that workers took before a Unix time, and have not acknowledged."""
     client, prefix = redis_client(channel)
@@ -532,10 +525,8 @@ def held_messages(consumer: Any) -> dict[str, Any]:
     if not hasattr(channel, "unacked_key"):
         return {}
     untyped: Any = channel
-    while True:
-        with suppress(RuntimeError):  # The worker's own thread changes them.
-            held = list(untyped.qos._delivered.items())
-            return {tag: message for tag, message in held if not message.acknowledged}
+    held = _copy(untyped.qos._delivered.items())
+    return {tag: message for tag, message in held if not message.acknowledged}
 
 
 @needs(QUEUE_LENGTHS, otherwise=lambda: current_app)

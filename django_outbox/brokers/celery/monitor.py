@@ -141,7 +141,7 @@ class CeleryMonitor:
         return [
             replace(
                 each,
-                backlog=compat.redis_queue_length(channel, each.name),
+                backlog=compat.queue_length(self._connection, each.name),
                 dead=client.llen(prefix + each.dead_letter_queue)
                 if each.dead_letter_queue
                 else None,

@@ -195,15 +195,9 @@ class DurableAttempt(Attempt):
         message, fields, ended = self.message, arguments[2], None
         fields["delivery_info"]["redelivered"] = self._runs > 1
         steps = list(message.payload.get(rows.STEPS) or ())
-        run = Run(
-            self.task,
-            fields,
-            self._invoke,
-            self._runs_again,
-            steps,
-            outbox_in(self._database.alias),
-            set(message.payload.get(REVOKED_STEPS, ())),
-        )
+        revoked = set(message.payload.get(REVOKED_STEPS, ()))
+        outbox = outbox_in(self._database.alias)
+        run = Run(self.task, fields, self._invoke, self._runs_again, steps, outbox, revoked)
         work = Consuming(self.consumer.name, (message,))
         current_requests.set(self._requests)
         try:

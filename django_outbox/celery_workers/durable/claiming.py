@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from uuid import UUID
 
 from django.db import Error as DatabaseError
-from django.db.models import Q
+from django.db.models import Q, QuerySet
 
 from django_outbox.brokers.celery.durable.consumer import CONSUMER
 from django_outbox.brokers.celery.durable.envelopes import digest_of
@@ -71,6 +71,11 @@ class Offer(NamedTuple):
     def deliveries(self) -> DeliveryQuerySet:
         """The call's delivery, if it has one."""
         return Delivery.objects.using(self.outbox.database).filter(message_id=self.message_id)
+
+    @property
+    def messages(self) -> QuerySet[OutboxMessage]:
+        """The call's row in the outbox, unless it has been deleted."""
+        return OutboxMessage.objects.using(self.outbox.database).filter(message_id=self.message_id)
 
 
 class NotYet(Exception):
@@ -189,10 +194,7 @@ def _is_almost_free(offer: Offer) -> bool:
     is_soon = Q(available_at__lte=DatabaseNow() + BRIEFLY, is_running=False) | Q(
         lease_token=offer.token
     )
-    messages = OutboxMessage.objects.using(offer.outbox.database).filter(
-        message_id=offer.message_id
-    )
-    is_unpublished = Status.PENDING in messages.values_list("status", flat=True)
+    is_unpublished = Status.PENDING in offer.messages.values_list("status", flat=True)
     if DeliveryStatus.PENDING in offer.deliveries.filter(is_soon).values_list("status", flat=True):
         return True
     if is_missing := is_unpublished and not offer.deliveries.exists():

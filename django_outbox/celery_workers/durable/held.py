@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
 from time import monotonic, time
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID, uuid4
 
 from billiard.einfo import ExceptionInfo
@@ -25,10 +25,8 @@ from django_outbox.celery_workers.durable.attempt import DurableAttempt
 from django_outbox.celery_workers.durable.claiming import NotYet, Offer
 from django_outbox.celery_workers.durable.executing import PoolReport, log_error, run_offer
 from django_outbox.celery_workers.durable.outcomes import RunOutcome
-from django_outbox.celery_workers.durable.recovery import Recovery
 from django_outbox.celery_workers.durable.request import announce, error_in, reporting
 from django_outbox.celery_workers.durable.settling import DISCARDING, Ended, may_pass
-from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.consumers.policy import UNKNOWN_CAUSES, Failed
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.leases import KeptLease
@@ -39,22 +37,13 @@ from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS
 
+if TYPE_CHECKING:
+    from django_outbox.celery_workers.durable.reception import Reception
+
 logger = get_logger("django_outbox.contrib.celery")
 
 #: The seconds after which the keeper tries a locked row again.
 _AGAIN: Final = 0.5
-
-
-class Holder(Protocol):
-    """What a held call needs of ``Reception``."""
-
-    keeper: Keeper
-
-    def add(self, held: HeldCall) -> None: ...
-
-    def remove(self, held: HeldCall) -> None: ...
-
-    def recovery(self, outbox: OutboxTable) -> Recovery: ...
 
 
 class HeldCall:
@@ -67,7 +56,7 @@ class HeldCall:
     _is_acknowledged = _is_terminated = _has_ended = False
 
     def __init__(
-        self, reception: Holder, outbox: OutboxTable, envelope: Envelope, ack: Callable[[], Any]
+        self, reception: Reception, outbox: OutboxTable, envelope: Envelope, ack: Callable[[], Any]
     ) -> None:
         self._reception, self._keeper, self._ack = reception, reception.keeper, ack
         self.envelope, lane = envelope, (envelope.queue, envelope.niceness)
@@ -136,9 +125,8 @@ class HeldCall:
             self.request.on_accepted(pid, time_accepted)
 
     def _on_result(self, report: Any) -> None:
-        if not isinstance(
-            report, PoolReport
-        ):  # A thread has raised SystemExit, or a greenlet was killed.
+        if not isinstance(report, PoolReport):
+            # A thread has raised SystemExit, or a greenlet was killed.
             self._on_error(report if isinstance(report, ExceptionInfo) else None)
         elif report.unsettled:
             self._keeper.unsettled.add(self.offer.token)

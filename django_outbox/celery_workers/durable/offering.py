@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from django.db.models import Q, QuerySet
+from django.db.models import Q
 
 from django_outbox.brokers.celery.durable.consumer import options_of_task
 from django_outbox.brokers.celery.durable.envelopes import LARGEST_COPY, Envelope, send_envelope
@@ -46,6 +46,7 @@ class Offering:
 
     def __init__(self, outbox: OutboxTable, pauses: PauseWatch) -> None:
         self._outbox, self._pauses, self._store = outbox, pauses, store_for(outbox.database)
+        self._rows = Delivery.objects.using(outbox.database)
 
     def offer(self, lane: Lane) -> Lane | None:
         """Offer one batch of the lane's calls.
@@ -148,7 +149,3 @@ class Offering:
     def stored(self, time: datetime) -> Any:
         """Convert a time for a filter."""
         return as_parameter(time, self._store.database.connection)
-
-    @property
-    def _rows(self) -> QuerySet[Delivery]:
-        return Delivery.objects.using(self._outbox.database)

@@ -74,11 +74,8 @@ def outcome_of(facts: Facts) -> RunOutcome:
         case Ending.RAISED:
             return RunOutcome.FAILED
         case Ending.LOST:
-            return (
-                RunOutcome.CUT_SHORT
-                if facts.may_repeat and facts.has_attempts
-                else RunOutcome.FAILED
-            )
+            repeats = facts.may_repeat and facts.has_attempts
+            return RunOutcome.CUT_SHORT if repeats else RunOutcome.FAILED
         case _ as never:
             assert_never(never)
 

@@ -29,7 +29,7 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import UnknownTask
-from django_outbox.models import Delivery, OutboxMessage
+from django_outbox.models import Delivery
 
 
 class Reception:
@@ -84,10 +84,7 @@ class Reception:
         """Read the call from its row, because its envelope has no usable copy."""
         __traceback_hide__ = True
         offer = held.offer
-        rows = OutboxMessage.objects.using(offer.outbox.database).filter(
-            message_id=offer.message_id
-        )
-        payload, headers = next(iter(rows.values_list("payload", "headers")), ({}, {}))
+        payload, headers = next(iter(offer.messages.values_list("payload", "headers")), ({}, {}))
         attempts, requeues = next(
             iter(offer.deliveries.values_list("attempts", "requeues")), (0, 0)
         )

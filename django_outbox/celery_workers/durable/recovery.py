@@ -7,7 +7,7 @@ after it. Workers move ``Delivery.offered_at`` forward for the envelopes that th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Final
@@ -49,7 +49,9 @@ class Recovery:
     """Only the keeper's thread for the outbox's database may use this object."""
 
     def __init__(self, keeper: Keeper, outbox: OutboxTable) -> None:
-        self._keeper, self._outbox, self._store = keeper, outbox, store_for(outbox.database)
+        self._outbox, self._store = outbox, store_for(outbox.database)
+        self._rows = Delivery.objects.using(outbox.database)
+        self._later = partial(keeper.do, outbox)
         self._pauses = PauseWatch(outbox.database)
         self._offering = Offering(outbox, self._pauses)
         self._watched: dict[LaneKey, Lane] = {}
@@ -133,10 +135,8 @@ class Recovery:
     def note_marker(self, fields: Sequence[Any]) -> None:
         """Offer the calls again whose envelopes should have arrived before this marker."""
         destination, queue, niceness, since, sent_at, is_second = fields[:6]
-        lane, before = (
-            Lane(destination, DURABLE_CONSUMER, queue, niceness, 0.0, since),
-            as_aware(sent_at),
-        )
+        lane = Lane(destination, DURABLE_CONSUMER, queue, niceness, 0.0, since)
+        before = as_aware(sent_at)
         missing = most = self._offered(lane, before).count()
         if missing > _DOUBTFUL and not is_second:
             most = max(missing - (_length_of(queue) or 0), _DOUBTFUL)
@@ -166,13 +166,6 @@ class Recovery:
         time = self._offering.stored(before)
         rows = self._store.pending_in(lane)
         return rows.filter(MAY_START, offered_at__lte=time, available_at__lte=time)
-
-    def _later(self, job: Callable[[], float | None], after: float, key: Hashable = None) -> None:
-        self._keeper.do(self._outbox, job, after, key)
-
-    @property
-    def _rows(self) -> QuerySet[Delivery]:
-        return Delivery.objects.using(self._outbox.database)
 
 
 def _length_of(queue: str) -> int | None:

@@ -24,8 +24,7 @@ class MovesDeadLetters(bootsteps.StartStopStep):
 
     requires = ("celery.worker.components:Pool",)
 
-    def __init__(self, worker: Any, **kwargs: Any) -> None:
-        super().__init__(worker, **kwargs)
+    def create(self, worker: Any) -> None:
         self._running = ExitStack()
 
     def start(self, worker: Any) -> None:

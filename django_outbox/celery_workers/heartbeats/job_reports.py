@@ -18,6 +18,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import RELAY_READER, SENDER, Activity, ActivityReport
 from django_outbox.consumers.registry import all_consumers, with_reactions
 from django_outbox.databases.outboxes import OutboxTable
+from django_outbox.deliveries.dispatch import Claim
 from django_outbox.deliveries.runners import needed_runners
 from django_outbox.libraries.guards import needs, skip
 from django_outbox.libraries.names import WORKER_REPORTS
@@ -53,12 +54,11 @@ def report_running(call_id: str, consumer: str, seconds: float) -> None:
     report("running", {call_id: [consumer, time() - seconds]})
 
 
-def report_lease(
-    call_id: str, outbox: OutboxTable, consumer: str, token: str, ids: list[int]
-) -> None:
+def report_lease(call_id: str, outbox: OutboxTable, claim: Claim) -> None:
     """Ask the keeper to renew a lease. The handler's own process cannot while compiled code blocks it."""
-    if compat.is_pool_process() and len(ids) <= _MOST_IDS:
-        report("lease", call_id, outbox, consumer, token, ids)
+    if compat.is_pool_process() and len(claim.deliveries) <= _MOST_IDS:
+        ids = [each.id for each in claim.deliveries]
+        report("lease", call_id, outbox, claim.deliveries[0].token.hex, ids)
 
 
 def _jobs() -> Iterator[Job]:
@@ -89,7 +89,7 @@ class JobActivity(Activity):
     def reports(self) -> list[ActivityReport]:
         """Return a report for each consumer, one for the relay task, and one for webhooks."""
         now, served = monotonic(), self.served()
-        running, _ = compat.running_and_waiting()
+        running = compat.running()
         is_busy = len(running) >= (self._worker.pool.num_processes or 1)
         self._busy_from = (self._busy_from or now - 0.001) if is_busy else None
         busy_for = round(now - (self._busy_from or now), 3)
@@ -131,7 +131,7 @@ def _oldest_task(running: list[Any]) -> dict[str, float]:
 
 def note_running(reported: dict[str, tuple[str, float]]) -> None:
     """Receive what ``report_running()`` has sent, and forget the calls that have ended."""
-    running, _ = compat.running_and_waiting()
+    running = compat.running()
     for ended in _running.keys() - {each.id for each in running}:
         del _running[ended]
     _running.update(reported)

@@ -103,7 +103,7 @@ class TaskActivity(Activity):
         for name in consumed or ():  # An operator can add queues.
             self.queues.setdefault(name, name)
             self.subscribe(name, "")
-        running, waiting = compat.running_and_waiting()
+        running, waiting = compat.running(), compat.prefetched()
         if celery_app_path():
             running = [each for each in running if each.type not in (RELAY_TASK, WAKE_UP_TASK)]
         self._running_since = {each.id: self._running_since.get(each.id, now) for each in running}

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 from time import monotonic, sleep
 from typing import Final
 
 from django.db import Error as DatabaseError
-from django.db import connections
 
+from django_outbox.background.agenda import Lane as AgendaLane
+from django_outbox.background.agenda import agenda
 from django_outbox.brokers.celery.state import is_from_pool
 from django_outbox.brokers.celery.wakeups.jobs import LONG_SLICE, Job, WakeUp, has_rate_limit
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
@@ -24,13 +26,13 @@ from django_outbox.celery_workers.passes.finding import NamedLanes
 from django_outbox.celery_workers.passes.waking import Waker
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases.connection_cache import are_shared, borrowed_connection
-from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.dispatch import Claim, Claimer, ClaimObserver, lanes_served
+from django_outbox.deliveries.leases import querying
 from django_outbox.deliveries.limits import is_limited
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.store import Lane, LaneKey
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.runtime.threads import start_thread
+from django_outbox.runtime.ticker import call_logged
 from django_outbox.tenants import claiming
 from django_outbox.transports import Worker
 
@@ -178,19 +180,13 @@ class RouteWorker(ClaimObserver):
         after = self._worker.activity.reports_on(names)
         before = [self._reported[each.consumer] for each in after]
         self._reported |= {each.consumer: each for each in after}
-        report_attempts(OutboxTable(self._job.database, self._job.tenant), before, after)
+        report_attempts(self._job.outbox, before, after)
 
     def claimed(self, claim: Claim) -> None:
         """Wake another process if work is left that this one will not reach soon."""
         current, following = self._slice, self._claimer.next_lanes
         current.served[claim.lane.key] = claim.lane
-        outbox, ids = (
-            OutboxTable(self._job.database, self._job.tenant),
-            [it.id for it in claim.deliveries],
-        )
-        report_lease(
-            current.call_id, outbox, claim.consumer.name, claim.deliveries[0].token.hex, ids
-        )
+        report_lease(current.call_id, self._job.outbox, claim)
         if current.slow_claim:
             current.slow_claim = None
             report_running(current.call_id, "", 0.0)
@@ -229,23 +225,18 @@ class RouteWorker(ClaimObserver):
             self._slice.ending = error
 
     def _release_later(self) -> None:
-        """Give back the deliveries that an outage has left leased, in a thread, once the database answers.
+        """Give back the deliveries that an outage has left leased, once the database answers.
 
         Otherwise they would wait for the end of their lease, and count as interrupted by a crash.
         """
-        ends = monotonic() + _LONGEST_OUTAGE
+        gate, ends = self._claimer.gate, monotonic() + _LONGEST_OUTAGE
 
-        def wait(seconds: float) -> bool:
-            sleep(seconds)
-            return monotonic() > ends
+        def release() -> float | None:
+            # The tasks report the outage.
+            with suppress(DatabaseError), querying(self._job.outbox), claiming():
+                if gate.release():
+                    wake_in_background(self._job)
+            return _RELEASE_INTERVAL if gate.has_unreleased and monotonic() < ends else None
 
-        def release() -> None:
-            while self._claimer.gate.has_unreleased and not wait(_RELEASE_INTERVAL):
-                try:
-                    with claiming():
-                        if self._claimer.gate.release():
-                            wake_in_background(self._job)
-                except DatabaseError:  # The tasks report the outage.
-                    connections.close_all()
-
-        start_thread(release, "outbox release", wait)
+        job = partial(call_logged, "outbox release", release)
+        agenda.plan(job, _RELEASE_INTERVAL, self, AgendaLane("release", self._job.database))

@@ -7,6 +7,7 @@ from contextlib import closing, nullcontext
 from django.db import Error as DatabaseError
 from django.db import connections
 
+from django_outbox.brokers.celery.durable.envelopes import outbox_in
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work
 from django_outbox.celery_workers.passes.waking import Waker
@@ -18,9 +19,8 @@ from django_outbox.databases.features import uses_sql
 from django_outbox.deliveries.lanes import LATE_COMMIT, LaneFinder
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.models import OutboxMessage
 from django_outbox.runtime.stop import StopFlag
-from django_outbox.tenants import claiming, current_tenant, sharing_tenant
+from django_outbox.tenants import claiming
 
 
 class ConsumerWaker:
@@ -32,8 +32,7 @@ class ConsumerWaker:
     def __init__(self, alias: str) -> None:
         self._alias = alias
         with serving(alias):
-            owner = None if sharing_tenant(OutboxMessage) else current_tenant()
-        self._waker = Waker(Job(Work.RELAY, alias, owner))
+            self._waker = Waker(Job(Work.RELAY, *outbox_in(alias)))
 
     def run(self, stop: StopFlag) -> None:
         """Wake the workers whenever deliveries are due, until ``stop`` is set."""

@@ -8,6 +8,7 @@ from typing import Any
 
 from django.db import connections
 
+from django_outbox.brokers.celery.durable.envelopes import outbox_in
 from django_outbox.brokers.celery.durable.waking import wake_for_call
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import MOST_IDS, Hints, Job, Work
@@ -18,7 +19,6 @@ from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.orm.transactions import on_commit
-from django_outbox.tenants import current_tenant, sharing_tenant
 
 logger = get_logger("django_outbox.contrib.celery")
 
@@ -29,9 +29,8 @@ def wake_on_commit(messages: Sequence[OutboxMessage], **kwargs: Any) -> None:
     first = next((each for each in messages if each.status == Status.PENDING), None)
     if first is not None:
         alias = first._state.db or ""
-        owner = None if sharing_tenant(OutboxMessage) else current_tenant()
         work = Work.MAIL if first.kind == Kind.MAIL else Work.RELAY
-        job = Job(work, alias, owner)
+        job = Job(work, *outbox_in(alias))
         # A large batch is itself a backlog, so none of it goes first. MongoDB's ids are no numbers.
         goes_first = len(messages) <= MOST_IDS and isinstance(first.pk, int)
         ids = [each.pk for each in messages] if goes_first else []

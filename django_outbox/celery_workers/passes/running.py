@@ -170,9 +170,8 @@ def connection_to(alias: str, keep_for: float = 0.0) -> AbstractContextManager[N
     """Return the block in which a worker uses this database. Other processes are left as they are."""
     if not is_worker_or_beat() or alias not in connections:
         return nullcontext()
-    if (
-        outbox_settings().databases
-    ):  # A pool would wait long for one that is down, and delay the others.
+    # A pool would wait long for one that is down, and delay the others.
+    if outbox_settings().databases:
         database_for(alias).notice_lost_server()
     return borrowed_connection(alias, keep_for)
 
@@ -189,10 +188,7 @@ def _serving(job: Job, *, is_probe: bool = False, keep_for: float = 0.0) -> Iter
     try:
         is_down = not is_probe and monotonic() < _down_until.get(job.database, -inf)
         if job.database in connections and not is_down:
-            with (
-                connection_to(job.database, keep_for),
-                OutboxTable(job.database, job.tenant).served(),
-            ):
+            with connection_to(job.database, keep_for), job.outbox.served():
                 outbox = _outbox_of(job)
                 outbox.waker.store_consumers()
                 is_entered = True

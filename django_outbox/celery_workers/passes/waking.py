@@ -19,7 +19,6 @@ from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, with_reactions
 from django_outbox.databases.features import uses_sql
-from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lanes import full_survey
@@ -132,7 +131,7 @@ class Waker:
 
     def _offer_due(self, lanes: Sequence[Lane]) -> None:
         """Send the envelopes that are due now. A keeper sends the rest."""
-        offering = Offering(OutboxTable(self._relay.database, self._relay.tenant), self.pauses)
+        offering = Offering(self._relay.outbox, self.pauses)
         for lane in lanes:
             again: Lane | None = lane
             while again and again.due_in <= 0:

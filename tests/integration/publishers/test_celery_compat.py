@@ -20,7 +20,9 @@ def test_the_keys_of_a_redis_broker_are_found(redis_server):
             redis_server.client.flushdb()
             compat.forget_declarations(connection)
             connection.Producer().publish("", "q", exchange="q", declare=[queue], priority=5)
-            assert compat.redis_queue_length(channel, "q") == 1, changed("bindings or _size()")
+            assert compat.queue_length(channel.connection.client, "q") == 1, changed(
+                "bindings or _size()"
+            )
         assert compat.sentinel_master(connection) == ""
         reader = SimpleNamespace(task_consumer=kombu.Consumer(channel, [queue]))
         message = queue(channel).get()

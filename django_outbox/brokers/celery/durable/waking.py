@@ -20,7 +20,6 @@ from django_outbox.brokers.celery.durable.rows import RETRIED_AT
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Hints, Job
 from django_outbox.brokers.celery.wakeups.sender import wake_for_commit, wake_in_background
-from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.fan_out import OFFERED
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.messages.routing import DURABLE_CONSUMER, niceness_of
@@ -52,7 +51,7 @@ def wake_for_call(job: Job, row: OutboxMessage, hints: Hints, due_at: datetime |
     payload = row.payload
     if payload.get(OFFERED):
         envelope = _envelope(row.message_id.hex, row, payload, due_at)
-        send_envelope(OutboxTable(job.database, job.tenant), envelope, row.size, hints.since)
+        send_envelope(job.outbox, envelope, row.size, hints.since)
         return
     priority = abs(payload["priority"])
     job = replace(job, name=DURABLE_CONSUMER, queue=payload["queue_name"], priority=priority)

@@ -19,6 +19,7 @@ from django.conf import settings
 from django_outbox.brokers.celery.names import RELAY_TASK
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.conf import task_backends
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER
 
 #: The longest slice, in seconds. It applies to a wake-up that has long waited in its queue, and to
@@ -68,6 +69,11 @@ class Job:
     def on_same_outbox(self, work: Work, name: str = "", queue: str = "") -> Job:
         """Return another job on this job's outbox."""
         return replace(self, work=work, name=name, queue=queue)
+
+    @property
+    def outbox(self) -> OutboxTable:
+        """The outbox that has the work."""
+        return OutboxTable(self.database, self.tenant)
 
     @property
     def is_durable(self) -> bool:
