@@ -30,6 +30,7 @@ from django_outbox.libraries.missing import log_features, require
 from django_outbox.libraries.names import CELERY, DJANGO, DURABLE_CALLS
 from django_outbox.logs.safety import get_logger
 from django_outbox.startup.lazy import on_use
+from django_outbox.startup.parts import has_celery_publisher
 
 logger = get_logger("django_outbox.contrib.celery")
 
@@ -110,7 +111,7 @@ def has_messages_in_broker(app: Any) -> bool:
         not celery_app_path()
         or uses_outbox(app)
         or outbox_settings().consumers.dead_letters_in == "table"
-        or any("TASKS" in each.options for each in outbox_settings().publishers.values())
+        or has_celery_publisher()
     )
 
 

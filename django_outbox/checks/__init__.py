@@ -47,7 +47,6 @@ _WITH_VALID_SETTINGS: Final = (
     "brokers.celery.wakeups.checks.check_set_up",
     "brokers.celery.durable.checks.check_tasks",
     "brokers.celery.checks.check_queues",
-    "brokers.celery.checks.check_published_queues",
     "brokers.celery.events.checks.check_publishers",
     "brokers.celery.events.checks.check_consumers",
     "checks.django_tasks.check_task_routes",

@@ -57,10 +57,15 @@ def outbox_mailers() -> list[str]:
     return aliases or ([DEFAULT_MAILER] if is_wanted else [])
 
 
+def has_celery_publisher() -> bool:
+    """Return whether a publisher sends events to Celery tasks. This does not import Celery."""
+    return any("TASKS" in each.options for each in outbox_settings().publishers.values())
+
+
 def uses_celery() -> bool:
     """Return whether the project has loaded Celery, or means to send events or calls to it."""
     is_configured = bool(getattr(settings, "OUTBOX", {}).get("CELERY"))
-    is_configured |= any("TASKS" in each.options for each in outbox_settings().publishers.values())
+    is_configured |= has_celery_publisher()
     return "celery" in sys.modules or is_configured or any(unloaded_celery_apps())
 
 

@@ -22,6 +22,7 @@ from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, Work
 from django.db import connections
 
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.events.republishing import reason_of
 from django_outbox.brokers.celery.hooks import ROLLED_BACK, call_hook, exception_info, log_error
 from django_outbox.consumers.attempt import Attempt, report_failure
 from django_outbox.consumers.inbox import failure_of, inbox_alias, inbox_for, inbox_name
@@ -38,7 +39,7 @@ from django_outbox.consumers.policy import (
 )
 from django_outbox.databases.features import uses_sql
 from django_outbox.exceptions import PostponeMessage, RejectMessage, RetryMessage, TimeLimitExceeded
-from django_outbox.logs import class_name, forget_frames
+from django_outbox.logs import forget_frames
 from django_outbox.messages import Message
 from django_outbox.orm.transactions import is_managed_by_hand
 from django_outbox.tenants import UnknownTenant, in_tenant_of, unscoped
@@ -178,6 +179,11 @@ class CeleryAttempt(Attempt):
                 task.pop_request()
 
 
+def as_own_error(reject: Reject, reason: str) -> Exception:
+    """Return the exception that does to a delivery what Celery's ``Reject`` does to a message."""
+    return PostponeMessage(_REQUEUE_DELAY, reason) if reject.args[1] else RejectMessage(reason)
+
+
 def open_transactions() -> int:
     """Return the number of atomic blocks and manual transactions of this thread, on all databases."""
     return sum(
@@ -239,9 +245,7 @@ class EventAttempt(CeleryAttempt):
         """Classify and report the exception, including Celery's ``Retry`` and ``Reject``."""
         self._error = error
         if isinstance(error, Reject):
-            reason, requeue = error.args
-            text = class_name(reason) if isinstance(reason, BaseException) else str(reason)
-            error = PostponeMessage(_REQUEUE_DELAY, text) if requeue else RejectMessage(text)
+            error = as_own_error(error, reason_of(error))
         if not isinstance(error, Retry):
             return super().fail(error)
         retry: Any = error

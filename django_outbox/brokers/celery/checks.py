@@ -235,21 +235,6 @@ def check_queues(**kwargs: Any) -> Iterator[CheckMessage]:
             yield default_queue_replaced(changes.former_default, default)
 
 
-def check_published_queues(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn if the workers of a publisher's ``APP`` would refuse its events."""
-    for alias, config in outbox_settings().publishers.items():
-        path = config.options.get("APP")
-        if not (path and isinstance(path, str) and "TASKS" in config.options):
-            continue
-        from celery.app.utils import find_app
-
-        with suppress(Exception):  # The check of the publishers reports a wrong option.
-            app = find_app(path)
-            accepted = app.conf.accept_content
-            if accepted is not None and not {"json", "application/json"} & set(accepted):
-                yield json_refused(alias)
-
-
 _MOVE: Final = (
     "Replace use_topology_queues() with add_consumer_queue(). Follow the steps in"
     " docs/howto/celery-publisher.md, under 'Move from use_topology_queues', so that no task is left behind."
@@ -289,25 +274,6 @@ def default_queue_replaced(former: str, name: str) -> checks.Warning:
         f" Those that expire become dead letters, and those that wait in {former!r} may never run.",
         hint=_MOVE,
         id="django_outbox.W182",
-    )
-
-
-def events_unread(alias: str, queue: str) -> checks.Warning:
-    return checks.Warning(
-        f"The publisher {alias!r} sends events to the queue {queue!r}, which Celery workers that are"
-        " started without -Q do not read.",
-        hint=f"Call add_consumer_queue(app, {queue!r}) at the end of celery.py. If another project's"
-        " workers read the queue, silence this warning.",
-        id="django_outbox.W183",
-    )
-
-
-def json_refused(alias: str) -> checks.Warning:
-    return checks.Warning(
-        f"The publisher {alias!r} sends events as JSON, but the setting accept_content of its Celery"
-        " app does not allow JSON, so the workers reject every event.",
-        hint='Add "json" to accept_content, and requeue any dead letters.',
-        id="django_outbox.W185",
     )
 
 

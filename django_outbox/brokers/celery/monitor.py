@@ -13,6 +13,7 @@ from celery.app.utils import find_app
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.connecting import connect
+from django_outbox.brokers.celery.events.publisher import configured_publishers
 from django_outbox.brokers.celery.events.queues import added
 from django_outbox.brokers.celery.events.redis_dead_letters import (
     dead_letter_queue_of,
@@ -66,19 +67,16 @@ def celery_monitor(of_workers: Collection[str], known: Collection[str]) -> Celer
 
 def _queues_of_own_tasks(app: Any) -> Iterator[str]:
     """Yield the queues to which publishers send events for the app's own consumer tasks."""
-    for config in outbox_settings().publishers.values():
-        options = config.options
-        if not (options.get("TASKS") and options.get("APP")) or options.get("EXCHANGE"):
+    for _, options, its_app in configured_publishers():
+        if its_app != app or options.exchange:
             continue
         with suppress(Exception):  # The relay and the workers report a broken router or module.
-            if find_app(options["APP"]) != app:
-                continue
             compat.import_task_modules(app)
             # The app's own router would add a missing queue to those that its worker reads.
             router = app.amqp.Router(app.amqp.Queues(app.conf.task_queues))
-            for name in options["TASKS"].values():
+            for name in options.tasks.values():
                 if isinstance(app.tasks.get(name), ConsumerMixin):
-                    given = {"queue": options["QUEUE"]} if options.get("QUEUE") else {}
+                    given = {"queue": options.queue} if options.queue else {}
                     if queue := router.route(given, name).get("queue"):
                         yield queue.name
 

@@ -1,13 +1,21 @@
-"""A task message that is ready to be sent, and its address."""
+"""A task message that is ready to be sent, its address, and the queues to declare for it."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final, TypeAlias
 
-from django_outbox.brokers.celery.declarations import Entity
+from kombu import Exchange, Queue, binding
+from kombu.utils import json
+
 from django_outbox.messages import Message
+
+Entity: TypeAlias = Queue | Exchange
+
+#: What Celery adds to a routing key to make RabbitMQ delay the message: a bit for each delay queue.
+DELAY_PREFIX: Final = re.compile(r"^(?:[01]\.){28}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,3 +42,31 @@ class TaskCall:
     body: bytes = field(repr=False)
     is_mandatory: bool = True
     """Whether publishing fails if no queue receives the message."""
+
+
+def entities_to_text(entities: Iterable[Any]) -> str:
+    """Return the queues and exchanges as JSON."""
+    return json.dumps(
+        [
+            {"queue" if isinstance(each, Queue) else "exchange": each.as_dict(recurse=True)}
+            for each in entities
+        ]
+    )
+
+
+def entities_from_text(text: str) -> tuple[Entity, ...]:
+    """Rebuild kombu queues and exchanges from the JSON that ``entities_to_text`` returned."""
+    return tuple(
+        _queue(each["queue"]) if "queue" in each else Exchange(**each["exchange"])
+        for each in json.loads(text)
+    )
+
+
+def _queue(fields: dict[str, Any]) -> Queue:
+    bindings = [binding(**_with_exchange(each)) for each in fields["bindings"] or ()]
+    return Queue(**{**_with_exchange(fields), "bindings": bindings})
+
+
+def _with_exchange(fields: dict[str, Any]) -> dict[str, Any]:
+    exchange = fields["exchange"]
+    return {**fields, "exchange": exchange and Exchange(**exchange)}

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, ClassVar, cast, get_args, get_type_hints
+from typing import TYPE_CHECKING, Any, ClassVar, Final, cast, get_args, get_type_hints
 
 from celery import Celery, Task, current_app
 from celery.app.task import Context
@@ -28,13 +28,6 @@ from celery.utils.time import maybe_make_aware
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.early_calls import watch_calls
-from django_outbox.brokers.celery.events.republishing import (
-    copied_headers,
-    reason_of,
-    requeuing,
-    sending,
-)
-from django_outbox.brokers.celery.events.task_message import NO_ARGUMENT, TaskMessage
 from django_outbox.brokers.celery.hooks import ending_of, guard_hooks, in_context_of
 from django_outbox.brokers.celery.state import attempt_number
 from django_outbox.causes import Cause
@@ -56,6 +49,9 @@ from django_outbox.messages.policies import RetryPolicy, retry_delay
 
 if TYPE_CHECKING:
     from django_outbox.brokers.celery.attempt import CeleryAttempt
+
+#: Stands for the event if the task was called without a positional argument.
+NO_ARGUMENT: Final = object()
 
 #: The task options that must not be changed, each with its required value and the risk of changing
 #: it.
@@ -163,8 +159,11 @@ class ConsumerMixin:
                 return self._new_attempt(argument).process_directly().name.lower()
             parent: Any = super()  # An EventAttempt has called the task, so go on to run().
             return cast("str", parent.__call__(argument, *args, **kwargs))
+        from django_outbox.brokers.celery.events.task_message import TaskMessage
+
+        args = args if argument is NO_ARGUMENT else (argument, *args)
         message = TaskMessage(self, self._new_attempt)
-        return in_context_of(self.request, partial(message.process, argument, args, kwargs))
+        return in_context_of(self.request, partial(message.process, args, kwargs))
 
     def _new_attempt(self, message: Message) -> CeleryAttempt:
         from django_outbox.brokers.celery.attempt import CeleryAttempt
@@ -307,6 +306,8 @@ class ConsumerMixin:
         such as ``RejectMessage`` or a lost database connection, that error is raised instead of
         ``Retry``. Nothing is sent if the message is already handled, retried or dead-lettered.
         """
+        from django_outbox.brokers.celery.events import republishing
+
         attempt = getattr(self.request, "outbox_attempt", None)
         ending = ending_of(self.request) if attempt is None else attempt.ending
         if isinstance(ending, Exception):
@@ -323,15 +324,15 @@ class ConsumerMixin:
             wait = retry_delay(attempt_number(self.request), self.retry_policy).total_seconds()
         elif wait is None:
             wait = self.default_retry_delay if eta is None else _seconds_until(eta)
-        given = {"headers": copied_headers(self.request), **kwargs, "countdown": wait}
+        given = {"headers": republishing.copied_headers(self.request), **kwargs, "countdown": wait}
         try:
             with (
                 self._eager_unless(attempt is None or attempt.sends_retries),
-                sending(self, given) as options,
+                republishing.sending(self, given) as options,
             ):
                 return parent.retry(*args, **{**options, "throw": True})
         except Reject as error:
-            raise requeuing(reason_of(error)) from None
+            raise republishing.requeuing(republishing.reason_of(error)) from None
         except Retry as error:
             error.when = wait  # For the log. The real countdown is 0 if a wait queue is used.
             raise

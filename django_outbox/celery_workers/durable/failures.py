@@ -3,24 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from datetime import timedelta
 from typing import Any, Final
 
 from celery.exceptions import InvalidTaskError, Reject, Retry
 from kombu.exceptions import EncodeError, SerializationError, SerializerNotInstalled
 
+from django_outbox.brokers.celery.attempt import as_own_error
 from django_outbox.causes import Cause
 from django_outbox.celery_workers.durable.outcomes import Fault
 from django_outbox.consumers.failures import report_of
 from django_outbox.consumers.inbox import failure_of
 from django_outbox.consumers.policy import Failed, Failure
 from django_outbox.databases.errors import lost_connection
-from django_outbox.exceptions import (
-    HandlerStopped,
-    MalformedMessage,
-    PostponeMessage,
-    RejectMessage,
-)
+from django_outbox.exceptions import HandlerStopped, MalformedMessage, PostponeMessage
 from django_outbox.logs import class_name
 from django_outbox.logs.error_details import error_message
 
@@ -38,8 +33,6 @@ EXPIRED: Final = Failed(Failure.REJECTED, "the call had expired", specific_cause
 POLLS: Final = Failed(
     Failure.RAISED, "the task asked for a retry", specific_cause=Cause.HANDLER_POSTPONED
 )
-#: How long a call waits after ``Reject(requeue=True)``.
-_REQUEUE_DELAY: Final = timedelta(seconds=1)
 _UNDECODABLE: Final = (SerializationError, SerializerNotInstalled, InvalidTaskError)
 #: Each broker and result backend has its own errors for an outage, so the others are listed instead.
 _LASTING: Final = (
@@ -74,9 +67,9 @@ def failure_in_task(error: BaseException, alias: str) -> Failed:
     Unlike for a consumer, a lost connection is the task's own failure, which repeats nothing.
     """
     if isinstance(error, Reject):
-        reason, requeue = error.args
+        reason = error.args[0]
         text = class_name(reason) if isinstance(reason, BaseException) else "the task rejected it"
-        error = PostponeMessage(_REQUEUE_DELAY, text) if requeue else RejectMessage(text)
+        error = as_own_error(error, text)
     failed = failure_of(error, alias)
     is_waiting = failed.failure in (Failure.POSTPONED, Failure.UNAVAILABLE)
     if isinstance(error, PostponeMessage) or not is_waiting:

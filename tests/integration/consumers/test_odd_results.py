@@ -204,7 +204,7 @@ def test_a_celery_task_has_a_storable_result_whatever_its_handler_raises_or_retu
         plan(*pairs)
         for number, (kind, _) in enumerate(pairs):
             odd.push_request(id=str(uuid4()))
-            result, *_ = TaskMessage(odd, odd._new_attempt)._attempt({"n": number}, (), {})
+            result, *_ = TaskMessage(odd, odd._new_attempt)._attempt(({"n": number},), {})
             odd.pop_request()
             assert kind is None or b"\0" not in result.reason.encode()
         assert calls == list(range(len(pairs)))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -18,12 +17,16 @@ from kombu.transport.native_delayed_delivery import (
     level_name,
 )
 
-from django_outbox.brokers.celery import declarations
 from django_outbox.brokers.celery.calls.storing import StoredCall, stored_call
 from django_outbox.brokers.celery.connecting import connected
-from django_outbox.brokers.celery.declarations import Entity
 from django_outbox.brokers.celery.events.publisher import CeleryOptions, TaskPublisher
-from django_outbox.brokers.celery.outgoing import TaskCall, TaskRoute
+from django_outbox.brokers.celery.outgoing import (
+    DELAY_PREFIX,
+    Entity,
+    TaskCall,
+    TaskRoute,
+    entities_from_text,
+)
 from django_outbox.brokers.rabbitmq.publisher import DEFAULT_CONFIRM_TIMEOUT
 from django_outbox.causes import Cause
 from django_outbox.conf import Problem, seconds
@@ -41,9 +44,6 @@ from django_outbox.publishers.base import Outcome, Receipt
 
 logger = get_logger("django_outbox.contrib.celery")
 
-#: The prefix that Celery adds to a routing key to make RabbitMQ delay the message. It has one bit
-#: for each of 28 delay queues.
-_DELAY: Final = re.compile(rf"^(?:[01]\.){{{MAX_LEVEL + 1}}}")
 _DELAYED_EXCHANGE: Final = level_name(MAX_LEVEL)
 #: The ``Receipt.cause`` of a task message that was not sent because its queue has to be declared
 #: first.
@@ -148,7 +148,7 @@ class CallPublisher(TaskPublisher):
     def _entities(self, call: StoredCall) -> tuple[Entity, ...]:
         """Return the queues and exchanges that Celery would have declared for the call."""
         if call.declare:
-            return declarations.from_text(call.declare)
+            return entities_from_text(call.declare)
         if call.queue is not None and self._app is not None:
             with suppress(KeyError):  # task_create_missing_queues is off
                 return (self._app.amqp.queues[call.queue],)
@@ -234,6 +234,6 @@ def _address(call: StoredCall, declare: tuple[Entity, ...]) -> TaskRoute:
     """
     if call.exchange == _DELAYED_EXCHANGE:
         return TaskRoute(
-            CELERY_DELAYED_DELIVERY_EXCHANGE, _DELAY.sub("", call.routing_key), declare
+            CELERY_DELAYED_DELIVERY_EXCHANGE, DELAY_PREFIX.sub("", call.routing_key), declare
         )
     return TaskRoute(call.exchange, call.routing_key, declare)

@@ -25,12 +25,13 @@ from kombu.common import Broadcast
 from kombu.compression import decompress
 from kombu.utils import json
 
-from django_outbox.brokers.celery import compat, declarations
+from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.calls.bypass import reason_to_bypass, report_bypass
 from django_outbox.brokers.celery.calls.keys import KEY_OPTION, KeyedCall
 from django_outbox.brokers.celery.calls.origin import note_origin
 from django_outbox.brokers.celery.calls.side_connection import is_async
 from django_outbox.brokers.celery.calls.writing import write_call
+from django_outbox.brokers.celery.outgoing import Entity, entities_to_text
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context, uncommitted_consumer
 from django_outbox.databases import Database, database_for, outbox_alias, set_to
@@ -100,7 +101,7 @@ class Captured:
     """The task's metadata. Celery's protocol 1 has it in the body, and protocol 2 in the headers."""
     message: dict[str, Any] = field(repr=False)
     """The fields of a ``StoredCall``, with the body in base64."""
-    declared: list[declarations.Entity]
+    declared: list[Entity]
 
     @property
     def due_at(self) -> datetime | None:
@@ -135,7 +136,7 @@ def capture(
     return Captured(name, details, kept.message, kept.declared)
 
 
-def _destination(app: Any, declared: Sequence[declarations.Entity]) -> dict[str, str | None]:
+def _destination(app: Any, declared: Sequence[Entity]) -> dict[str, str | None]:
     """Return the fields of the outbox row's payload that say which queue the relay must declare.
 
     A queue from the app's settings is stored by name. Any other queue or exchange is stored with
@@ -146,7 +147,7 @@ def _destination(app: Any, declared: Sequence[declarations.Entity]) -> dict[str,
             return {"queue": None}
         case [Queue() as queue] if app.amqp.queues.get(queue.name) is queue:
             return {"queue": queue.name}
-    return {"queue": None, "declare": declarations.to_text(declared)}
+    return {"queue": None, "declare": entities_to_text(declared)}
 
 
 def encoded(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bytes:
@@ -181,7 +182,7 @@ class _CapturingProducer(Producer):
         # broker.
         compat.attach_connection(self, connection)
         self.channel = itself
-        self.declared: list[declarations.Entity] = []
+        self.declared: list[Entity] = []
         self.message: dict[str, Any] = {"is_mandatory": is_mandatory}
 
     def maybe_declare(self, entity: Any, retry: bool = False, **policy: Any) -> bool:

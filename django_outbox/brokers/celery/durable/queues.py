@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
@@ -10,12 +9,12 @@ from typing import Any, Final
 from kombu import Queue
 
 from django_outbox.brokers.celery.calls.storing import Captured
+from django_outbox.brokers.celery.outgoing import DELAY_PREFIX
 from django_outbox.deliveries.fan_out import QUEUE_LENGTH
 from django_outbox.messages.routing import matches
 
-#: With quorum queues, Celery sends a countdown to such an exchange, and adds 28 bits to the routing key.
+#: With quorum queues, Celery sends a countdown to such an exchange.
 _DELAYING: Final = "celery_delayed_"
-_DELAY: Final = re.compile(r"^(?:[01]\.){28}")
 
 
 def queue_of_call(app: Any, call: Captured) -> str | None:
@@ -39,7 +38,7 @@ def urgency_of(call: Captured, connection: Any) -> int:
 
 def _is_bound(queue: Any, exchange: str, key: str) -> bool:
     if is_delayed := exchange.startswith(_DELAYING):
-        key = _DELAY.sub("", key)
+        key = DELAY_PREFIX.sub("", key)
     for bound, pattern in _bindings(queue):
         if bound.type == "topic" and (is_delayed or bound.name == exchange):
             with suppress(ValueError):  # It is a key with a wildcard inside a word.

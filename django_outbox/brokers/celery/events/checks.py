@@ -16,13 +16,14 @@ from django.apps import apps
 from django.core import checks
 from django.core.checks import CheckMessage
 
-from django_outbox.brokers.celery.checks import events_unread, outbox_app
+from django_outbox.brokers.celery.checks import outbox_app
 from django_outbox.brokers.celery.ignored_options import check_task
 from django_outbox.conf import DATABASE_PUBLISHER, celery_app_path, outbox_settings
 from django_outbox.consumers.registry import InvalidConsumer, all_consumers, registry_problems
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import EVENT_KINDS, covers, overlap
-from django_outbox.publishers.registry import all_brokers, is_own_transport, publisher_class
+from django_outbox.publishers.registry import all_brokers, is_own_transport
+from django_outbox.startup.parts import has_celery_publisher
 
 _CURE: Final = (
     "set OUTBOX['CELERY']['APP'], call add_periodic_tasks(app), give each consumer task its topics,"
@@ -59,6 +60,12 @@ class _Publisher:
         return False
 
     @property
+    def refuses_json(self) -> bool:
+        """Return whether the workers of the publisher's ``APP`` would refuse its events."""
+        accepted = self.app.conf.accept_content if self.app else None
+        return accepted is not None and not {"json", "application/json"} & set(accepted)
+
+    @property
     def seems_local(self) -> bool:
         """Return whether the tasks seem to be this project's, without loading them."""
         packages = {name for each in apps.get_app_configs() for name in (each.label, each.name)}
@@ -67,17 +74,11 @@ class _Publisher:
 
 
 def _publishers() -> Iterator[_Publisher]:
-    for alias, config in outbox_settings().publishers.items():
-        if "TASKS" not in config.options:
-            continue
-        with suppress(Exception):  # The check of the publishers reports a wrong option.
-            from celery.app.utils import find_app
+    if has_celery_publisher():
+        with suppress(ImportError):  # The check of the publishers reports that Celery is missing.
+            from django_outbox.brokers.celery.events.publisher import configured_publishers
 
-            from django_outbox.brokers.celery.events.publisher import CeleryPublisher, read_options
-
-            options, problems = read_options(alias, config.options)
-            if issubclass(publisher_class(config.backend), CeleryPublisher) and not problems:
-                app = find_app(config.options["APP"]) if options.app else None
+            for alias, options, app in configured_publishers():
                 yield _Publisher(alias, options.tasks, options.queue, app)
 
 
@@ -118,10 +119,12 @@ def _driver_of(app: Any) -> str:
 
 
 def check_publishers(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn about patterns in ``TASKS`` that are never used, unread queues and eager mode."""
+    """Warn about patterns in ``TASKS`` that are never used, unread queues, refused JSON and eager mode."""
     for publisher in _publishers():
         if not celery_app_path():  # Otherwise, this depends on the tasks. See check_tasks().
             yield from _hidden_patterns(publisher, {})
+        if publisher.refuses_json:
+            yield json_refused(publisher.alias)
         if publisher.app is not None and publisher.seems_local:
             if publisher.has_unknown_queue:
                 yield events_unread(publisher.alias, publisher.queue)
@@ -403,4 +406,23 @@ def limit_ignored(task: str) -> checks.Warning:
         " Celery's messages carry.",
         hint=f"Remove the limit, or {_CURE}",
         id="django_outbox.W231",
+    )
+
+
+def json_refused(alias: str) -> checks.Warning:
+    return checks.Warning(
+        f"The publisher {alias!r} sends events as JSON, but the setting accept_content of its Celery"
+        " app does not allow JSON, so the workers reject every event.",
+        hint='Add "json" to accept_content, and requeue any dead letters.',
+        id="django_outbox.W185",
+    )
+
+
+def events_unread(alias: str, queue: str) -> checks.Warning:
+    return checks.Warning(
+        f"The publisher {alias!r} sends events to the queue {queue!r}, which Celery workers that are"
+        " started without -Q do not read.",
+        hint=f"Call add_consumer_queue(app, {queue!r}) at the end of celery.py. If another project's"
+        " workers read the queue, silence this warning.",
+        id="django_outbox.W183",
     )

@@ -11,8 +11,9 @@ import ssl
 import threading
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import cached_property
@@ -45,6 +46,7 @@ from django_outbox.conf import (
     SettingsReader,
     WrongValue,
     flag,
+    outbox_settings,
     seconds,
     text,
     topic_pattern,
@@ -54,6 +56,7 @@ from django_outbox.exceptions import UnsendableMessage
 from django_outbox.messages import Message
 from django_outbox.messages.amqp import PERSISTENT
 from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
+from django_outbox.publishers.registry import publisher_class
 
 # Parsing and validating the options of the Celery publisher.
 
@@ -130,11 +133,6 @@ def _tasks(value: Any) -> Mapping[str, str]:
 
 
 # Routing task messages, by the publisher's options or else by the Celery app's routes.
-
-
-def speaks_amqp(app: Celery) -> bool:
-    """Return whether the app's broker is RabbitMQ."""
-    return bool(app.connection_for_write().transport.driver_type == "amqp")
 
 
 def address_of(options: CeleryOptions, app: Celery | None, task: str, topic: str) -> TaskRoute:
@@ -299,7 +297,7 @@ class TaskPublisher(ABC):
 
     @cached_property
     def _kombu(self) -> KombuTaskSender | None:
-        if self._app is None or speaks_amqp(self._app):
+        if self._app is None or self._app.connection_for_write().transport.driver_type == "amqp":
             return None
         return KombuTaskSender(self._app, self._options.confirm_timeout)
 
@@ -358,3 +356,12 @@ class CeleryPublisher(TaskPublisher):
         }
         body = utf8(call.body, "its body")
         return TaskCall(message, address, call.headers, properties, body, self._options.mandatory)
+
+
+def configured_publishers() -> Iterator[tuple[str, CeleryOptions, Any]]:
+    """Yield the alias, the options and the app or None of each valid ``CeleryPublisher``."""
+    for alias, config in outbox_settings().publishers.items():
+        with suppress(Exception):  # The check of the publishers reports a wrong option.
+            options, problems = read_options(alias, config.options)
+            if not problems and issubclass(publisher_class(config.backend), CeleryPublisher):
+                yield alias, options, find_app(config.options["APP"]) if options.app else None

@@ -12,25 +12,23 @@ from __future__ import annotations
 
 import json
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 from uuid import uuid4
 
 from celery import current_app
-from celery.app.utils import find_app
 from kombu.utils import json as kombu_json
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.connecting import connection_with_timeout
 from django_outbox.brokers.celery.events.format import from_task_message
-from django_outbox.brokers.celery.events.publisher import CeleryPublisher, address_of, read_options
+from django_outbox.brokers.celery.events.publisher import address_of, configured_publishers
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
-from django_outbox.publishers.registry import publisher_class
 from django_outbox.transports.dead_letters import (
     DeadLetter,
     Decision,
@@ -277,29 +275,14 @@ def configured_store(*, needs_queue: bool) -> tuple[RedisDeadLetters, list[str]]
     ``needs_queue`` is true, the default queue is used.
     """
     apps, queues = [], set()
-    for app, names in _publishing_apps():
-        if is_on_redis(app):
-            apps.append(app)
-            queues.update(names)
+    for _, options, app in configured_publishers():
+        with suppress(Exception):  # The project's routers can raise anything.
+            if app and is_on_redis(app):
+                routes = [address_of(options, app, task, "") for task in options.tasks.values()]
+                apps.append(app)
+                queues.update(each.name for route in routes for each in route.declare)
     if current_app.conf.broker_read_url and is_on_redis(current_app):
         apps.insert(0, current_app)
     if apps and needs_queue and not queues:
         queues.add(apps[0].conf.task_default_queue)
     return RedisDeadLetters(apps), sorted(map(dead_letter_queue_of, queues))
-
-
-def _publishing_apps() -> Iterable[tuple[Any, list[str]]]:
-    """Return the app of each ``CeleryPublisher`` that has one, with the queues of its tasks."""
-    found = []
-    for alias, config in outbox_settings().publishers.items():
-        with suppress(Exception):  # The project's code can raise anything. A check reports it.
-            if "APP" in config.options and issubclass(
-                publisher_class(config.backend), CeleryPublisher
-            ):
-                options, app = (
-                    read_options(alias, config.options)[0],
-                    find_app(config.options["APP"]),
-                )
-                routes = [address_of(options, app, task, "") for task in options.tasks.values()]
-                found.append((app, [each.name for route in routes for each in route.declare]))
-    return found

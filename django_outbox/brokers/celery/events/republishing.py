@@ -4,8 +4,6 @@ This applies only to an event that a Celery message carries. See task_message.py
 
 On RabbitMQ, the original is acknowledged only after the broker has confirmed that a queue received
 the copy. The message can briefly exist twice, but it is never lost.
-
-This module can be imported before Django is set up.
 """
 
 from __future__ import annotations

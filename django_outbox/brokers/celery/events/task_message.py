@@ -3,9 +3,6 @@
 Such a message comes from ``CeleryPublisher``, or from a call such as ``task.delay(payload)``. The
 broker holds the event, so a retry or a dead letter is a new message (see republishing.py). A task
 that gets deliveries through ``OUTBOX["CELERY"]["APP"]`` does not use this module for them.
-
-This module can be imported before Django is set up, so code that needs models is imported where it is
-used.
 """
 
 from __future__ import annotations
@@ -14,11 +11,12 @@ import time
 from collections.abc import Callable
 from datetime import timedelta
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded
 
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.attempt import CeleryAttempt, open_transactions
 from django_outbox.brokers.celery.events.format import from_celery
 from django_outbox.brokers.celery.events.queues import is_on_rabbitmq
 from django_outbox.brokers.celery.events.republishing import (
@@ -39,6 +37,9 @@ from django_outbox.brokers.celery.state import (
     is_from_pool,
 )
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.crashes import AttemptRecord
+from django_outbox.consumers.failures import report_of, store_failure
+from django_outbox.consumers.inbox import failure_of, inbox_alias
 from django_outbox.consumers.policy import (
     Ack,
     Failed,
@@ -58,16 +59,12 @@ from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable
 from django_outbox.messages import Message
 from django_outbox.transports.headers import still_to_wait
-
-if TYPE_CHECKING:
-    from django_outbox.brokers.celery.attempt import CeleryAttempt
+from django_outbox.transports.wire import refuse_too_large
 
 logger = get_logger("django_outbox.consumers.celery")
 
 #: How many seconds a task waits for its database before it postpones the message.
 _OUTAGE_TIMEOUT: Final = 60.0
-#: Stands for the event if the task was called without a positional argument.
-NO_ARGUMENT: Final = object()
 _NEEDS_MESSAGE: Final = (
     "To call a consumer task directly, pass a Message as its only positional argument:"
     " task(django_outbox.testing.make_message(topic, payload))."
@@ -88,21 +85,19 @@ class TaskMessage:
         consumer: Consumer = self._task.outbox_consumer
         return consumer
 
-    def process(self, argument: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+    def process(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         """Process the task's arguments as ``ConsumerMixin.__call__()`` describes."""
         request = self._task.request
         if not is_from_broker(request):
-            return self._decide(argument, args, kwargs)
+            return self._decide(args, kwargs)
         # Remember the ending, because a __call__ that surrounds this one must not change it.
         if isinstance(ending := ending_of(request), Exception):
             raise ending from None
         try:
-            result = self._decide(argument, args, kwargs)
+            result = self._decide(args, kwargs)
         except Exception as error:
             request.outbox_ending = error
             raise
-        from django_outbox.brokers.celery.attempt import open_transactions
-
         # In a transaction of a surrounding __call__, the result is final only if that commits.
         if open_transactions() and result != "duplicate":
             request.outbox_uncommitted = result
@@ -110,17 +105,15 @@ class TaskMessage:
             request.outbox_ending = result
         return result
 
-    def _decide(self, argument: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+    def _decide(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         """Process the event of a task message, and retry or dead-letter it if that fails."""
-        from django_outbox.consumers.failures import store_failure
-
         if is_from_broker(self._task.request):
             count_repeats()
             if rest_of_delay := still_to_wait(self._task.request.headers or {}):
                 self._send_again(rest_of_delay, is_counted=False)
         deadline = time.monotonic() + self._outage_timeout
         while True:
-            result, error, message = self._attempt(argument, args, kwargs)
+            result, error, message = self._attempt(args, kwargs)
             disposition = disposition_of(
                 result, attempt_number(self._task.request), self._task.retry_policy
             )
@@ -159,7 +152,7 @@ class TaskMessage:
                     self._send_again(again.delay, is_counted=isinstance(again, RetryLater))
 
     def _attempt(
-        self, argument: object, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[Result, Exception | None, Message | None]:
         """Try once to process the event, and return ``(result, error, message)``.
 
@@ -167,10 +160,8 @@ class TaskMessage:
         arguments are not a valid event. Celery's ``Retry``, ``Reject`` and ``Ignore`` are raised
         instead of returned.
         """
-        from django_outbox.consumers.inbox import failure_of, inbox_alias
-
         try:
-            message = self._message(argument, args, kwargs)
+            message = self._message(args, kwargs)
         except Exception as error:
             return failure_of(error, inbox_alias(self._consumer)), error, None
         is_plain_call = message.topic == self._consumer.name  # It came from delay(payload).
@@ -204,8 +195,6 @@ class TaskMessage:
 
     def _store_retry(self, message: Message, retry: Any) -> None:
         """Record an attempt that ended in ``self.retry()``, which has already sent the message again."""
-        from django_outbox.consumers.failures import report_of, store_failure
-
         cause = retry.exc if isinstance(retry.exc, BaseException) else retry
         failed = Failed(Failure.RAISED, class_name(cause), report=report_of(cause))
         seconds = retry.when if isinstance(retry.when, int | float) else 0
@@ -213,8 +202,6 @@ class TaskMessage:
         store_failure(self._consumer.name, message, failed, again)
 
     def _process(self, attempt: CeleryAttempt) -> Result:
-        from django_outbox.consumers.inbox import failure_of, inbox_alias
-
         began = time.monotonic()
         try:
             processed = attempt.process()
@@ -263,8 +250,6 @@ class TaskMessage:
         a duplicate if the message was processed after all, a postponement if another worker may
         still be processing it, and otherwise a failure that reports the crash.
         """
-        from django_outbox.consumers.crashes import AttemptRecord
-
         # In every pool except prefork, a crash stops the whole worker, and its unsent
         # acknowledgements are lost.
         is_kept, message = not compat.is_pool_process(), attempt.message
@@ -284,14 +269,12 @@ class TaskMessage:
         with record.recorded(attempt.number):
             return self._process(attempt)
 
-    def _message(self, argument: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Message:
-        from django_outbox.transports.wire import refuse_too_large
-
+    def _message(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Message:
         try:
-            if argument is NO_ARGUMENT or args or kwargs:
+            if len(args) != 1 or kwargs:
                 raise MalformedMessage("task", "is not called with one argument, the event")
             message = from_celery(
-                argument,
+                args[0],
                 headers=self._task.request.headers,
                 task_id=self._task.request.id or "",
                 task=self._consumer.name,

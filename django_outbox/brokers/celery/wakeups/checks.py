@@ -12,11 +12,12 @@ from django.core.checks import CheckMessage
 
 from django_outbox.brokers.celery.ignored_options import check_task
 from django_outbox.brokers.celery.names import RELAY_TASK
-from django_outbox.conf import DATABASE_PUBLISHER, celery_app_path, outbox_settings
+from django_outbox.conf import DATABASE_PUBLISHER, celery_app_path
 from django_outbox.consumers.registry import registry_problems
 from django_outbox.deliveries.destinations import routed_consumers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.startup.lazy import on_use
+from django_outbox.startup.parts import has_celery_publisher
 
 
 def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -49,7 +50,7 @@ def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
             yield no_events(
                 name, "names topics, but is not a consumer task", "Add base=ConsumerTask."
             )
-    if _has_celery_publisher():
+    if has_celery_publisher():
         return  # It may send events to the other tasks.
     routed = set() if registry_problems() else {each.name for each in routed_consumers()}
     for name, task in tasks.items():
@@ -66,7 +67,7 @@ def check_without_setting(app: Any) -> Iterator[CheckMessage]:
     from django_outbox.brokers.celery import compat
 
     yield from check_ticks(app)
-    if _has_celery_publisher():
+    if has_celery_publisher():
         return
     with suppress(Exception):  # A worker reports a task module that cannot be imported.
         compat.import_task_modules(app)
@@ -88,10 +89,6 @@ def check_ticks(app: Any) -> Iterator[CheckMessage]:
         yield no_ticks("publishes no messages, because OUTBOX['CELERY']['APP'] is not set")
     elif schedules := on_use("schedules.registry.all_schedules")():
         yield no_ticks(f"does not start these schedules: {', '.join(it.name for it in schedules)}")
-
-
-def _has_celery_publisher() -> bool:
-    return any("TASKS" in each.options for each in outbox_settings().publishers.values())
 
 
 def no_app(problem: str, hint: str) -> checks.Error:
