@@ -10,9 +10,7 @@ from celery import bootsteps
 
 from django_outbox.background.agenda import agenda
 from django_outbox.brokers.celery import compat
-from django_outbox.logs.safety import get_logger
-
-logger = get_logger("django_outbox.contrib.celery")
+from django_outbox.brokers.celery.log import logger
 
 #: The seconds for which the event loop waits for the jobs, and after which it tries again.
 _MOMENT: Final = 0.02

@@ -19,6 +19,7 @@ from django_outbox.brokers.celery import compat, state
 from django_outbox.brokers.celery.calls.task_classes import uses_outbox
 from django_outbox.brokers.celery.early_calls import watch_calls
 from django_outbox.brokers.celery.events.queues import choose_queues, note_requested_queues
+from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.spawning import copy_app, inherit, inherited, load_app
@@ -28,11 +29,8 @@ from django_outbox.celery_workers.shutdown import Shutdown, recognise_shutdowns
 from django_outbox.conf import celery_app_path, has_durable_setting, outbox_settings
 from django_outbox.libraries.missing import log_features, require
 from django_outbox.libraries.names import CELERY, DJANGO, DURABLE_CALLS
-from django_outbox.logs.safety import get_logger
 from django_outbox.startup.lazy import on_use
 from django_outbox.startup.parts import has_celery_publisher
-
-logger = get_logger("django_outbox.contrib.celery")
 
 
 def note_command(instance: Any, options: Mapping[str, Any], **kwargs: Any) -> None:

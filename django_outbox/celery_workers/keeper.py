@@ -20,16 +20,14 @@ from uuid import UUID
 from django.db import Error as DatabaseError
 
 from django_outbox.background.agenda import AgendaJob, Lane, agenda
+from django_outbox.brokers.celery.log import logger
 from django_outbox.databases.connection_cache import in_background, shared_connection
 from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.leases import Leases
 from django_outbox.logs import class_name, raised_at
-from django_outbox.logs.safety import get_logger
 from django_outbox.observers import untraced
 from django_outbox.orm.tenancy import UnknownTenant
-
-logger = get_logger("django_outbox.contrib.celery")
 
 #: The seconds after which a job is repeated if its database was unavailable.
 _AGAIN: Final = 0.5

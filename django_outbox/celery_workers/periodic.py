@@ -18,6 +18,7 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 
 from django_outbox.brokers.celery import compat, state
+from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.names import (
     PRUNE_INTERVAL,
     PRUNE_SECONDS,
@@ -35,11 +36,8 @@ from django_outbox.conf import (
     outbox_settings,
     settings_problems,
 )
-from django_outbox.logs.safety import get_logger
 from django_outbox.startup.installation import check_app_is_installed
 from django_outbox.startup.lazy import on_use
-
-logger = get_logger("django_outbox.contrib.celery")
 
 
 def add_periodic_tasks(app: Celery, *, ticks: bool = True) -> None:

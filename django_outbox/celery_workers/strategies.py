@@ -10,12 +10,10 @@ from celery import Task
 from kombu.utils.imports import symbol_by_name
 
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.names import RELAY_TASK
 from django_outbox.brokers.celery.wakeups.jobs import Work
 from django_outbox.brokers.celery.wakeups.other_apps import warn_of_other_project
-from django_outbox.logs.safety import get_logger
-
-logger = get_logger("django_outbox.contrib.celery")
 
 
 def wake_up_strategy(task: Any, app: Any, consumer: Any, **options: Any) -> Callable[..., Any]:

@@ -16,6 +16,7 @@ from django.db import Error as DatabaseError
 
 from django_outbox.brokers.celery.compat import is_pool_process
 from django_outbox.brokers.celery.durable.consumer import options_of_task
+from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.state import count_repeats, is_worker_or_beat
 from django_outbox.causes import Cause
@@ -31,13 +32,10 @@ from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import HandlerInterrupted, HandlerStopped
 from django_outbox.logs import Traceback, class_name, forget_frames
-from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.observers import untraced
 from django_outbox.runtime.isolation import own_context
 from django_outbox.runtime.limits import running_in
-
-logger = get_logger("django_outbox.contrib.celery")
 
 _SOFT_LIMIT: Final = getattr(signal, "SIGUSR1", None)
 

@@ -19,6 +19,7 @@ from celery.exceptions import TimeLimitExceeded
 from django_outbox.brokers.celery.durable import compat
 from django_outbox.brokers.celery.durable.envelopes import Envelope, digest_of
 from django_outbox.brokers.celery.durable.revoking import is_without_signal, revoke_call
+from django_outbox.brokers.celery.log import logger
 from django_outbox.causes import Cause
 from django_outbox.celery_workers.durable import claiming, failures
 from django_outbox.celery_workers.durable.attempt import DurableAttempt
@@ -33,14 +34,12 @@ from django_outbox.deliveries.leases import KeptLease
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS
 
 if TYPE_CHECKING:
     from django_outbox.celery_workers.durable.reception import Reception
 
-logger = get_logger("django_outbox.contrib.celery")
 
 #: The seconds after which the keeper tries a locked row again.
 _AGAIN: Final = 0.5

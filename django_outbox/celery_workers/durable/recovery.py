@@ -18,6 +18,7 @@ from django.db.models import Q, QuerySet
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.connecting import connected
 from django_outbox.brokers.celery.durable.envelopes import send_marker
+from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.celery_workers.durable.offering import MAY_START, Offering
 from django_outbox.celery_workers.keeper import Keeper
@@ -28,12 +29,9 @@ from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.limits import offset_of
 from django_outbox.deliveries.store import Lane, LaneKey
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import Delivery
 from django_outbox.pauses.state import PauseWatch
-
-logger = get_logger("django_outbox.contrib.celery")
 
 #: The most deliveries that one step changes.
 _BATCH: Final = 5000

@@ -14,14 +14,12 @@ from kombu.serialization import prepare_accept_content
 from django_outbox.brokers.celery.calls.storing import stored_call
 from django_outbox.brokers.celery.durable import compat, rows
 from django_outbox.brokers.celery.hooks import exception_info
+from django_outbox.brokers.celery.log import logger
 from django_outbox.causes import Cause
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.logs import Traceback, class_name
-from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.recovery.marks import REVOKE_LIFTED
-
-logger = get_logger("django_outbox.contrib.celery")
 
 
 class CallMessage(KombuMessage):

@@ -17,14 +17,13 @@ from celery import Celery, bootsteps
 from django.conf import settings
 
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.log import logger
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.logs.safety import get_logger
 from django_outbox.messages.policies import retry_delay
 
 __all__ = ["install"]
 
-logger = get_logger("django_outbox.contrib.celery")
 
 #: How often to check that the receiver process is running, in seconds.
 _CHECK_INTERVAL: Final = 1.0

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.durable.compat import pool_name
+from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of
 from django_outbox.brokers.celery.wakeups.routes import queue_of, route_of
@@ -22,10 +23,7 @@ from django_outbox.deliveries.dispatch import Claim
 from django_outbox.deliveries.runners import needed_runners
 from django_outbox.libraries.guards import needs, skip
 from django_outbox.libraries.names import WORKER_REPORTS
-from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import DURABLE_CONSUMER
-
-logger = get_logger("django_outbox.contrib.celery")
 
 #: The most deliveries that fit into a datagram about a lease.
 _MOST_IDS: Final = 400

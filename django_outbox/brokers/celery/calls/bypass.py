@@ -16,15 +16,13 @@ from django.db import Error as DatabaseError
 from django_outbox import observers
 from django_outbox.brokers.celery import state
 from django_outbox.brokers.celery.calls.side_connection import outside_event_loop
+from django_outbox.brokers.celery.log import logger
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.exceptions import InvalidKey
-from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import CELERY_TASKS, fitting_topic, matches
 from django_outbox.producer.placement import database_to_write
 from django_outbox.producer.storing import require_transaction
-
-logger = get_logger("django_outbox.contrib.celery")
 
 #: These tasks always bypass the outbox. If beat runs the relay, a stored call of the relay task
 #: would never be sent.

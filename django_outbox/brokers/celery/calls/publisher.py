@@ -20,6 +20,7 @@ from kombu.transport.native_delayed_delivery import (
 from django_outbox.brokers.celery.calls.storing import StoredCall, stored_call
 from django_outbox.brokers.celery.connecting import connected
 from django_outbox.brokers.celery.events.publisher import CeleryOptions, TaskPublisher
+from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.outgoing import (
     DELAY_PREFIX,
     Entity,
@@ -37,12 +38,9 @@ from django_outbox.encryption.exceptions import (
     provider_outage,
 )
 from django_outbox.logs import class_name
-from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.amqp import bucket_of
 from django_outbox.publishers.base import Outcome, Receipt
-
-logger = get_logger("django_outbox.contrib.celery")
 
 _DELAYED_EXCHANGE: Final = level_name(MAX_LEVEL)
 #: The ``Receipt.cause`` of a task message that was not sent because its queue has to be declared

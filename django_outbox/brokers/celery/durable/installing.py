@@ -15,13 +15,11 @@ from django.apps import apps
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.app import intercept_sending
+from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.names import PURGE_ADVICE
 from django_outbox.brokers.celery.state import durable_apps, periodic_apps
 from django_outbox.conf import celery_app_path, has_durable_setting
-from django_outbox.logs.safety import get_logger
 from django_outbox.startup.lazy import on_use
-
-logger = get_logger("django_outbox.contrib.celery")
 
 
 def follow_setting(**kwargs: Any) -> None:

@@ -22,10 +22,7 @@ from celery.worker import control
 from django.db import Error as DatabaseError
 from django.db.transaction import TransactionManagementError
 
-from django_outbox.brokers.celery.calls.side_connection import (
-    cannot_connect,
-    on_side_connection,
-)
+from django_outbox.brokers.celery.calls.side_connection import cannot_connect, on_side_connection
 from django_outbox.brokers.celery.calls.writing import (
     LOCK_TIMEOUT,
     can_write_beside,
@@ -33,21 +30,19 @@ from django_outbox.brokers.celery.calls.writing import (
 )
 from django_outbox.brokers.celery.durable.rows import CallRow
 from django_outbox.brokers.celery.durable.steps import calls_before
+from django_outbox.brokers.celery.log import logger
 from django_outbox.databases import Database, database_for, outbox_alias, set_to
 from django_outbox.databases.clock import as_utc, read_clock
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import MessageInProgress
 from django_outbox.logs import class_name
-from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import Kind
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
 from django_outbox.orm.tenancy import UnknownTenant
 from django_outbox.producer.withdrawing import withdraw
 from django_outbox.recovery.marks import REVOKE_LIFTED, REVOKED
 from django_outbox.recovery.rules import Verb, may
-
-logger = get_logger("django_outbox.contrib.celery")
 
 #: The argument of Celery's command ``revoke`` that has the database's time, as a Unix time.
 _REVOKED_AT: Final = "outbox_revoked_at"

@@ -5,16 +5,14 @@ from __future__ import annotations
 from typing import Any
 from weakref import finalize
 
+from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.state import is_for_commit
 from django_outbox.context import current_context, uncommitted_consumer
 from django_outbox.databases import Database, compat
 from django_outbox.encryption.compat import is_in_test_case, on_commit_first
-from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.orm.transactions import on_commit
 from django_outbox.producer.placement import runs_commit_hooks
-
-logger = get_logger("django_outbox.contrib.celery")
 
 #: The tasks that this process has named for a call after a commit, and for one that was rolled back.
 _called_late: set[str] = set()

@@ -25,14 +25,13 @@ from celery import Celery, signals
 from celery.app.amqp import AMQP
 from kombu import Exchange, Queue
 
+from django_outbox.brokers.celery.log import logger
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs.pika import quiet_own_connections
-from django_outbox.logs.safety import get_logger
 
 if TYPE_CHECKING:
     from django_outbox.brokers.rabbitmq.topology import Topology
 
-logger = get_logger("django_outbox.contrib.celery")
 
 _TYPE: Final = "x-queue-type"
 

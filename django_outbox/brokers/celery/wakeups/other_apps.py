@@ -10,11 +10,9 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any, Final
 
+from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.conf import celery_app_path, outbox_settings
-from django_outbox.logs.safety import get_logger
-
-logger = get_logger("django_outbox.contrib.celery")
 
 _PROJECT_HEADER: Final = "outbox_project"
 

@@ -9,14 +9,12 @@ from typing import Any, Final, NamedTuple
 from celery.app.routes import Router
 from kombu import Queue
 
+from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of, task_of
 from django_outbox.conf import outbox_settings
 from django_outbox.logs import class_name, raised_at
-from django_outbox.logs.safety import get_logger
-
-logger = get_logger("django_outbox.contrib.celery")
 
 #: The options of a consumer task that its wake-ups carry.
 _TASK_OPTIONS: Final = (

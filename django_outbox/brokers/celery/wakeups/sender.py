@@ -25,6 +25,7 @@ from celery import signals
 from django_outbox.background.agenda import Lane, agenda
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.connecting import abandon, connect, refuse_if_blocked
+from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import NO_HINTS, Hints, Job, WakeUp, Work
@@ -33,10 +34,7 @@ from django_outbox.brokers.celery.wakeups.pacing import Pacing
 from django_outbox.brokers.celery.wakeups.routes import Routing, WakeUpRoute, routing_of
 from django_outbox.conf import outbox_settings
 from django_outbox.logs import class_name
-from django_outbox.logs.safety import get_logger
 from django_outbox.observers import untraced
-
-logger = get_logger("django_outbox.contrib.celery")
 
 #: Commits wake a job at most this many times in this many seconds. Further commits share the next wake-up.
 _BURST, _BURST_SECONDS = 3, 0.08
