@@ -26,15 +26,9 @@ from django.utils import timezone
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.context import fitted
-from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import Message
-from django_outbox.orm.tenancy import (
-    DjangoTenants,
-    Tenants,
-    UnknownTenant,
-    configured,
-)
+from django_outbox.orm.tenancy import DjangoTenants, Tenants, UnknownTenant, configured
 
 if TYPE_CHECKING:
     from django.db.models import Model
@@ -216,6 +210,8 @@ def retirement_rows() -> QuerySet[Any] | None:
 
     No tenant may be active.
     """
+    from django_outbox.encryption.scanning.locations import has_table, is_configured
+
     model = apps.get_model("django_outbox", "RetiredTenant")
     alias = outbox_settings().database or router.db_for_write(model)
     if not (is_configured(alias) and router.allow_migrate_model(alias, model)):
