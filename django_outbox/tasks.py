@@ -59,9 +59,9 @@ def relay(max_seconds: float = 50.0) -> dict[str, Any]:
     from django_outbox.conf import celery_app_path
     from django_outbox.history.recorder import recording
     from django_outbox.operations.monitoring.measuring import measure
-    from django_outbox.relay.periodic import in_each_listed
     from django_outbox.relay.settle import Totals
     from django_outbox.relay.threads import RelayWithMail
+    from django_outbox.runtime.visiting import in_each_listed
 
     global _measured_in
     earlier, _measured_in = _measured_in, int(time() // 60)
@@ -107,7 +107,7 @@ def prune(max_seconds: float = 300.0) -> dict[str, Any]:
     """
     from django_outbox.conf import celery_app_path
     from django_outbox.operations.prune import prune as prune_now
-    from django_outbox.relay.periodic import in_each_listed
+    from django_outbox.runtime.visiting import in_each_listed
 
     if _is_periodic_pruning():
         from django_outbox.celery_workers.passes.pruning import prune_and_continue

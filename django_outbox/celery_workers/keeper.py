@@ -25,9 +25,10 @@ from django_outbox.databases.connection_cache import in_background, shared_conne
 from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.leases import Leases
-from django_outbox.logs import class_name, raised_at
+from django_outbox.logs import class_name
 from django_outbox.observers import untraced
 from django_outbox.orm.tenancy import UnknownTenant
+from django_outbox.runtime.ticker import log_failed_job
 
 #: The seconds after which a job is repeated if its database was unavailable.
 _AGAIN: Final = 0.5
@@ -98,12 +99,7 @@ class Keeper:
                     self._warned_at[alias] = now
                     log_unavailable(alias, error)
                 return _AGAIN
-            logger.error(
-                "A background job of the worker raised %s at %s. The next tick finds its work again.",
-                class_name(error),
-                raised_at(error),
-                extra={"event": "job_failed", "error": class_name(error)},
-            )
+            log_failed_job("outbox keeper", error)  # The next tick finds its work again.
             return None
 
     # The way back to Celery.

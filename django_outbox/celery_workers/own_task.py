@@ -10,21 +10,11 @@ from typing import Any, Final
 from celery import Task
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.names import WAKE_UP_TASK
+from django_outbox.brokers.celery.names import ROUTING_OPTIONS, WAKE_UP_TASK
 from django_outbox.conf import celery_app_path
 from django_outbox.observers import untraced
 
-#: The options that decide whether a call reaches a worker, and for how long it may run there.
-_INHERITED: Final = (
-    "queue",
-    "exchange",
-    "routing_key",
-    "priority",
-    "delivery_mode",
-    "serializer",
-    "time_limit",
-    "soft_time_limit",
-)
+_INHERITED: Final = (*ROUTING_OPTIONS, "serializer")
 
 
 class OwnTask(Task):  # type: ignore[type-arg] # generic in the stubs only

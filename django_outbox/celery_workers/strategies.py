@@ -14,6 +14,7 @@ from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.names import RELAY_TASK
 from django_outbox.brokers.celery.wakeups.jobs import Work
 from django_outbox.brokers.celery.wakeups.other_apps import warn_of_other_project
+from django_outbox.libraries.guards import skip
 
 
 def wake_up_strategy(task: Any, app: Any, consumer: Any, **options: Any) -> Callable[..., Any]:
@@ -43,12 +44,12 @@ def wake_up_strategy(task: Any, app: Any, consumer: Any, **options: Any) -> Call
             acknowledge()
             if _is_waiting(task, arguments):
                 return None
-            ack = reject = _ignore
+            ack = reject = skip
         if not compat.has_rate_limit(consumer, name):
             return receiver(task.name)(message, body, ack, reject, *args, **kwargs)
         acknowledge()
         compat.drop_rate_limited(consumer, name, task.name)
-        return receiver(name)(message, body, _ignore, _ignore, *args, **kwargs)
+        return receiver(name)(message, body, skip, skip, *args, **kwargs)
 
     return receive
 
@@ -72,7 +73,7 @@ def periodic_strategy(task: Any, app: Any, consumer: Any, **options: Any) -> Cal
             main.search_now(is_from_beat=True)
         elif not _is_waiting(task, {}):
             main.note_pruning()
-            to_pool(message, body, _ignore, _ignore, *args, **kwargs)
+            to_pool(message, body, skip, skip, *args, **kwargs)
 
     return receive
 
@@ -99,7 +100,3 @@ class _Renamed:
 
     def __getattr__(self, attribute: str) -> Any:
         return getattr(self._task, attribute)
-
-
-def _ignore(*args: object) -> None:
-    """Do nothing, because the message is already acknowledged."""

@@ -90,7 +90,7 @@ def call_logged(name: str, job: Callable[[], Any]) -> Any:
 def log_failed_job(name: str, error: Exception) -> None:
     """Log an unexpected exception of a background job, without its text."""
     logger.error(
-        "The background job %r raised %s at %s. It will run again.",
+        "The background job %r raised %s at %s. Its work will be tried again.",
         name,
         class_name(error),
         raised_at(error),

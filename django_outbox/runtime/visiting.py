@@ -13,7 +13,7 @@ from django.db import OperationalError, connections
 
 from django_outbox.databases import database_for, serving
 from django_outbox.databases.connecting import temporary_connection
-from django_outbox.databases.outboxes import OutboxTable, by_database
+from django_outbox.databases.outboxes import OutboxTable, by_database, listed_aliases
 from django_outbox.runtime.threads import start_thread
 
 T = TypeVar("T")
@@ -91,3 +91,18 @@ def take_turns(
             _turns[key].join(patience)
     if errors:
         raise errors[0]
+
+
+def in_each_listed(purpose: str, work: Callable[[float], T], max_seconds: float) -> list[T]:
+    """Call ``work`` in each listed outbox with its share of the seconds, and return the results."""
+    aliases, results = listed_aliases(), []
+    if not aliases:
+        return [work(max_seconds)]
+    share = max_seconds / len(aliases)
+
+    def visit(outbox: OutboxTable) -> None:
+        with outbox.served():
+            results.append(work(share))
+
+    take_turns(purpose, [OutboxTable(alias) for alias in aliases], visit, share + PATIENCE)
+    return list(results)

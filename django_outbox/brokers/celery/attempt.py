@@ -22,8 +22,13 @@ from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, Work
 from django.db import connections
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.events.republishing import reason_of
-from django_outbox.brokers.celery.hooks import ROLLED_BACK, call_hook, exception_info, log_error
+from django_outbox.brokers.celery.hooks import (
+    ROLLED_BACK,
+    call_hook,
+    exception_info,
+    log_error,
+    reason_of,
+)
 from django_outbox.consumers.attempt import Attempt, report_failure
 from django_outbox.consumers.inbox import failure_of, inbox_alias, inbox_for, inbox_name
 from django_outbox.consumers.options import MAX_ATTEMPTS

@@ -23,7 +23,7 @@ from typing import Any, Final, TypeVar
 from billiard.einfo import ExceptionInfo
 from celery import Task, states
 from celery.app.task import Context
-from celery.exceptions import Ignore
+from celery.exceptions import Ignore, Reject
 
 from django_outbox.brokers.celery.state import is_worker_or_beat
 from django_outbox.exceptions import RetryMessage
@@ -171,6 +171,12 @@ def call_hook(task: Any, name: str, call: Callable[[], object]) -> None:
         call()
     except Exception as error:
         log_error(task, f"its hook {name}()", error)
+
+
+def reason_of(reject: Reject) -> str:
+    """Return the reason of a ``Reject``, without the text of an exception that it wraps."""
+    reason = reject.args[0]
+    return class_name(reason) if isinstance(reason, BaseException) else str(reason)
 
 
 def exception_info(error: BaseException) -> Any:

@@ -99,10 +99,8 @@ class KombuTaskSender:
             # Redis stores bindings as keys, so a flush or an eviction may have deleted them.
             compat.forget_declarations(connection)
         receipts: list[Receipt] = []
-        outcome, reason = (
-            Outcome.NOT_SENT,
-            "the broker was too slow to send the whole batch in time",
-        )
+        outcome = Outcome.NOT_SENT
+        reason = "the broker was too slow to send the whole batch in time"
         for call in calls:
             if monotonic() > ends:
                 break

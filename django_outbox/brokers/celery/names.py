@@ -15,3 +15,15 @@ PURGE_ADVICE: Final = (
     "A purge does not remove the calls of durable tasks. They are stored in the outbox, and will be sent"
     " again. To remove them, run: manage.py outbox_discard --task NAME --status pending --reason REASON"
 )
+
+
+#: The options that decide whether a call reaches a worker, and for how long it may run there.
+ROUTING_OPTIONS: Final = (
+    "queue",
+    "exchange",
+    "routing_key",
+    "priority",
+    "delivery_mode",
+    "time_limit",
+    "soft_time_limit",
+)

@@ -28,7 +28,7 @@ from celery.utils.time import maybe_make_aware
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.early_calls import watch_calls
-from django_outbox.brokers.celery.hooks import ending_of, guard_hooks, in_context_of
+from django_outbox.brokers.celery.hooks import ending_of, guard_hooks, in_context_of, reason_of
 from django_outbox.brokers.celery.state import attempt_number
 from django_outbox.causes import Cause
 from django_outbox.conf import celery_app_path, outbox_settings
@@ -332,7 +332,7 @@ class ConsumerMixin:
             ):
                 return parent.retry(*args, **{**options, "throw": True})
         except Reject as error:
-            raise republishing.requeuing(republishing.reason_of(error)) from None
+            raise republishing.requeuing(reason_of(error)) from None
         except Retry as error:
             error.when = wait  # For the log. The real countdown is 0 if a wait queue is used.
             raise

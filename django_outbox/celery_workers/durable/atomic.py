@@ -1,13 +1,14 @@
-"""The transaction of a task with ``atomic=True``."""
+"""The transaction of a task with ``atomic=True``, and those that a task leaves open."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
 from celery.backends.base import DisabledBackend
 from celery.exceptions import Ignore
+from django.db import Error as DatabaseError
 from kombu.exceptions import EncodeError
 
 from django_outbox.brokers.celery.durable import rows
@@ -17,7 +18,7 @@ from django_outbox.brokers.celery.state import is_worker_or_beat
 from django_outbox.celery_workers.durable.settling import record
 from django_outbox.consumers.commit import effect_transaction
 from django_outbox.context import uncommitted_consumer
-from django_outbox.databases import Database, set_to
+from django_outbox.databases import Database, compat, set_to
 from django_outbox.databases.connection_cache import watched_connection
 from django_outbox.exceptions import MessageInProgress
 from django_outbox.messages import Message
@@ -90,3 +91,18 @@ def _is_value_read(run: Run) -> bool:
     # Celery keeps the rest of a chain in reverse order.
     steps = [*(fields.get("callbacks") or ()), *(fields.get("chain") or ())[-1:]]
     return not all(each.get("immutable") for each in steps)
+
+
+@contextmanager
+def ending_transactions(database: Database) -> Iterator[None]:
+    """Close the connection after the block if a task has left it unusable for the next one."""
+    was_in_transaction = database.is_in_transaction
+    try:
+        yield
+    finally:
+        # If the task's session was closed with autocommit off, Django believes that of the next one,
+        # until it opens a connection itself.
+        if database.is_in_transaction and not was_in_transaction:
+            compat.take_closed_in_transaction(database.connection)  # Or close() would do nothing.
+            with suppress(DatabaseError):
+                database.connection.close()

@@ -29,12 +29,15 @@ from django_outbox.brokers.celery.durable.run import (
     is_atomic,
     surround,
 )
-from django_outbox.brokers.celery.durable.session import ending_transactions
 from django_outbox.brokers.celery.durable.steps import REVOKED_STEPS, withdrawn_steps
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.causes import Cause
 from django_outbox.celery_workers.durable import failures, request
-from django_outbox.celery_workers.durable.atomic import TaskTransaction, encoded_result
+from django_outbox.celery_workers.durable.atomic import (
+    TaskTransaction,
+    encoded_result,
+    ending_transactions,
+)
 from django_outbox.celery_workers.durable.outcomes import Ending, Facts, RunOutcome, outcome_of
 from django_outbox.celery_workers.durable.settling import (
     Ended,

@@ -249,17 +249,12 @@ class HeldCall:
 
     def _tell_celery(self, request: Any, report: PoolReport) -> None:
         if not report.traced and report.cause and report.cause not in DISCARDING:
-            details, extra = (request.name, request.id, report.reason), {"task": request.name}
+            details = request.name, request.id, report.reason
+            extra = {"event": "task_cut_short", "task": request.name}
             if report.outcome is RunOutcome.FAILED:
-                logger.error(
-                    "Task %s[%s] failed: %s", *details, extra={"event": "task_cut_short", **extra}
-                )
+                logger.error("Task %s[%s] failed: %s", *details, extra=extra)
             else:
-                logger.warning(
-                    "Task %s[%s] will run again: %s",
-                    *details,
-                    extra={"event": "task_cut_short", **extra},
-                )
+                logger.warning("Task %s[%s] will run again: %s", *details, extra=extra)
         if report.traced:
             request.on_success(report.traced)
         elif report.outcome is RunOutcome.FAILED and report.cause is Cause.TIMED_OUT:

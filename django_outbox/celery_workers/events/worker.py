@@ -54,11 +54,8 @@ class LoseNoMessage(bootsteps.Step):
             partial(_on_decode_error, consumer, keeps=keeps),
         )
         driver = consumer.app.connection_for_read().transport.driver_type
-        if (
-            outbox_settings().consumers.dead_letters_in == "table"
-            and not keeps
-            and driver != "amqp"
-        ):
+        wants_table = outbox_settings().consumers.dead_letters_in == "table"
+        if wants_table and not keeps and driver != "amqp":
             logger.warning(
                 "DEAD_LETTERS_IN is 'table', but consumer tasks keep dead letters only on RabbitMQ and"
                 " Redis. On %s, the broker decides what happens to a message after its last attempt.",

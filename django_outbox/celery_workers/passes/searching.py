@@ -131,13 +131,9 @@ class DueWorkSearch(Passes):
         if not self._has_other_publishers:
             return False
         alias = self._outbox.database
+        due = OutboxMessage.objects.using(alias).due()
         with claiming():
-            if (
-                OutboxMessage.objects.using(alias)
-                .due()
-                .exclude(kind__in=(Kind.MAIL, Kind.DURABLE_TASK))
-                .exists()
-            ):
+            if due.exclude(kind__in=(Kind.MAIL, Kind.DURABLE_TASK)).exists():
                 return True
             if not any(each.other_publishers for each in self._routes.routes):
                 return False

@@ -335,9 +335,8 @@ def _expires_before(limit: datetime | None, waiting: OutboxMessage) -> bool:
     __traceback_hide__ = True
     if waiting.kind not in CALL_KINDS:
         return False
-    message = Message(id=waiting.message_id, topic=waiting.topic, body=json.dumps(waiting.payload))
     try:
-        expires = stored_call(message).expires
+        expires = call_in(waiting).expires
     except EncryptionError:  # It may never be sent either.
         return True
     if expires is None:
@@ -432,6 +431,17 @@ def stored_call(message: Message) -> StoredCall:
     call["expires"], call["body"] = _moment(call["expires"]), base64.b64decode(call["body"])
     call["headers"] = {**message.headers, **call["headers"]}
     return StoredCall(**call, queue=payload.get("queue"), declare=payload.get("declare", ""))
+
+
+def call_in(row: OutboxMessage) -> StoredCall:
+    """Do the same as ``stored_call()`` for a row of the outbox."""
+    __traceback_hide__ = True
+    return stored_call(Message(id=row.message_id, topic=row.topic, body=json.dumps(row.payload)))
+
+
+def as_stored(value: Any) -> Any:
+    """Return the value as ``StoredCall.arguments()`` would, for example with Celery's form of a date."""
+    return read_json(json.dumps(value))
 
 
 def call_text(stored: Any, topic: str, message_id: UUID) -> str:

@@ -20,6 +20,7 @@ from uuid import UUID
 
 from celery.worker import control
 from django.db import Error as DatabaseError
+from django.db.models import Q
 from django.db.transaction import TransactionManagementError
 
 from django_outbox.brokers.celery.calls.side_connection import cannot_connect, on_side_connection
@@ -118,16 +119,12 @@ def _revoke(
     parts = (calls.filter(status=Status.PENDING), calls.exclude(status=Status.PENDING))
     columns = ("message_id", "correlation_id", f"payload__{REVOKED}")
     rows = [each for part in parts for each in part.values_list(*columns)]
-    ids = {each[0] for each in rows}
+    named = Q(message_id__in={each[0] for each in rows})
     deliveries = Delivery.objects.using(database.alias)
     # The outbox comes first, so that a call which gets its delivery meanwhile is not missed.
     found = {
-        *messages.filter(may(Verb.REVOKE, OutboxMessage), message_id__in=ids).values_list(
-            "message_id"
-        ),
-        *deliveries.filter(may(Verb.REVOKE, Delivery), message_id__in=ids).values_list(
-            "message_id"
-        ),
+        *messages.filter(may(Verb.REVOKE, OutboxMessage), named).values_list("message_id"),
+        *deliveries.filter(may(Verb.REVOKE, Delivery), named).values_list("message_id"),
     }
     # The other ids may be those of steps that have no row yet, or that a replay will start again.
     steps = set(task_ids) - {task_id for key, task_id, mark in rows if mark or (key,) in found}

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
@@ -19,7 +19,6 @@ from celery.exceptions import Ignore, Retry
 
 from django_outbox.brokers.celery.calls.task_classes import rebase
 from django_outbox.brokers.celery.durable import compat
-from django_outbox.brokers.celery.durable.session import only_wrappers
 from django_outbox.brokers.celery.state import is_resending
 from django_outbox.databases import database_for, outbox_alias, set_to
 from django_outbox.databases.compat import execute_wrappers
@@ -123,11 +122,17 @@ class Run:
         self.retry, self.held = None, []
         return calls
 
-    def unguarded(self) -> AbstractContextManager[None]:
-        """Return the block in which to store a call, even if the running function forbids queries."""
-        if not self.has_begun or self.has_ended:
-            return nullcontext()
-        return only_wrappers(database_for(outbox_alias()), self.wrappers)
+    @contextmanager
+    def unguarded(self) -> Iterator[None]:
+        """Let the block store a call, even if the function's ``execute_wrapper()`` forbids queries."""
+        wrappers, skipped = execute_wrappers(database_for(outbox_alias()).connection), []
+        is_running = self.has_begun and not self.has_ended
+        while is_running and wrappers and wrappers[-1] not in self.wrappers:
+            skipped.append(wrappers.pop())
+        try:
+            yield
+        finally:
+            wrappers.extend(reversed(skipped))
 
     @contextmanager
     def tracing(self) -> Iterator[None]:

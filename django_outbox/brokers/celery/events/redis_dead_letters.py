@@ -274,7 +274,7 @@ def configured_store(*, needs_queue: bool) -> tuple[RedisDeadLetters, list[str]]
     These belong to the queues to which a ``CeleryPublisher`` sends events. If there are none and
     ``needs_queue`` is true, the default queue is used.
     """
-    apps, queues = [], set()
+    apps, queues = [], set[str]()
     for _, options, app in configured_publishers():
         with suppress(Exception):  # The project's routers can raise anything.
             if app and is_on_redis(app):

@@ -53,12 +53,6 @@ def rejection_of(error: BaseException) -> tuple[str, str]:
     return getattr(error, "outbox_failure", (class_name(error), cause))
 
 
-def reason_of(reject: Reject) -> str:
-    """Return the reason of a ``Reject``, without the text of an exception that it wraps."""
-    reason = reject.args[0]
-    return class_name(reason) if isinstance(reason, BaseException) else str(reason)
-
-
 def may_be_poison(request: Any) -> bool:
     """Return whether the message has ever been redelivered, and so may have crashed a worker."""
     if not is_from_broker(request):

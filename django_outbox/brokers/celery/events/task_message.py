@@ -25,11 +25,10 @@ from django_outbox.brokers.celery.events.republishing import (
     dead_letter,
     may_be_poison,
     must_requeue,
-    reason_of,
     requeuing,
     sending,
 )
-from django_outbox.brokers.celery.hooks import ending_of, error_before_start
+from django_outbox.brokers.celery.hooks import ending_of, error_before_start, reason_of
 from django_outbox.brokers.celery.state import (
     attempt_number,
     count_repeats,

@@ -10,22 +10,12 @@ from celery.app.routes import Router
 from kombu import Queue
 
 from django_outbox.brokers.celery.log import logger
-from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
+from django_outbox.brokers.celery.names import RELAY_TASK, ROUTING_OPTIONS, WAKE_UP_TASK
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of, task_of
 from django_outbox.conf import outbox_settings
 from django_outbox.logs import class_name, raised_at
 
-#: The options of a consumer task that its wake-ups carry.
-_TASK_OPTIONS: Final = (
-    "queue",
-    "exchange",
-    "routing_key",
-    "priority",
-    "delivery_mode",
-    "time_limit",
-    "soft_time_limit",
-)
 #: The seconds for which a handler may take to return after its own time limit has interrupted it.
 _GRACE: Final = 3.0
 
@@ -162,7 +152,7 @@ def _log_once(name: str, error: str, place: str) -> None:
 
 
 def _options_of(task: Any) -> dict[str, Any]:
-    options = {name: getattr(task, name, None) for name in _TASK_OPTIONS}
+    options = {name: getattr(task, name, None) for name in ROUTING_OPTIONS}
     return {name: value for name, value in options.items() if value is not None}
 
 
