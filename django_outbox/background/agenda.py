@@ -9,7 +9,6 @@ for the running jobs, and new jobs wait for the fork. See docs/decisions/forks.m
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
@@ -21,6 +20,8 @@ from time import monotonic, sleep
 from typing import Final, NamedTuple, TypeAlias
 
 from django.db import connections
+
+from django_outbox.background import register_at_fork
 
 #: A job returns the seconds after which it must run again, or None. It must not raise.
 AgendaJob: TypeAlias = Callable[[], float | None]
@@ -52,10 +53,9 @@ CHORES: Final = Lane("chores", is_urgent=True)
 class _Agenda:
     def __init__(self) -> None:
         self._forget()
-        if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-            os.register_at_fork(
-                before=self._before_fork, after_in_parent=self.resume, after_in_child=self._forget
-            )
+        register_at_fork(
+            before=self._before_fork, after_in_parent=self.resume, after_in_child=self._forget
+        )
 
     def _forget(self) -> None:
         self._lock = threading.RLock()

@@ -23,6 +23,7 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils import timezone, translation
 
+from django_outbox.background import register_at_fork
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer
 from django_outbox.consumers.sessions import checked_before_use, note_failure
@@ -242,5 +243,4 @@ def _in_child() -> None:
                 os.dup2(nothing.fileno(), compat.socket_of(driver), inheritable=False)
 
 
-if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-    os.register_at_fork(before=_before_fork, after_in_child=_in_child)
+register_at_fork(before=_before_fork, after_in_child=_in_child)

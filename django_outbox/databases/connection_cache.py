@@ -21,6 +21,7 @@ from django.db import Error as DatabaseError
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from django_outbox.background import register_at_fork
 from django_outbox.background.agenda import agenda
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import compat
@@ -272,5 +273,4 @@ def _in_child() -> None:
     share_connections(min(_limit, 1))
 
 
-if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-    os.register_at_fork(after_in_child=_in_child)
+register_at_fork(after_in_child=_in_child)

@@ -23,7 +23,6 @@ ended only while the handler's transaction lasts.
 
 from __future__ import annotations
 
-import os
 import selectors
 import socket
 import struct
@@ -39,6 +38,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from django_outbox.background import register_at_fork
 from django_outbox.background.agenda import Lane, agenda
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import compat
@@ -457,5 +457,4 @@ class _Watchdog:
 
 
 _watchdog: Final = _Watchdog()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_watchdog.forget)
+register_at_fork(after_in_child=_watchdog.forget)

@@ -6,7 +6,6 @@ task that holds the GIL keeps its lease, and so does one whose main process has 
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -18,6 +17,7 @@ from uuid import UUID
 from django.db import Error as DatabaseError
 from django.db.models import Q
 
+from django_outbox.background import register_at_fork
 from django_outbox.background.agenda import Lane, agenda
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.base import chunks
@@ -159,5 +159,4 @@ def _warn_if_late(leases: Sequence[KeptLease], cause: str) -> None:
 
 #: The leases of the calls and handlers that run in this process.
 own_leases: Final = Leases()
-if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-    os.register_at_fork(after_in_child=own_leases.clear)
+register_at_fork(after_in_child=own_leases.clear)

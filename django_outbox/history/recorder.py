@@ -6,7 +6,6 @@ handling of a message.
 
 from __future__ import annotations
 
-import os
 import random
 import threading
 from collections import defaultdict, deque
@@ -20,6 +19,7 @@ from secrets import token_hex
 from time import monotonic, time
 from typing import Final, TypeAlias, TypeVar
 
+from django_outbox.background import register_at_fork
 from django_outbox.databases import database_for, outbox_alias, serving, set_to
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.connection_cache import brief_connection
@@ -56,8 +56,8 @@ _current: ContextVar[Recorder | None] = ContextVar("django_outbox_recorder", def
 _several: ContextVar[Mapping[str, Recorder] | None] = ContextVar(
     "django_outbox_recorders", default=None
 )
-if hasattr(os, "register_at_fork"):  # A child has no thread that writes, and the lock may be held.
-    os.register_at_fork(after_in_child=lambda: (_current.set(None), _several.set(None)))
+# A child has no thread that writes, and the lock may be held.
+register_at_fork(after_in_child=lambda: (_current.set(None), _several.set(None)))
 
 
 def _by_minute_and_series(new: Callable[[], _T]) -> dict[int, dict[Series, _T]]:

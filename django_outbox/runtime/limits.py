@@ -29,6 +29,7 @@ from typing import Any, Final, NoReturn, TypeVar
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
+from django_outbox.background import register_at_fork
 from django_outbox.context import start_detached
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.interrupting import cancel_statement, sever
@@ -346,5 +347,4 @@ def _note_connection(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
 
 process: Final = _Process()
 connection_created.connect(_note_connection)
-if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-    os.register_at_fork(after_in_child=process.forget)
+register_at_fork(after_in_child=process.forget)

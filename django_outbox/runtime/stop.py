@@ -16,6 +16,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, Final
 
+from django_outbox.background import register_at_fork
 from django_outbox.runtime import compat
 from django_outbox.runtime.ticker import Ticker
 
@@ -277,5 +278,4 @@ def _in_child() -> None:
     _after_fork()
 
 
-if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_in_child)
+register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_in_child)

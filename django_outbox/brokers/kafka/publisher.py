@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import threading
 import time
-import weakref
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
@@ -13,6 +11,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 from uuid import UUID
 
+from django_outbox.background import reset_after_fork
 from django_outbox.brokers.kafka.options import (
     HANDSHAKE_ADVICE,
     read_group,
@@ -177,7 +176,7 @@ class KafkaPublisher:
         self._lock = threading.Lock()
         self._client: Client | None = None
         self._down = DownPartitions(self._options, self._probe_timeout)
-        _publishers.add(self)
+        reset_after_fork(self._reset_after_fork)
 
     @property
     def longest_publish(self) -> timedelta:
@@ -378,14 +377,4 @@ class KafkaPublisher:
         self._client = None
 
 
-_publishers: weakref.WeakSet[KafkaPublisher] = weakref.WeakSet()
 _inherited_clients: list[Client | None] = []
-
-
-def _reset_after_fork() -> None:
-    for publisher in list(_publishers):
-        publisher._reset_after_fork()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_reset_after_fork)

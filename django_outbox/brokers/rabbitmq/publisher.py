@@ -8,9 +8,7 @@ Messages for a queue that accepts nothing are postponed, and stalls.py decides w
 
 from __future__ import annotations
 
-import os
 import threading
-import weakref
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -23,6 +21,7 @@ from uuid import UUID, uuid4
 from pika import exceptions, spec
 from pika.spec import ACCESS_REFUSED, NOT_FOUND
 
+from django_outbox.background import reset_after_fork
 from django_outbox.brokers.rabbitmq.compat import bytes_received
 from django_outbox.brokers.rabbitmq.confirms import PendingConfirms, cause_of
 from django_outbox.brokers.rabbitmq.connection import CloseReason, refusal
@@ -35,15 +34,7 @@ from django_outbox.brokers.rabbitmq.options import (
     read_connection_options,
 )
 from django_outbox.brokers.rabbitmq.stalls import Stalls
-from django_outbox.conf import (
-    Problem,
-    SettingsReader,
-    WrongValue,
-    flag,
-    seconds,
-    text,
-    valid,
-)
+from django_outbox.conf import Problem, SettingsReader, WrongValue, flag, seconds, text, valid
 from django_outbox.exceptions import UnsendableMessage
 from django_outbox.messages import Message
 from django_outbox.messages.amqp import SHORT_STRING_BYTES
@@ -89,7 +80,7 @@ class ConfirmingPublisher:
         self._routing_key = routing_key
         self._options = options
         self._reset()
-        _publishers.add(self)
+        reset_after_fork(self._reset)
 
     def _reset(self) -> None:
         """Forget the connection without closing it, and create a new lock.
@@ -240,18 +231,6 @@ class ConfirmingPublisher:
 
     def _avoid(self, node: Address | None) -> None:
         self._silent_node = node
-
-
-_publishers: weakref.WeakSet[ConfirmingPublisher] = weakref.WeakSet()
-
-
-def _reset_after_fork() -> None:
-    for publisher in list(_publishers):
-        publisher._reset()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_reset_after_fork)
 
 
 class RabbitMQPublisher(ConfirmingPublisher):

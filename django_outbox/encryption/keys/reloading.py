@@ -9,17 +9,16 @@ that already have their keys.
 from __future__ import annotations
 
 import math
-import os
 import threading
 from collections.abc import Callable
 from contextvars import Context
 from copy import copy
 from time import monotonic
-from typing import Any, Generic, TypeVar
-from weakref import WeakSet
+from typing import Generic, TypeVar
 
 from django.db import connections
 
+from django_outbox.background import reset_after_fork
 from django_outbox.background.agenda import agenda
 from django_outbox.encryption.exceptions import EncryptionError, provider_outage
 from django_outbox.libraries.loggers import lasting_logger
@@ -72,7 +71,7 @@ class LoadedKeys(Generic[Keys]):
         #: When each unknown key id last caused a reload.
         self._unknown: dict[str, float] = {}
         self.forget_threads()
-        _instances.add(self)
+        reset_after_fork(self.forget_threads)
 
     def forget_threads(self) -> None:
         """Reset the locks and any running reload, because threads do not survive a fork."""
@@ -194,15 +193,3 @@ class LoadedKeys(Generic[Keys]):
         finally:
             self._reloading = None
             done.set()
-
-
-_instances: WeakSet[LoadedKeys[Any]] = WeakSet()
-
-
-def _after_fork() -> None:
-    for each in _instances:
-        each.forget_threads()
-
-
-if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-    os.register_at_fork(after_in_child=_after_fork)

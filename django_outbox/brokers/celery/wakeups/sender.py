@@ -8,7 +8,6 @@ batches between the wake-ups. If the sender drops a message, a later tick finds 
 from __future__ import annotations
 
 import atexit
-import os
 import threading
 from collections import defaultdict, deque
 from contextlib import nullcontext
@@ -22,6 +21,7 @@ from uuid import uuid4
 
 from celery import signals
 
+from django_outbox.background import register_at_fork
 from django_outbox.background.agenda import Lane, agenda
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.connecting import abandon, connect, refuse_if_blocked
@@ -370,5 +370,4 @@ def flush_wake_ups(**kwargs: Any) -> None:
 _sender: Final = _Sender()
 atexit.register(flush_wake_ups)
 signals.worker_process_shutdown.connect(flush_wake_ups)
-if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-    os.register_at_fork(after_in_child=_sender.forget)
+register_at_fork(after_in_child=_sender.forget)
