@@ -186,8 +186,6 @@ def is_transient(error: BaseException) -> bool:
 
 def is_unmigrated(error: BaseException) -> bool:
     """Return whether the error reports a missing table or column, as it does before ``migrate``."""
-    if not isinstance(error, DatabaseError):
-        return False
     state, number, text = _identity(error)
     if state or number is not None:
         return state in _UNKNOWN_STATES or number in _UNKNOWN_NUMBERS
@@ -195,29 +193,23 @@ def is_unmigrated(error: BaseException) -> bool:
 
 
 def _is_overload(error: BaseException) -> bool:
-    if not isinstance(error, DatabaseError):
-        return False
     state, number, _text = _identity(error)
     return state in _OVERLOADED_STATES or state.startswith("53") or number in _OVERLOADED_NUMBERS
 
 
 def is_deadlock(error: BaseException) -> bool:
     """Return whether PostgreSQL, MySQL or MariaDB has aborted the transaction to end a deadlock."""
-    if not isinstance(error, DatabaseError):
-        return False
     state, number, _text = _identity(error)
     return state == "40P01" or number == 1213
 
 
 def is_serialization_failure(error: BaseException) -> bool:
     """Return whether the error is a PostgreSQL serialization failure (SQLSTATE 40001)."""
-    return isinstance(error, DatabaseError) and _identity(error)[0] == "40001"
+    return _identity(error)[0] == "40001"
 
 
 def is_lock_timeout(error: BaseException) -> bool:
     """Return whether the error is a lock wait timeout of PostgreSQL, MySQL or MariaDB."""
-    if not isinstance(error, DatabaseError):
-        return False
     state, number, _text = _identity(error)
     return state == "55P03" or number == 1205
 
@@ -228,7 +220,7 @@ def is_void_plan(error: BaseException) -> bool:
     This happens if the statement does not exist or already exists in the session, or if its table
     has changed (0A000, "cached plan must not change result type").
     """
-    return isinstance(error, DatabaseError) and _identity(error)[0] in {"26000", "42P05", "0A000"}
+    return _identity(error)[0] in {"26000", "42P05", "0A000"}
 
 
 def is_denied(error: BaseException) -> bool:
@@ -237,24 +229,26 @@ def is_denied(error: BaseException) -> bool:
     The result is False for the errors of other databases, which raise an ``OperationalError`` in
     this situation.
     """
-    return isinstance(error, DatabaseError) and _identity(error)[0] == "42501"
+    return _identity(error)[0] == "42501"
 
 
 def is_duplicate_key(error: BaseException) -> bool:
     """Return whether MySQL or MariaDB rejected a row because it violates a unique key."""
-    return isinstance(error, DatabaseError) and _identity(error)[1] == 1062
+    return _identity(error)[1] == 1062
 
 
 def is_unknown_savepoint(error: BaseException) -> bool:
     """Return whether a savepoint is missing on MySQL or MariaDB because its transaction ended."""
-    return isinstance(error, DatabaseError) and _identity(error)[1] == 1305
+    return _identity(error)[1] == 1305
 
 
-def _identity(error: DatabaseError) -> tuple[str, int | None, str]:
+def _identity(error: BaseException) -> tuple[str, int | None, str]:
     """Return the error's PostgreSQL SQLSTATE (or ""), its MySQL error number (or None) and its text.
 
     Some MySQL drivers also give an SQLSTATE. It is ignored, because the number is more specific.
     """
+    if not isinstance(error, DatabaseError):
+        return "", None, ""
     cause = error.__cause__ or error
     number = cause.args[0] if cause.args and isinstance(cause.args[0], int) else None
     state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None) or ""
