@@ -21,11 +21,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.commit import BeforeCommit
 from django_outbox.consumers.effect import Effect, apply_once, apply_unless_seen
 from django_outbox.consumers.failures import NO_CONSUMER, store_failure
-from django_outbox.consumers.inbox import (
-    failure_of,
-    inbox_alias,
-    refuse_unrecordable,
-)
+from django_outbox.consumers.inbox import failure_of, inbox_alias, refuse_unrecordable
 from django_outbox.consumers.outages import (
     LocalOutage,
     Requests,
@@ -47,11 +43,7 @@ from django_outbox.consumers.policy import (
 )
 from django_outbox.consumers.registry import Consumer, Handler, Mode, consumer_named, is_registered
 from django_outbox.consumers.sessions import end_spoiled_sessions, note_failure
-from django_outbox.exceptions import (
-    PostponeMessage,
-    UnknownTask,
-    is_interrupt,
-)
+from django_outbox.exceptions import PostponeMessage, UnknownTask, is_interrupt
 from django_outbox.history.recorder import count_running_time
 from django_outbox.logs import Traceback, class_name, raised_at
 from django_outbox.logs.safety import get_logger
@@ -60,10 +52,7 @@ from django_outbox.messages.policies import RetryPolicy
 from django_outbox.observers import Consuming, consuming
 from django_outbox.runtime.isolation import handlers_part, own_context, run_for_caller
 from django_outbox.signals import consumer_failed, notify
-from django_outbox.tenants import (
-    in_tenant_of,
-    unscoped,
-)
+from django_outbox.tenants import in_tenant_of, unscoped
 
 logger = get_logger("django_outbox.consumers")
 
@@ -195,9 +184,7 @@ class Attempt:
         """Return the result for an exception of ``process()``, or raise it if it is Ctrl-C."""
         if is_interrupt(error):
             raise error
-        if not isinstance(
-            error, UnknownTask
-        ):  # That is raised before any code of the project runs.
+        if not isinstance(error, UnknownTask):  # It is raised before the project's code runs.
             note_failure()
         if self.on_error:
             self.on_error(error)

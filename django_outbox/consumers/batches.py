@@ -26,39 +26,20 @@ from django_outbox.consumers.attempt import (
 )
 from django_outbox.consumers.commit import BeforeCommit
 from django_outbox.consumers.effect import Effect, apply_once
-from django_outbox.consumers.inbox import (
-    failure_of,
-    inbox_alias,
-    refuse_unrecordable,
-)
+from django_outbox.consumers.inbox import failure_of, inbox_alias, refuse_unrecordable
 from django_outbox.consumers.outages import IN_A_ROW, pause_by_age, waiting
-from django_outbox.consumers.policy import (
-    Disposition,
-    Failed,
-    Failure,
-    GiveUp,
-    Processed,
-    Result,
-)
+from django_outbox.consumers.policy import Disposition, Failed, Failure, GiveUp, Processed, Result
 from django_outbox.consumers.registry import Consumer
 from django_outbox.consumers.sessions import end_spoiled_sessions
 from django_outbox.databases.base import INBOX_LOCK_TIMEOUT
 from django_outbox.event_types.reading import read_message
-from django_outbox.exceptions import (
-    HandlerStopped,
-    MessageInProgress,
-    is_interrupt,
-)
+from django_outbox.exceptions import HandlerStopped, MessageInProgress, is_interrupt
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.observers import Consuming, consuming
 from django_outbox.runtime.isolation import own_context
 from django_outbox.runtime.limits import process
-from django_outbox.tenants import (
-    in_tenant_of,
-    tenant_of,
-    unscoped,
-)
+from django_outbox.tenants import in_tenant_of, tenant_of, unscoped
 
 #: The lock timeout, in seconds, for the parts of a batch that has already timed out on a lock.
 _SHORT_LOCK_TIMEOUT = 0.1

@@ -20,32 +20,16 @@ from django.db import Error as DatabaseError
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.inbox import (
-    InboxTable,
-    inbox_alias,
-    inbox_for,
-    inbox_name,
-)
-from django_outbox.consumers.policy import (
-    Failed,
-    Failure,
-    Processed,
-    Result,
-)
+from django_outbox.consumers.inbox import InboxTable, inbox_alias, inbox_for, inbox_name
+from django_outbox.consumers.policy import Failed, Failure, Processed, Result
 from django_outbox.consumers.registry import Consumer, Mode
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.exceptions import (
-    MessageInProgress,
-)
+from django_outbox.exceptions import MessageInProgress
 from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage, ProcessedMessageQuerySet
 from django_outbox.runtime.limits import process
-from django_outbox.tenants import (
-    in_tenant_of,
-    scoped_id,
-    tenant_of,
-)
+from django_outbox.tenants import in_tenant_of, scoped_id, tenant_of
 
 #: How long to postpone a message that another worker may still be processing.
 _ASK_AGAIN: Final = timedelta(seconds=5)

@@ -21,14 +21,9 @@ from django_outbox.consumers.inbox import (
     processed_unbound,
     record,
 )
-from django_outbox.consumers.lost_connections import (
-    CountingLosses,
-    record_success,
-)
+from django_outbox.consumers.lost_connections import CountingLosses, record_success
 from django_outbox.consumers.other_databases import in_database
-from django_outbox.consumers.policy import (
-    Processed,
-)
+from django_outbox.consumers.policy import Processed
 from django_outbox.consumers.registry import Consumer, Mode
 from django_outbox.context import HandlingContext, InContext, context, uncommitted_consumer
 from django_outbox.databases import database_for, set_to
@@ -37,9 +32,7 @@ from django_outbox.encryption.exceptions import is_about_erased
 from django_outbox.event_types.reading import read_message
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
-from django_outbox.tenants import (
-    restoring_tenant,
-)
+from django_outbox.tenants import restoring_tenant
 
 logger = get_logger("django_outbox.consumers")
 

@@ -23,15 +23,9 @@ from django.db.models import F, Q, QuerySet
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import report_of
-from django_outbox.consumers.lost_connections import (
-    IDLED_OUT,
-)
+from django_outbox.consumers.lost_connections import IDLED_OUT
 from django_outbox.consumers.policy import MAX_REASON, Failed, Failure, Processed
-from django_outbox.consumers.registry import (
-    MAX_NAME,
-    Consumer,
-    Mode,
-)
+from django_outbox.consumers.registry import MAX_NAME, Consumer, Mode
 from django_outbox.consumers.stale import log_stale
 from django_outbox.context import fitted
 from django_outbox.databases import Database, alias_for, compat, database_for

@@ -47,11 +47,7 @@ from django_outbox.databases.errors import (
 )
 from django_outbox.databases.parking import FIRST_PARKED, PARKED_WORDS
 from django_outbox.databases.watchdog import is_watched, patience
-from django_outbox.exceptions import (
-    EffectUndone,
-    ImproperlyConfiguredOutbox,
-    MessageInProgress,
-)
+from django_outbox.exceptions import EffectUndone, ImproperlyConfiguredOutbox, MessageInProgress
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.batches import Batch, Limits, Settlement
 from django_outbox.messages.routing import Kind, Ordering, TopicSelection

@@ -184,10 +184,8 @@ class _Link:
     def cut(self) -> None:
         """Shut the socket down, which ends a wait in another thread. The driver still closes it."""
         with suppress(OSError), self._socket() as borrowed:
-            if self.address in (
-                None,
-                borrowed.getsockname(),
-            ):  # The descriptor may have been reused.
+            # The descriptor may have been reused.
+            if self.address in (None, borrowed.getsockname()):
                 borrowed.shutdown(socket.SHUT_RDWR)
 
     def _socket(self) -> socket.socket:

@@ -25,12 +25,7 @@ from django_outbox.databases.lifecycle import PUBLISHED_WITHOUT_RELAY
 from django_outbox.deliveries.lifecycle import ClaimedDelivery, Lifecycle
 from django_outbox.deliveries.table import FREE
 from django_outbox.messages.batches import first_within
-from django_outbox.messages.routing import (
-    DURABLE_CONSUMER,
-    TASK_CONSUMERS,
-    Kind,
-    subscribes,
-)
+from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMERS, Kind, subscribes
 from django_outbox.models import Delivery, DeliveryStatus
 
 #: The destination id, the task queue and the niceness of a lane.

@@ -46,12 +46,7 @@ from django_outbox.relay.forwarding import Forwarder
 from django_outbox.relay.gate import PauseGate
 from django_outbox.relay.health import BrokerProbes, Condition, Heartbeat, TaskHeartbeat, Watcher
 from django_outbox.relay.overtaking import overtaking
-from django_outbox.relay.policy import (
-    BatchSize,
-    ClaimCursor,
-    Postponements,
-    settlements,
-)
+from django_outbox.relay.policy import BatchSize, ClaimCursor, Postponements, settlements
 from django_outbox.relay.process import Wakeup, wakeup_for
 from django_outbox.relay.publish import InFlightBatch, InFlightBatches
 from django_outbox.relay.settle import DATABASE_BACKOFF, Totals, begin_alone, prolong_lease, settle

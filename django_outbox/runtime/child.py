@@ -86,9 +86,8 @@ class Child:
         if self.stop.is_set and not self.stop.is_error and not self._has_left:
             self._has_left = True
             self._send(leaving=self.stop.reason)
-        if (
-            os.getppid() != self.board.supervisor
-        ):  # Nobody else would end a handler that does not return.
+        # Nobody else would end a handler that does not return.
+        if os.getppid() != self.board.supervisor:
             timeout = outbox_settings().shutdown_timeout.total_seconds()
             self._ends_at = min(self._ends_at, monotonic() + timeout)
             if monotonic() > self._ends_at:

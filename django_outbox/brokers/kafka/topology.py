@@ -7,12 +7,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from confluent_kafka import KafkaException
-from confluent_kafka.admin import (  # type: ignore[attr-defined]  # they are exported, but not typed so
-    AdminClient,
-    ConfigResource,
-    NewTopic,
-    ResourceType,
-)
+from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic, ResourceType  # type: ignore[attr-defined]  # they are exported, but not typed so
 
 from django_outbox.brokers.kafka.client import Handshakes, error_name, new_client
 from django_outbox.brokers.kafka.options import KafkaOptions, KafkaTopic

@@ -18,14 +18,7 @@ from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 import pika
 
-from django_outbox.conf import (
-    Problem,
-    SettingsReader,
-    WrongValue,
-    seconds,
-    text,
-    unknown_key,
-)
+from django_outbox.conf import Problem, SettingsReader, WrongValue, seconds, text, unknown_key
 
 
 def host_and_port(host: str, port: int) -> str:

@@ -24,10 +24,7 @@ from django_outbox.brokers.celery.calls.storing import (
     new_call,
     topic_of_task,
 )
-from django_outbox.brokers.celery.calls.writing import (
-    has_transaction,
-    write_call,
-)
+from django_outbox.brokers.celery.calls.writing import has_transaction, write_call
 from django_outbox.brokers.celery.durable import refusals, steps, transactions
 from django_outbox.brokers.celery.durable.beat import ending_beat_without_keys
 from django_outbox.brokers.celery.durable.envelopes import outbox_in
