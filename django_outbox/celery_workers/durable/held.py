@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
 from time import monotonic, time
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 from uuid import UUID, uuid4
 
 from billiard.einfo import ExceptionInfo
@@ -26,8 +26,10 @@ from django_outbox.celery_workers.durable.attempt import DurableAttempt
 from django_outbox.celery_workers.durable.claiming import NotYet, Offer
 from django_outbox.celery_workers.durable.executing import PoolReport, log_error, run_offer
 from django_outbox.celery_workers.durable.outcomes import RunOutcome
+from django_outbox.celery_workers.durable.recovery import Recovery
 from django_outbox.celery_workers.durable.request import announce, error_in, reporting
 from django_outbox.celery_workers.durable.settling import DISCARDING, Ended, may_pass
+from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.consumers.policy import UNKNOWN_CAUSES, Failed
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.leases import KeptLease
@@ -37,12 +39,20 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
 from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS
 
-if TYPE_CHECKING:
-    from django_outbox.celery_workers.durable.reception import Reception
-
-
 #: The seconds after which the keeper tries a locked row again.
 _AGAIN: Final = 0.5
+
+
+class Holder(Protocol):
+    """What a held call needs of ``Reception``."""
+
+    keeper: Keeper
+
+    def add(self, held: HeldCall) -> None: ...
+
+    def remove(self, held: HeldCall) -> None: ...
+
+    def recovery(self, outbox: OutboxTable) -> Recovery: ...
 
 
 class HeldCall:
@@ -55,7 +65,7 @@ class HeldCall:
     _is_acknowledged = _is_terminated = _has_ended = False
 
     def __init__(
-        self, reception: Reception, outbox: OutboxTable, envelope: Envelope, ack: Callable[[], Any]
+        self, reception: Holder, outbox: OutboxTable, envelope: Envelope, ack: Callable[[], Any]
     ) -> None:
         self._reception, self._keeper, self._ack = reception, reception.keeper, ack
         self.envelope, lane = envelope, (envelope.queue, envelope.niceness)

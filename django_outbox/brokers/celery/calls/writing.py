@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from threading import Lock
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from django.db import Error as DatabaseError
 
@@ -26,11 +26,15 @@ from django_outbox.exceptions import MessageInProgress
 from django_outbox.logs import forget_frames
 from django_outbox.orm.tenancy import UnknownTenant, same_tenant
 
-if TYPE_CHECKING:
-    from django_outbox.brokers.celery.calls.storing import NewCall
-
 #: The seconds for which a write beside the caller's transaction waits for a lock. The caller may hold it.
 LOCK_TIMEOUT: Final = 2
+
+
+class _Row(Protocol):
+    @property
+    def keyed(self) -> object: ...
+
+    def write(self, database: Database) -> None: ...
 
 
 def has_transaction(database: Database) -> bool:
@@ -44,7 +48,7 @@ def can_write_beside(database: Database) -> bool:
     return not (has_one_writer(database.connection) or is_in_test_case(database.alias))
 
 
-def write_call(database: Database, new: NewCall, *, is_beside: bool = False) -> Bypass | None:
+def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Bypass | None:
     """Write the row in the caller's transaction, or else commit it. Return why that failed, or None.
 
     With ``is_beside``, the row is committed although the caller has a transaction.
