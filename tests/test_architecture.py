@@ -122,7 +122,7 @@ def test_encryption_can_be_used_alone() -> None:
         for name, path in modules().items()
         if belongs_to(name, {"encryption"})
         for imported in imported_from_here(path)
-        if not belongs_to(imported, {"encryption", "orm", "migrating", "libraries"})
+        if not belongs_to(imported, {"encryption", "orm", "migrating", "libraries", "background"})
     }
     assert strangers == set()
 
@@ -206,7 +206,7 @@ def test_every_module_says_what_it_is_for() -> None:
 
 def test_every_logger_of_the_package_escapes_its_records() -> None:
     """``logs/safety.py`` names the loggers of the modules that cannot import it."""
-    plain = re.compile(r'getLogger\((__name__|"django_outbox[^"]*")\)')
+    plain = re.compile(r'(?:getLogger|lasting_logger)\((__name__|"django_outbox[^"]*")\)')
     found = {
         f"django_outbox.{name}" if argument == "__name__" else argument.strip('"')
         for name, path in modules().items()

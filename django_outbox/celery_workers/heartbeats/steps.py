@@ -69,9 +69,9 @@ class WritesHeartbeats(bootsteps.StartStopStep):
             self._until_stop.enter_context(self._tasks.recorder.running())
         if main := getattr(worker, "outbox_main", None):
             job_reports.warn_of_weak_limits(worker, job_reports.JobActivity(worker).served())
-            self._receivers.update(
-                attempts=self._count, running=job_reports.note_running, lease=main.keep_lease
-            )
+            self._receivers["attempts"] = self._count
+            self._receivers["running"] = job_reports.note_running
+            self._receivers["lease"] = main.keep_lease
             following = Ticker("outbox tenants", self._follow_outboxes, 0, timeout=1)
             self._until_stop.enter_context(following)
             self._until_stop.enter_context(passing_on_prefetched())
