@@ -8,6 +8,7 @@ import os
 import pytest
 from django.contrib.auth.models import User
 from django.utils import timezone
+from playwright.sync_api import expect
 
 from django_outbox.admin import dashboard
 from django_outbox.models import Delivery, ProcessedMessage, RelayProcess
@@ -77,7 +78,8 @@ def test_twelve_rows_are_on_the_first_screen_with_no_worker(operator):
     for name, path in pages.items():
         page = operator.visit(path)
         shown[name] = page.locator(ROWS).evaluate_all(ON_SCREEN)
-        photograph(page, f"long-{name}")
+        if "dead" in name:
+            photograph(page, f"long-{name}")
     page = operator.visit(f"{LIST}consumers/")
     shown["tasks"] = page.locator("[data-step]").evaluate_all(ON_SCREEN)
     photograph(page, "tasks")
@@ -102,6 +104,9 @@ def test_a_row_leads_to_its_message_and_has_the_exact_values_on_hover(operator):
     assert f"{timezone.localtime(at):%Y-%m-%d %H:%M:%S}" in row.locator("time").get_attribute(
         "title"
     )
+    row.get_by_role("checkbox").check()
+    expect(page.locator("select[name=action]")).to_be_in_viewport()
+    photograph(page, "selected")
     link = row.get_by_role("link", name=full, exact=True)
     assert link.get_attribute("title") == full
     link.click()
