@@ -80,13 +80,6 @@ def outbox_link(figure: Figure | str | None) -> str:
 
 
 @register.filter
-def outbox_relative(moment: datetime, now: datetime) -> str:
-    """Format a timestamp as its distance from ``now``, such as "in 5 min" or "2 h ago"."""
-    words = _("in %(time)s") if moment > now else _("%(time)s ago")
-    return words % {"time": outbox_figure(moment - now)}
-
-
-@register.filter
 def outbox_age(moment: datetime | None, now: datetime) -> Any:
     """Format a timestamp for a list's row."""
     return on_use("admin.rows.age")(moment, now)

@@ -76,7 +76,7 @@ def test_every_time_has_the_same_format(owner):
     relays = "/admin/django_outbox/relayprocess/"
     for address in (relays, f"{relays}{relay.pk}/change/", LIST, f"{LIST}{message.pk}/change/"):
         text = owner.get(address).text
-        assert re.search(r">\d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC</time>", text), address
+        assert re.search(r'[> ]\d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC(">[^<]+)?</time>', text), address
         assert not re.search(r"[ap]\.m\.|\d\d/\d\d/\d{4}", text), address
 
 
