@@ -28,6 +28,7 @@ from django_outbox.admin.steps import (
     KINDS,
     Figure,
     Step,
+    events_in_outbox,
     pauses_of,
     problems_first,
     steps_of,
@@ -70,8 +71,8 @@ def list_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     tasks = map(task_of, recent_topics(admin.get_queryset(request)))
     steps = steps_of(stats, diagnose(stats), links, {*tasks, *declared_durable_tasks()})
     queue = request.GET.get("queue", "")
-    rows = queue_rows(stats, steps, links)[1:] if queue else []
-    queues = [each for each in rows if each.step.name == queue]
+    rows = queue_rows(stats, steps, links) if queue else []
+    queues = [each for each in rows if (each.step.kind, each.step.name) == (QUEUE, queue)]
     labels = {"": _("all"), "problems": _("with problems"), **LABELS}
     lists = {
         key: [each for each in _steps_in(key, steps) if text.casefold() in each.name.casefold()]
@@ -123,7 +124,8 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
     links, stats = Links(admin.admin_site, request), visible_status()
     name = request.GET.get("name", "")
     tasks = [name] if kind == TASK and _may_be_task(admin, request, stats, name) else []
-    steps = steps_of(stats, diagnose(stats), links, tasks)
+    # A consumer's tabs list its deliveries. Its events in the outbox get a link of their own.
+    steps = steps_of(replace(stats, unrouted=()), diagnose(stats), links, tasks)
     same = [each for each in steps if (each.kind, each.name) == (kind, name) and kind in KINDS]
     if not same:
         text = _("There is no such consumer, task or queue. It may have been removed.")
@@ -169,6 +171,8 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
         context["can_search_calls"] = may_reveal_arguments(admin, request)
         context["outbox_url"] = links.page("changelist", task=name)
         context["in_outbox"] = _in_outbox(admin, links, stats, step)
+    elif events := events_in_outbox(step, stats, links):
+        context["in_outbox"] = [events]
     if kind in (TASK, CONSUMER):
         rows = queue_rows(stats, steps, links)
         context["queues"] = [each for each in rows if (kind, name) in each.members]

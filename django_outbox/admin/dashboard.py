@@ -19,13 +19,13 @@ from django_outbox.admin.links import Links
 from django_outbox.admin.lists import query_string
 from django_outbox.admin.menu import other_pages
 from django_outbox.admin.problems import problems
-from django_outbox.admin.queues import QUEUE_KINDS, queue_rows
+from django_outbox.admin.queues import QUEUE_KINDS, longest_wait, queue_rows
 from django_outbox.admin.steps import Step, problems_first, steps_of, totals, visible_status
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.deliveries.destinations import database_publishers
-from django_outbox.logs.times import in_words
+from django_outbox.logs.times import in_one_unit
 from django_outbox.messages.routing import EVERY_TOPIC
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import Diagnosis, diagnose
@@ -95,6 +95,7 @@ def _figures(admin: MessagesAdmin, request: HttpRequest) -> dict[str, Any]:
         "diagnoses": diagnoses,
         "problems": problems(admin, links, found),
         "totals": totals(every, links),
+        "wait": longest_wait(every),
         "queues": queue_rows(stats, every, links),
         "processes_url": links.model("django_outbox.consumerprocess"),
         "brokers": _brokers(stats),
@@ -129,7 +130,12 @@ def _other_outboxes() -> dict[str, list[Diagnosis]]:
 
 
 def _most_urgent(steps: list[Step]) -> list[Step]:
-    return problems_first(steps) if len(steps) <= STEPS else sorted(steps, key=Step.urgency)[:STEPS]
+    if len(steps) <= STEPS:
+        return problems_first(steps)
+    ranked = sorted(steps, key=Step.urgency)
+    # Half of the rows are reserved for failures, which many long backlogs would otherwise hide.
+    failed = [id(it) for it in ranked if it.number("dead") or it.number("retrying")][: STEPS // 2]
+    return sorted(sorted(ranked, key=lambda it: id(it) not in failed)[:STEPS], key=Step.urgency)
 
 
 def _brokers(stats: Stats) -> list[tuple[str, str, str | None]]:
@@ -161,7 +167,7 @@ def _failure(stats: Stats, group: FailureGroup) -> dict[str, Any]:
     return {
         "group": group,
         "state": group.state,
-        "age": in_words(stats.taken_at - group.oldest),
+        "age": in_one_unit(stats.taken_at - group.oldest),
         "explanation": advice_for(group.cause),
         "link": query_string(selection),
     }

@@ -44,6 +44,11 @@ class QueueRow:
         return min(set(found) - {Level.INFO}, key=list(Level).index, default=None)
 
     @property
+    def breakdown(self) -> list[tuple[str, str]]:
+        """Return the contents, unless they would only repeat the number of due messages."""
+        return [(text, url) for text, url in self.contents if url or len(self.contents) > 1]
+
+    @property
     def is_late(self) -> bool:
         """Return whether a message has waited for longer than ``ALERT_LAG``."""
         return not self.step.is_paused and _wait(self.step) > outbox_settings().alert_lag
@@ -65,7 +70,15 @@ def queue_rows(stats: Stats, steps: Sequence[Step], links: Links) -> list[QueueR
     rows += [_of_stored(each, steps, links) for each in stored.values()]
     # Short waits are ignored, so that the rows do not move with every refresh.
     rows.sort(key=lambda it: (-_wait(it.step) * it.is_late, not it.step.problems, it.step.name))
-    return [_of_outbox(steps, stats), *rows]
+    outbox = _of_outbox(steps, stats)
+    # Celery's workers are their own relay, so an empty outbox says nothing.
+    is_needed = not outbox_settings().celery.app or any(map(outbox.step.number, STATES))
+    return [outbox, *rows] if is_needed else rows
+
+
+def longest_wait(steps: Sequence[Step]) -> timedelta:
+    """Return how long the oldest due message of these steps has waited."""
+    return max(map(_wait, steps))
 
 
 def _wait(step: Step) -> timedelta:
@@ -76,18 +89,19 @@ def _wait(step: Step) -> timedelta:
 
 
 def _of_outbox(steps: Sequence[Step], stats: Stats) -> QueueRow:
-    relays = [each.label for each in stats.relays_alive]
-    runners = [each for each in steps if each.runs_tasks]
-    in_queues = {state: sum(each.shared.get(state, 0) for each in runners) for state in STATES}
-    repeated = {each.state for each in steps[0].held if each.number == in_queues[each.state]}
-    figures = {state: it for state, it in steps[0].figures.items() if state not in repeated}
-    row = QueueRow(replace(steps[0], figures=figures), len(relays), relays)
-    if calls := in_queues["due"]:
-        text = ngettext(
-            "including %s call of the queues below", "including %s calls of the queues below", calls
+    """Return the row of the outbox's messages that no queue counts."""
+    sharing = [steps[0], *(each for each in steps if each.runs_tasks)]
+    figures = {}
+    for state, figure in steps[0].figures.items():
+        number = max(figure.number - sum(each.shared.get(state, 0) for each in sharing), 0)
+        figures[state] = replace(
+            figure, count=figure.count and replace(figure.count, number=number)
         )
-        row.contents.append((text % Count(calls), ""))
-    return row
+    if own := [each for each in stats.unrouted if not each.consumers]:
+        count = Count(sum(each.count.number for each in own), own[0].count.is_estimate)
+        figures["due"] = replace(figures["due"], count=count, oldest=max(it.oldest for it in own))
+    relays = [each.label for each in stats.relays_alive]
+    return QueueRow(replace(steps[0], figures=figures), len(relays), relays)
 
 
 def _of_stored(queue: StoredQueue, steps: Sequence[Step], links: Links) -> QueueRow:

@@ -13,11 +13,10 @@ from django.utils.translation import gettext as _
 
 from django_outbox.databases.clock import as_utc
 from django_outbox.logs.text import SHOWN_ERROR_LENGTH, printable, shortened
-from django_outbox.logs.times import in_words, with_zone
+from django_outbox.logs.times import in_one_unit, with_zone
 from django_outbox.models import OutboxMessage
 
 _SHORT_ID: Final = 8
-_UNITS: Final = (86_400, 3_600, 60)
 
 
 def short_ids(ids: Iterable[UUID]) -> dict[UUID, str]:
@@ -49,8 +48,7 @@ def age(moment: datetime | None, now: datetime, label: object = "") -> str:
     if moment is None:
         return "-"
     ahead = (as_utc(moment) - as_utc(now)).total_seconds()
-    unit = next((each for each in _UNITS if abs(ahead) >= each), 1)
-    time = in_words(timedelta(seconds=round(abs(ahead) / unit) * unit))
+    time = in_one_unit(timedelta(seconds=ahead))
     return format_html(
         '<time class="outbox-age" datetime="{}" title="{}">{}</time>',
         moment.isoformat(),

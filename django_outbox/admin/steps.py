@@ -18,7 +18,7 @@ from django_outbox.admin.lists import query_string
 from django_outbox.conf import celery_app_path
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import outbox_alias
-from django_outbox.history.figures import ANY_TASK, UNKNOWN, Series
+from django_outbox.history.figures import ANY_TASK, IDLE, UNKNOWN, Series
 from django_outbox.history.table import last_minute
 from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER, overlap
 from django_outbox.models import HistoryInterval, PauseKind
@@ -44,6 +44,7 @@ from django_outbox.operations.monitoring.tallies import (
     Tallies,
     with_all_calls,
 )
+from django_outbox.operations.monitoring.waiting_events import events_for, with_events_in_outbox
 from django_outbox.orm.tenancy import confined_tenant
 
 OUTBOX: Final = "outbox"
@@ -159,13 +160,15 @@ class Step(Subject):
     def urgency(self) -> tuple[int, ...]:
         """Return a key that sorts the steps that most need attention first."""
         # A few old dead letters matter less than a flood, although they are an error.
-        is_stuck = any(it.level is Level.ERROR and it.code not in LEFTOVERS for it in self.problems)
+        own = [each for each in self.problems if not self._inherits(each)]
+        is_stuck = any(it.level is Level.ERROR and it.code not in LEFTOVERS for it in own)
         has_failed = self.number("retrying") or self.number("dead")
-        stands_out = self.problems or self.is_paused or has_failed or self.load >= _MANY
+        stands_out = own or self.is_paused or has_failed or self.load >= _MANY
         return (
             self.kind != OUTBOX,
             not (is_stuck or self.load >= _MANY),
             not stands_out,
+            not (stands_out or self.problems),
             -self.load,
         )
 
@@ -225,8 +228,11 @@ def _add_activity(tasks: Sequence[Step], stats: Stats) -> None:
             workers[each.name].update(queue.workers)
     # A durable task's queue is known only from its calls.
     attached = {row.name: row.attached for row in stats.flow if row.is_django_task}
+    # Only running workers record attempts, and without them there are none.
+    default = UNKNOWN if any(each.is_alive for each in stats.consumers) else IDLE
     for step in tasks:
         own = history.get(Series(TASK, step.name), UNKNOWN).merged(history.get(ANY_TASK, UNKNOWN))
+        own = own.merged(default) if step.has_deliveries else own
         step.flow = FlowRow(
             kind=TASK,
             name=step.name,
@@ -292,7 +298,17 @@ def _outbox(stats: Stats, links: Links) -> Step:
     }
     row = FlowRow(kind=OUTBOX, name="", oldest=stats.oldest_due or timedelta(0))
     relays = links.model("django_outbox.relayprocess")
-    return Step(OUTBOX, str(_("Outbox")), url, figures, row, processes_url=relays)
+    shared = {"due": sum(each.count.number for each in stats.unrouted if each.consumers)}
+    return Step(OUTBOX, str(_("Outbox")), url, figures, row, processes_url=relays, shared=shared)
+
+
+def events_in_outbox(step: Step, stats: Stats, links: Links) -> Figure | None:
+    """Return the number of a consumer's due events that have no delivery yet, if there are any."""
+    if not (events := events_for(stats, step.kind, step.name)):
+        return None
+    count = Count(sum(each.count.number for each in events), events[0].count.is_estimate)
+    selection = Selection(state=MessageState.READY, topics=tuple(each.topic for each in events))
+    return Figure("due", count, links.page("changelist") + query_string(selection))
 
 
 def _of_flow(row: FlowRow, stats: Stats, links: Links) -> Step:
@@ -300,8 +316,15 @@ def _of_flow(row: FlowRow, stats: Stats, links: Links) -> Step:
     if row.queue:
         return step
     if tallies := stats.tallies.get((row.kind, row.name)):
-        step.figures = _of_tallies(with_all_calls(stats.tallies, tallies), links)
-        step.shared = {state: step.number(state) - it.count.number for state, it in tallies.items()}
+        whole = with_all_calls(stats.tallies, tallies)
+        step.figures = _of_tallies(whole, links)
+        # The outbox counts these calls as due even if their consumer is paused.
+        calls = Tallies(TASK, "", tuple(each for each in whole.cohorts if each.is_in_outbox))
+        step.shared = {state: each.count.number for state, each in calls.items()}
+        if events := events_in_outbox(step, stats, links):
+            step.figures = _of_tallies(with_events_in_outbox(stats, tallies), links)
+            if step.number("due") == events.number:
+                step.figures["due"] = replace(step.figures["due"], url=events.url)
         step.has_deliveries = True
         return step
     if row.kind == "outgoing":
@@ -318,6 +341,10 @@ def _of_flow(row: FlowRow, stats: Stats, links: Links) -> Step:
     if row.kind == QUEUE:  # The broker also counts the envelopes of durable calls.
         calls = sum(it.calls["due"].count.number for it in stats.task_queues if it.name == row.name)
         step.shared = {"due": min(calls, step.number("due"))}
+    if row.paused and row.backlog is not None:
+        step.figures["due"] = Figure("due", Count(0), url)
+        step.figures["paused"] = Figure("paused", row.backlog, url)
+        step.shared = {"paused": step.shared.get("due", 0)}
     if row.running is not None:
         step.figures["running"] = Figure("running", Count(row.running), url)
     if row.transport == "celery" and celery_app_path():

@@ -71,6 +71,13 @@ def in_words(duration: timedelta) -> str:
     return " ".join(words)
 
 
+def in_one_unit(duration: timedelta) -> str:
+    """Format a duration in its largest unit, such as "42 min". Its sign is ignored."""
+    seconds = abs(duration.total_seconds())
+    unit = next((size for _text, size in _SECONDS_OF if seconds >= size), 1)
+    return in_words(timedelta(seconds=round(seconds / unit) * unit))
+
+
 # Parsing.
 
 _UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}

@@ -21,7 +21,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import current_outbox, outbox_alias
 from django_outbox.databases.outboxes import has_tables_of, listed_aliases
 from django_outbox.logs.names import shown_name
-from django_outbox.logs.times import as_element, in_words
+from django_outbox.logs.times import as_element, in_one_unit, in_words
 from django_outbox.startup.lazy import on_use
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ def outbox_figure(value: Count | timedelta | float | None) -> str:
     if value is None:
         return format_html('<span class="outbox-unknown">{}</span>', _("unknown"))
     if isinstance(value, timedelta):
-        return in_words(timedelta(seconds=round(value.total_seconds())))
+        return in_one_unit(value)
     if isinstance(value, int | float):
         return "<1" if 0 < value < 1 else outbox_number(value)
     return outbox_count(value)

@@ -89,7 +89,7 @@ def visit(sit_down, durable, monkeypatch):
 def test_the_first_screen(visit, scenario):
     somebody = visit(scenario)
     page = somebody.page
-    for part in ("verdict", "tiles", "history", "queues"):
+    for part in ("verdict", "tiles", "history", *(["queues"] if scenario is not empty else [])):
         box = page.locator(f".outbox-{part}").bounding_box()
         assert box["y"] + box["height"] <= SCREEN["height"], part
     assert page.locator(".outbox-plot:visible").count() == (scenario is not empty)

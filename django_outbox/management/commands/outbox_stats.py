@@ -190,7 +190,7 @@ def _problems(stats: Stats, max_age: timedelta | None) -> Iterator[str]:
     yield "Problems" if found else headline(found)[1]
     for problem in by_cause(found):
         each = problem.first
-        first, *rest = _wrapped(f"{each.summary} [{each.code}]", 11)
+        first, *rest = _wrapped(f"{each.summary} [{each.code}] {each.since}", 11)
         yield f"  {problem.level:<9}{first.lstrip()}"
         yield from (*rest, *_wrapped(each.details, 11), *_wrapped(each.advice, 11))
         affected = defaultdict[str, list[str]](list)

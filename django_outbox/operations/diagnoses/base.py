@@ -71,6 +71,8 @@ class Diagnosis:
     """The tasks that share the problem, such as those whose calls wait in one queue."""
     queues: tuple[str, ...] = field(default=(), kw_only=True)
     """The Celery queues whose workers are missing or slow."""
+    since: str = field(default="", kw_only=True)
+    """A short sentence that says how long a process has been missing. People see it after the summary."""
     cause: Diagnosis | None = field(default=None, kw_only=True)
     """The problem that explains this one and others, under which people see them."""
     database: str = field(default="", kw_only=True)

@@ -12,6 +12,8 @@ from typing import Final
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_outbox.causes import Cause
+from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses.base import Diagnosis, Level
 
 #: What earlier failures have left behind. Nothing gets worse while these wait.
@@ -48,15 +50,20 @@ def by_cause(diagnoses: Sequence[Diagnosis]) -> list[Problem]:
     """Return one problem for each cause, the worst first. ``diagnoses`` come from ``diagnose()``.
 
     Diagnoses have the same cause if they name the same ``cause`` or give the same advice, or if one
-    is a symptom of the other.
+    is a symptom of the other. Advice about a handler is general, so it joins only the diagnoses of
+    one handler, or those with one code.
     """
     problems: dict[object, Problem] = {}
     direct = {id(each): _cause_of(each, diagnoses) for each in diagnoses}
     causes = {key: each.cause or each for key, each in direct.items()}
+    by_handler: dict[object, Problem] = {}
     # Causes come before their symptoms, so that they lead their problems.
     for each in sorted(diagnoses, key=lambda each: (causes[id(each)] is not each, _rank(each))):
         cause = causes[id(each)]
-        problem = problems.setdefault(_key(cause), Problem(cause))
+        handler = (cause.advice or id(cause), cause.task or cause.consumer or cause.subject)
+        if handler not in by_handler:
+            by_handler[handler] = problems.setdefault(_key(cause), Problem(cause))
+        problem = by_handler[handler]
         if each is not problem.first:
             problem.others.append(each)
     return sorted(problems.values(), key=_worst_first)
@@ -95,6 +102,10 @@ def verdict(problems: Sequence[Problem]) -> tuple[Level | None, str]:
 def _key(cause: Diagnosis) -> object:
     if (cause.code, cause.subject) == ("no_consumer", ""):
         return cause.summary  # The advice names queues, which differ between outboxes.
+    is_of_handler = cause.consumer or cause.code == "dead_letters"
+    of_keys = map(advice_for, (Cause.MISSING_KEY, Cause.KEYS_UNREACHABLE))
+    if is_of_handler and cause.advice and not any(each in cause.advice for each in of_keys):
+        return cause.code, cause.advice
     return cause.advice or id(cause)
 
 

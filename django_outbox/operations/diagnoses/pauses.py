@@ -9,10 +9,11 @@ from typing import Final
 from django.utils.translation import gettext as _
 
 from django_outbox.logs.names import shown_name
-from django_outbox.logs.times import in_words, with_zone
+from django_outbox.logs.times import in_one_unit, with_zone
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import PauseKind
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
+from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.monitoring.flow import QUEUE
 from django_outbox.operations.monitoring.stats import PauseSeen, Stats
 
@@ -28,13 +29,18 @@ def paused(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         PauseKind.QUEUE: _("The queue '%(name)s' has been paused for %(time)s."),
     }
     for each in (it for it in stats.pauses if not it.problem):
-        words = {"name": each.name, "time": in_words(stats.taken_at - each.paused_at)}
+        words = {"name": each.name, "time": in_one_unit(stats.taken_at - each.paused_at)}
         advice = _("Its messages wait until somebody resumes it. None are lost.")
         if each.ends_at is not None:
             advice = _("Its messages wait until %s. None are lost.") % with_zone(each.ends_at)
         summary = summaries.get(each.kind, summaries[PauseKind.TOPIC]) % words
         if (each.kind, each.name) == (PauseKind.CONSUMER, DURABLE_CONSUMER):
             summary = _("All durable tasks have been paused for %(time)s.") % words
+        elif each.kind == PauseKind.TOPIC and (task := task_of(each.name)):
+            summary = _("The task '%(name)s' has been paused for %(time)s.") % {
+                **words,
+                "name": task,
+            }
         yield Diagnosis("paused", Level.INFO, each.name, summary, advice, _button(), each.note)
 
 

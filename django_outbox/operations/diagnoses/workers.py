@@ -8,20 +8,24 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
+from datetime import timedelta
 from typing import Final
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_outbox.consumers.registry import is_registered
+from django_outbox.logs.times import in_one_unit
 from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.operations.diagnoses import celery
 from django_outbox.operations.diagnoses.absence import fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level
 from django_outbox.operations.diagnoses.merging import LATE_SCHEDULES
-from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE
+from django_outbox.operations.monitoring.figures import ProcessSeen
+from django_outbox.operations.monitoring.flow import QUEUE
 from django_outbox.operations.monitoring.queue_table import stored_queues
 from django_outbox.operations.monitoring.stats import Stats
+from django_outbox.operations.monitoring.waiting_events import events_for
 
 #: The problems that belong to a queue's workers, and not to the tasks and consumers in the queue.
 OF_WORKERS: Final = ("no_consumer", "consumer_behind")
@@ -30,9 +34,9 @@ _ALSO_BY_CELERY: Final = ("no_relay", "no_webhook_sender", *LATE_SCHEDULES)
 
 
 def with_causes(diagnoses: list[Diagnosis], stats: Stats) -> list[Diagnosis]:
-    """Return the same diagnoses, with their ``queues`` and their ``cause``."""
-    if any(each.code in OF_WORKERS for each in diagnoses):
-        diagnoses = _with_queues(diagnoses, stats)
+    """Return the same diagnoses, with their ``queues``, ``since`` and ``cause``."""
+    if any(each.code in (*OF_WORKERS, "no_relay") for each in diagnoses):
+        diagnoses = _with_since(_with_queues(diagnoses, stats), stats)
     causes = {**_of_slow_queues(diagnoses), **_of_missing_workers(diagnoses, stats)}
     return [replace(it, cause=causes[id(it)]) if id(it) in causes else it for it in diagnoses]
 
@@ -44,6 +48,8 @@ def affected_by(symptom: Diagnosis) -> str:
         "no_webhook_sender": _("outgoing webhooks"),
         **dict.fromkeys(LATE_SCHEDULES, _("schedule '%s'") % symptom.subject),
     }
+    if symptom.code == "no_relay" and symptom.queues:
+        return ", ".join(_("events for queue '%s'") % each for each in symptom.queues)
     if symptom.code in others:
         return others[symptom.code]
     if symptom.consumer in TASK_CONSUMERS:
@@ -59,6 +65,8 @@ def _with_queues(diagnoses: list[Diagnosis], stats: Stats) -> list[Diagnosis]:
         for part in queue.parts:
             if part["due"].count.number or not queue.workers:
                 found[code, part.consumer].add(queue.name)
+            if events_for(stats, part.kind, part.name) and not _has_workers(stats):
+                found["no_relay", ""].add(queue.name)
     for row in stats.flow:
         for code in OF_WORKERS if (row.kind, row.transport) == (QUEUE, "celery") else ():
             found[code, row.name].add(row.name)
@@ -66,6 +74,23 @@ def _with_queues(diagnoses: list[Diagnosis], stats: Stats) -> list[Diagnosis]:
         replace(each, queues=each.queues or tuple(sorted(found[each.code, each.subject])))
         for each in diagnoses
     ]
+
+
+def _with_since(diagnoses: list[Diagnosis], stats: Stats) -> list[Diagnosis]:
+    found = {("no_consumer", it.name): _since(stats, it.last_process) for it in stats.flow}
+    found["no_relay", ""] = _since(stats, next(iter(stats.relays), None))
+    return [replace(it, since=found.get((it.code, it.subject), "")) for it in diagnoses]
+
+
+def _since(stats: Stats, last: ProcessSeen | None, wait: timedelta | None = None) -> str:
+    if last and not last.is_alive:
+        return _("Last seen %s ago.") % in_one_unit(stats.taken_at - last.seen_at)
+    return _("Work has waited for %s.") % in_one_unit(wait) if wait else ""
+
+
+def _has_workers(stats: Stats) -> bool:
+    is_read = any(row.kind == QUEUE and row.attached for row in stats.flow)
+    return is_read or any(each.state == "running" for each in stats.consumers)
 
 
 def _of_slow_queues(diagnoses: Sequence[Diagnosis]) -> dict[int, Diagnosis]:
@@ -80,15 +105,19 @@ def _of_missing_workers(diagnoses: Sequence[Diagnosis], stats: Stats) -> dict[in
     codes = ("no_consumer", *(_ALSO_BY_CELERY if celery.wakes_workers() else ()))
     found = [each for each in diagnoses if each.code in codes and _needs_only_a_worker(each, stats)]
     states = {each.state for each in stats.consumers}
-    is_read = any(row.kind == QUEUE and row.attached for row in stats.flow)
-    if has_workers := "running" in states or is_read:
+    if has_workers := _has_workers(stats):
         found = [each for each in found if each.queues]
-    if len(found) < 2:
+    stops_events = any(
+        it.code == "no_relay" and it.queues and it.level is Level.ERROR for it in found
+    )
+    if len(found) < 2 and not stops_events:
         return {}
     queues = sorted({name for each in found for name in each.queues})
-    if queues and not has_workers:  # The events of these consumers are still in the outbox.
-        parts = ((each.name, part) for each in stored_queues(stats) for part in each.parts)
-        queues = sorted({*queues, *(name for name, part in parts if part.kind == CONSUMER)})
+    waits = {each.name: each.wait for each in stored_queues(stats)}
+    if queues and not has_workers:  # Idle queues need a worker too, for new and requeued work.
+        reports = (report for each in stats.consumers for report in each.reports)
+        queues = sorted({*queues, *waits, *(name for it in reports for name in it.celery_queues)})
+    wait = max((it for name, it in waits.items() if name in queues or not queues), default=None)
     summary, advice = _("No worker is running."), _advice(found, queues, stats)
     if has_workers:
         summary = ngettext(
@@ -108,6 +137,7 @@ def _of_missing_workers(diagnoses: Sequence[Diagnosis], stats: Stats) -> dict[in
         advice,
         Button(_("View the waiting messages"), view="consumers", query={"state": "due"}),
         fate(last) if last and not has_workers else found[0].details,
+        since=_since(stats, None if has_workers else last, wait),
     )
     if "disconnected" in states and not has_workers:
         brokers = (it for it in diagnoses if it.code in ("broker_down", "broker_unreachable"))

@@ -17,7 +17,7 @@ from django.utils.translation import gettext as _
 
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
-from django_outbox.history.figures import ANY_TASK, RELAYS, TOTAL, Figures, Series
+from django_outbox.history.figures import ANY_TASK, RELAYS, TOTAL, UNKNOWN, Figures, Series
 from django_outbox.history.table import HOUR, Interval, Period, read
 from django_outbox.logs.times import in_words, local
 from django_outbox.models import HistoryInterval
@@ -56,6 +56,14 @@ class Chart:
     top: float
     """The value at the top of the vertical axis."""
     as_text: Callable[[float], str]
+    now: float = 0
+    """The current value, which is drawn as a point unless it is 0."""
+    now_text: str = ""
+
+    @property
+    def now_at(self) -> int:
+        """Return the position of the current value from the top, in percent."""
+        return self._y(self.now)
 
     @property
     def scale(self) -> list[tuple[int, str]]:
@@ -135,7 +143,7 @@ def _duration(seconds: float) -> str:
     return in_words(timedelta(seconds=seconds))
 
 
-def _chart(key: str, title: str, *lines: tuple[str, Sequence[Figures]]) -> Chart:
+def _chart(key: str, title: str, now: Figures, *lines: tuple[str, Sequence[Figures]]) -> Chart:
     """Return the chart of the field ``key`` of the figures."""
     as_text, rounded = (_duration, round_seconds) if key == "wait" else (_number, round_number)
 
@@ -149,10 +157,14 @@ def _chart(key: str, title: str, *lines: tuple[str, Sequence[Figures]]) -> Chart
         for name, figures in lines
     ]
     most = max(value or 0 for line in drawn for value in line.values)
-    return Chart(key, title, drawn, rounded(most), as_text)
+    current = getattr(now, key) or 0
+    label = (_("%s due now") if key == "backlog" else _("%s now")) % text(now)
+    return Chart(key, title, drawn, rounded(max(most, current)), as_text, current, label)
 
 
-def _charts(period: Period, series: Series, intervals: Sequence[Interval]) -> list[Chart]:
+def _charts(
+    period: Period, series: Series, intervals: Sequence[Interval], now: Figures
+) -> list[Chart]:
     own = [each.figures[series] for each in intervals]
     if series.kind == ANY_TASK.kind:
         own = [a.merged(b.figures[ANY_TASK]) for a, b in zip(own, intervals, strict=True)]
@@ -166,23 +178,27 @@ def _charts(period: Period, series: Series, intervals: Sequence[Interval]) -> li
     step = {"duration": in_words(timedelta(minutes=period.step))}
     is_hour = period is HOUR
     return [
-        _chart("backlog", _("Backlog"), (_("Backlog"), own)),
+        _chart("backlog", _("Backlog"), now, (_("Backlog"), own)),
         _chart(
             "handled",
             _("Handled per minute") if is_hour else _("Handled per %(duration)s") % step,
+            now,
             *handled,
         ),
         _chart(
             "failed",
             _("Failed per minute") if is_hour else _("Failed per %(duration)s") % step,
+            now,
             *failed,
         ),
-        _chart("wait", _("Waiting time"), (_("Waiting time"), own)),
+        _chart("wait", _("Waiting time"), now, (_("Waiting time"), own)),
     ]
 
 
-def _section(period: Period, series: Series, intervals: Sequence[Interval]) -> dict[str, Any]:
-    charts = _charts(period, series, intervals)
+def _section(
+    period: Period, series: Series, intervals: Sequence[Interval], now: Figures
+) -> dict[str, Any]:
+    charts = _charts(period, series, intervals, now)
     lines = [line for chart in charts for line in chart.lines]
     times = [local(each.begins) for each in intervals]
     # One row for each run of intervals with the same figures, so that quiet hours take one line.
@@ -193,7 +209,8 @@ def _section(period: Period, series: Series, intervals: Sequence[Interval]) -> d
         "title": _("Last hour") if period is HOUR else _("Last 24 hours"),
         "width": period.length,
         "unfinished": not intervals[-1].is_over,
-        "is_empty": all(value is None for line in lines for value in line.values),
+        "is_empty": not now.backlog
+        and all(value is None for line in lines for value in line.values),
         "charts": charts,
         "ticks": [
             (f"{100 * position / period.length:.1f}", f"{time:%H:%M}")
@@ -208,7 +225,7 @@ def _section(period: Period, series: Series, intervals: Sequence[Interval]) -> d
     }
 
 
-def history_of(series: Series) -> list[dict[str, Any]]:
+def history_of(series: Series, now: Figures = UNKNOWN) -> list[dict[str, Any]]:
     """Return what the template shows for each period. This takes two queries.
 
     The list is empty if the figures include the work of tenants other than the active one.
@@ -217,4 +234,4 @@ def history_of(series: Series) -> list[dict[str, Any]]:
         return []
     alias = outbox_alias()
     periods = read(alias, [series, RELAYS if series == TOTAL else ANY_TASK], read_clock(alias))
-    return [_section(period, series, intervals) for period, intervals in periods.items()]
+    return [_section(period, series, intervals, now) for period, intervals in periods.items()]

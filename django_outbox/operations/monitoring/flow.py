@@ -210,10 +210,10 @@ class FlowRow(Subject):
 
         That is the case if the time since a message was last finished exceeds the oldest message's
         wait by at least a second. It is never the case if the backlog is empty and no worker is
-        known to be connected.
+        known to be connected, or during a pause.
         """
         stuck_for = self.without_progress
-        if stuck_for is None or (self.backlog == Count(0) and not self.attached):
+        if stuck_for is None or self.paused or (self.backlog == Count(0) and not self.attached):
             return False
         return stuck_for >= (self.oldest or timedelta(0)) + timedelta(seconds=1)
 

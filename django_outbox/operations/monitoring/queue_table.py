@@ -16,6 +16,7 @@ from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import Tallies, Tally, tasks_of
+from django_outbox.operations.monitoring.waiting_events import with_events_in_outbox
 from django_outbox.startup.lazy import on_use
 
 
@@ -76,7 +77,7 @@ def _consumers(stats: Stats) -> Iterator[tuple[str, Tallies]]:
         if each.kind == CONSUMER and not each.runs_tasks:
             name = max(reported[each.name] or [_routed_to(each.name)])
             if name:
-                yield name, each
+                yield name, with_events_in_outbox(stats, each)
 
 
 def _routed_to(consumer: str, task_queue: str = "") -> str:

@@ -48,7 +48,7 @@ from django_outbox.operations.monitoring.figures import (
 )
 from django_outbox.operations.monitoring.flow import ConsumerSeen, FlowRow, consumer_processes
 from django_outbox.operations.monitoring.renames import Rename
-from django_outbox.operations.monitoring.tallies import Tallies
+from django_outbox.operations.monitoring.tallies import Tallies, Unrouted
 from django_outbox.operations.monitoring.task_queues import TaskQueue, task_queues
 from django_outbox.operations.pauses.targets import why_ignored
 from django_outbox.pauses.messages import held_back, rows_of
@@ -458,6 +458,8 @@ class Stats:
     """The backlog, rates and failures of each queue, consumer and other destination."""
     tallies: Mapping[tuple[str, str], Tallies] = field(default_factory=dict, kw_only=True)
     """The stored deliveries of each consumer, task and publisher by state. The keys are ``(kind, name)``."""
+    unrouted: tuple[Unrouted, ...] = field(default=(), kw_only=True)
+    """The due events that wait for Celery's workers to relay them. ``tallies`` leaves them out."""
     reported: tuple[Tallies, ...] = field(default=(), kw_only=True)
     """The running and unfinished messages of each consumer and task on a broker, from the heartbeats."""
     limited: tuple[LimitSeen, ...] = field(default=(), kw_only=True)

@@ -36,6 +36,7 @@ from django_outbox.operations.monitoring.stats import PauseSeen, Stats, collect_
 from django_outbox.operations.monitoring.subscriptions import with_subscriptions
 from django_outbox.operations.monitoring.tallies import count_deliveries
 from django_outbox.operations.monitoring.waiting_calls import with_calls_in_outbox
+from django_outbox.operations.monitoring.waiting_events import unrouted_events
 from django_outbox.operations.receivers import broker_queues
 
 
@@ -60,6 +61,7 @@ def collect_status(
     stats = replace(
         stats,
         consumers=processes,
+        unrouted=unrouted_events(stats, alias),
         pauses=tuple(map(_with_queues, stats.pauses)),
         refusing_mailers=refusing_mailers(alias),
         unpruned_for=unpruned_for(alias, stats.taken_at),

@@ -118,7 +118,7 @@ class Cohort:
     task_queue: str = ""
     """The queue of a task's calls."""
     is_in_outbox: bool = False
-    """Whether they are calls that have no delivery yet."""
+    """Whether they are calls or events that have no delivery yet."""
     number: int
     age: timedelta
     since_first_attempt: timedelta
@@ -127,6 +127,17 @@ class Cohort:
     """The time since the latest attempt of any of them began, or 0 if there was none."""
     example: Example | None = None
     """The oldest delivery. It is None if the deliveries are done or have never been attempted."""
+
+
+@dataclass(frozen=True, slots=True)
+class Unrouted:
+    """The due events of one topic that are still in the outbox."""
+
+    topic: str
+    consumers: frozenset[str]
+    """The consumers that will get a delivery of each."""
+    count: Count
+    oldest: timedelta
 
 
 @dataclass(frozen=True, slots=True)
