@@ -12,6 +12,7 @@ from django.utils.translation import gettext as _
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.links import Links
 from django_outbox.admin.outboxes import in_outbox
+from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.operations.diagnoses import Button, Diagnosis, Level
 from django_outbox.operations.diagnoses.merging import Problem
 from django_outbox.operations.diagnoses.workers import affected_by
@@ -85,7 +86,8 @@ def _links(admin: MessagesAdmin, links: Links, problem: Diagnosis) -> list[tuple
     is_about_queue = button and button.view == "consumers" and len(problem.affected_tasks) > 1
     if (problem.task or problem.consumer) and not is_about_queue:
         kind, name = (TASK, problem.task) if problem.task else (CONSUMER, problem.consumer)
-        label = _("View the task") if problem.task else _("View the consumer")
+        label = _("View the calls") if name in TASK_CONSUMERS else _("View the consumer")
+        label = _("View the task") if problem.task else label
         label = _("View the messages") if problem.state and not problem.message else label
         found.append((label, links.consumer(kind, name, problem.state)))
     elif problem.button and (url := links.button(problem.button)):

@@ -13,7 +13,6 @@ from django_outbox.models import (
     BEAT_RELAY,
     ConsumerProcess,
     Delivery,
-   
     OutboxMessage,
     RelayProcess,
 )

@@ -189,7 +189,7 @@ def test_a_queue_shows_every_call_that_waits(browse):
     delivered(number=2, attempts=1, available_at=timezone.now() + HOUR)
     in_outbox(number=3, is_paused=True)
     assert "also waiting: 2 retrying, 3 paused" in run("outbox_stats")
-    mail = browse("view").get(f"{LIST}dashboard/").context["queues"][1].step
+    mail = browse("view").get(f"{LIST}dashboard/").context["queues"][0].step
     assert (mail.number("retrying"), [each.number for each in mail.held]) == (2, [3])
 
 
@@ -200,7 +200,7 @@ def test_all_durable_tasks_add_up_and_no_call_is_in_a_total_twice(browse, monkey
     stats = replace(stats, flow=(*stats.flow, with_one_plain_call))
     monkeypatch.setattr(admin_steps, "collect_status", lambda **options: stats)
     page = client.get(f"{LIST}dashboard/").context
-    assert [(it.step.name, it.step.number("due")) for it in page["queues"][1:]] == [("mail", 6)]
+    assert [(it.step.name, it.step.number("due")) for it in page["queues"]] == [("mail", 6)]
     steps = client.get(f"{LIST}consumers/").context["steps"]
     [due] = [each.figures["due"] for each in steps if each.runs_tasks]
     assert (due.number, page["totals"][0].number) == (5, 6)
