@@ -40,6 +40,9 @@ class Sessions(Protocol):
         it receives nothing, a session that waits to send its result does not count.
         """
 
+    def is_locked_out(self, driver: Any, session: tuple[Any, ...]) -> bool:
+        """Return whether ``session`` waits for a lock. MySQL does not tell for a row's lock."""
+
     def end(self, driver: Any, session: tuple[Any, ...]) -> None:
         """End ``session`` if it still exists, which releases its locks."""
 
@@ -120,6 +123,10 @@ class _PostgreSQL:
         sql = f"SELECT 1 FROM pg_stat_activity WHERE {condition}"
         return bool(self._activity(driver, sql, session))
 
+    def is_locked_out(self, driver: Any, session: tuple[Any, ...]) -> bool:
+        sql = "SELECT 1 FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND "
+        return bool(self._activity(driver, sql + self._same(session), session))
+
     def end(self, driver: Any, session: tuple[Any, ...]) -> None:
         sql = f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {self._same(session)}"
         self._activity(driver, sql, session)
@@ -165,6 +172,10 @@ class _MySQL:
             return _has_any_begun(_rows(driver, f"SELECT time {sessions} {condition}"), since)
         condition = f"{self._SAME} AND (command <> 'Sleep' OR time < 1)"
         return bool(_rows(driver, f"SELECT 1 {sessions} {condition}", session))
+
+    def is_locked_out(self, driver: Any, session: tuple[Any, ...]) -> bool:
+        sql = f"SELECT 1 {self._SESSIONS} {self._SAME} AND state LIKE 'Waiting for%%lock'"
+        return bool(_rows(driver, sql, session))
 
     def end(self, driver: Any, session: tuple[Any, ...]) -> None:
         for (number,) in _rows(driver, f"SELECT id {self._SESSIONS} {self._SAME}", session):

@@ -13,8 +13,7 @@ client is the slow side, or while data is still moving.
 Once connecting has timed out, only a background thread waits for further timeouts. Cleaning up takes
 several steps that each connect, so a process that is stopping would otherwise need minutes.
 
-A fork waits for the process's background jobs. While one does, the server is asked sooner, and a statement
-that has kept it waiting for long is ended even if the server is working on it.
+Statements also give way to a fork that waits for them. See docs/decisions/forks.md.
 
 This costs one query for each new connection, and a short connection every quarter of a lease during
 a slow statement. A pooler gives a session to another client after each transaction, so a session is
@@ -55,8 +54,9 @@ _SHORTEST: Final = 1.0
 _CONNECT_TIMEOUTS: Final = (3, 10)
 #: If connecting takes this many seconds and fails, the server counts as silent.
 _SLOW_FAILURE: Final = 1.5
-#: The seconds for which a statement may keep a fork waiting. For as long, another fork is expected.
-_FORK_PATIENCE: Final = 15.0
+#: The seconds after which a fork ends a statement that is stuck, which only a pool's fork waits for,
+#: and at first one that works. For the third number of seconds, another fork is expected.
+_FORK_HURRY, _FORK_PATIENCE, _NEXT_FORK = 2.5, 5.0, 15.0
 #: For this many seconds, a job tries to reach the server in order to end an abandoned session.
 _KEEP_TRYING: Final = 600.0
 #: From Linux's ``struct tcp_info``: the number of retransmissions, and the milliseconds since data
@@ -337,17 +337,40 @@ class _Watch:
         return wait.link.opened < _watchdog.last_cut.get(self._server, -inf)
 
     def examine(self, wait: _Wait) -> None:
-        """Cut the connection if two tests in a row show that no answer is coming."""
+        """Cut the connection if no answer is coming, or if a fork cannot wait for it."""
+        alias, text = self._connection.alias, "A connection to the database %r %s, so it is closed."
         try:
-            delay = min(agenda.fork_delay(), monotonic() - wait.began)
-            if self._is_known_silent(wait) or (delay > _FORK_PATIENCE and self._is_pending(wait)):
+            if self._is_silent(wait):
+                _watchdog.last_cut[self._server] = monotonic()
+                extra = {"event": "connection_silent", "database": alias}
+                logger.warning(text, alias, "has stopped answering", extra=extra)
                 self._abandon(wait.link)
-            elif self._is_in_vain(wait):
-                sleep(_SHORTEST)
-                if self._is_known_silent(wait) or self._is_in_vain(wait):
-                    self._abandon(wait.link)
+            elif agenda.fork_delay() > _FORK_HURRY and (reason := self._reason_to_give_way(wait)):
+                extra = {"event": "fork_delayed", "database": alias}
+                logger.warning(text, alias, f"{reason} and delays a fork", extra=extra)
+                self._abandon(wait.link)
         finally:
             wait.since = monotonic()
+
+    def _is_silent(self, wait: _Wait) -> bool:
+        """Test twice, or only once if a fork is waiting."""
+        if (is_known := self._is_known_silent(wait)) or not self._is_in_vain(wait):
+            return is_known
+        if agenda.fork_delay() > _FORK_HURRY:
+            return True
+        sleep(_SHORTEST)
+        return self._is_known_silent(wait) or self._is_in_vain(wait)
+
+    def _reason_to_give_way(self, wait: _Wait) -> str | None:
+        delay = min(agenda.fork_delay(), monotonic() - wait.began)
+        if delay > _watchdog.fork_patience and self._is_pending(wait):
+            _watchdog.fork_patience = 2 * delay  # So a slow search finishes in the end.
+            return "runs a slow statement"
+        if session := wait.link.known_session:
+            with suppress(self._error), self._second_connection() as driver:
+                if self._sessions.is_locked_out(driver, session) and self._is_pending(wait):
+                    return "waits for a lock"
+        return None
 
     def _is_known_silent(self, wait: _Wait) -> bool:
         """Return whether the tests of another connection have already failed to reach the server."""
@@ -381,13 +404,7 @@ class _Watch:
         return False
 
     def _abandon(self, link: _Link) -> None:
-        alias, session = self._connection.alias, link.known_session
-        _watchdog.last_cut[self._server] = began = monotonic()
-        logger.warning(
-            "A connection to the database %r has stopped answering, so it is being closed.",
-            alias,
-            extra={"event": "connection_silent", "database": alias},
-        )
+        session, began = link.known_session, monotonic()
 
         def end_session() -> float | None:
             is_over = self._end_session(session) or monotonic() > began + _KEEP_TRYING
@@ -413,7 +430,7 @@ class _Watch:
         settings = self._connection.settings_dict
         options = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
         other = type(self._connection)({**settings, "OPTIONS": options}, self._connection.alias)
-        is_forking = monotonic() < agenda.fork_wanted_at + _FORK_PATIENCE
+        is_forking = monotonic() < agenda.fork_wanted_at + _NEXT_FORK
         seconds = min(_CONNECT_TIMEOUTS) if is_forking else self._connect_timeout
         params = {**other.get_connection_params(), "connect_timeout": seconds}
         link = self._open(other.get_new_connection, params)
@@ -438,6 +455,7 @@ class _Watchdog:
         self.last_cut: dict[_Server, float] = {}
         """The monotonic time at which a connection was last found to be silent."""
         self.silences: dict[_Server, _Silence] = {}
+        self.fork_patience = _FORK_PATIENCE
         self.looks_until = -inf
         """The monotonic time until which a statement can rely on the look that is planned."""
 

@@ -1,15 +1,21 @@
 """A worker's pool never forks during our background work, and goes on forking without a database."""
 
-from contextlib import closing
+import os
+from contextlib import closing, suppress
 from threading import Event
+from types import SimpleNamespace
 
 import pytest
 from celery import Celery
+from celery.concurrency.prefork import TaskPool
 from django.db import OperationalError, connection
 
 from django_outbox.background.agenda import Lane, agenda
 from django_outbox.brokers.celery.names import RELAY_TASK
+from django_outbox.celery_workers import forking
+from django_outbox.databases import watchdog
 from django_outbox.databases.connecting import own_connection
+from django_outbox.models import OutboxMessage
 from tests.support.databases import on_databases, on_postgresql
 from tests.support.observed import open_site, site, wait_until
 from tests.support.proxy import TcpProxy
@@ -78,20 +84,59 @@ def test_plain_tasks_run_while_the_database_is_silent(site, forks):
         assert_clean_forks(site, forks + plain)
 
 
-@on_postgresql
-def test_a_statement_that_keeps_a_fork_waiting_is_ended(database, monkeypatch):
+def finishes_before_a_fork(alias, sql):
     def search():
-        with closing(own_connection("default")) as own, own.cursor() as cursor:
+        with closing(own_connection(alias)) as own, own.cursor() as cursor:
             began.set()
-            try:
-                cursor.execute("SELECT pg_sleep(%s)", [PATIENCE])
-            except OperationalError:
-                ended.set()
+            with suppress(OperationalError):
+                cursor.execute(sql)
+                finished.set()
 
-    monkeypatch.setattr("django_outbox.databases.watchdog._FORK_PATIENCE", 0.5)
-    began, ended = Event(), Event()
+    began, finished = Event(), Event()
     agenda.plan(search, lane=Lane("search"))
     assert began.wait(PATIENCE)
     is_paused = agenda.pause(PATIENCE)
     agenda.resume()
-    assert (is_paused, ended.is_set()) == (True, True)
+    assert is_paused
+    return finished.is_set()
+
+
+@on_postgresql
+def test_a_slow_statement_gives_way_to_a_fork_but_finishes_in_the_end(
+    database, monkeypatch, caplog
+):
+    monkeypatch.setattr(watchdog, "_FORK_HURRY", 0.1)
+    monkeypatch.setattr(watchdog._watchdog, "fork_patience", 0.5)
+    assert not finishes_before_a_fork("default", f"SELECT pg_sleep({PATIENCE})")
+    assert finishes_before_a_fork("default", "SELECT pg_sleep(1.8)")
+    assert "runs a slow statement" in caplog.text
+
+
+@on_databases("postgresql", "mysql")
+def test_a_wait_for_a_lock_gives_way_to_a_fork(database, monkeypatch, caplog):
+    monkeypatch.setattr(watchdog, "_FORK_HURRY", 0.1)
+    table = OutboxMessage._meta.db_table
+    with closing(own_connection(database.alias)) as migration, migration.cursor() as cursor:
+        cursor.execute("BEGIN")
+        cursor.execute(f"LOCK TABLE {table} {'WRITE' if migration.vendor == 'mysql' else ''}")
+        assert not finishes_before_a_fork(database.alias, f"SELECT 1 FROM {table}")
+    assert "waits for a lock" in caplog.text
+    assert "stopped answering" not in caplog.text
+
+
+def test_a_pool_without_an_event_loop_waits_for_a_job_and_logs_that(monkeypatch, caplog):
+    def job():
+        began.set()
+        wait_until(lambda: "outbox stuck" in caplog.text, "the delay is logged")
+
+    monkeypatch.setattr(forking, "_WARN_AFTER", 0.3)
+    worker, began = SimpleNamespace(pool=TaskPool(1)), Event()
+    forking.ForksSafely(worker).create(worker)
+    pool = worker.pool.BlockingPool(1, maxtasksperchild=1)
+    try:
+        agenda.plan(job, lane=Lane("stuck"))
+        assert began.wait(PATIENCE)
+        assert len({pool.apply_async(os.getpid).get(PATIENCE) for _ in range(2)}) == 2
+    finally:
+        pool.terminate()
+    assert [getattr(each, "event", "") for each in caplog.records].count("fork_delayed") == 1
