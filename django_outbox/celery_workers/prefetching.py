@@ -2,12 +2,14 @@
 
 Celery's workers take messages before they have a free process. Such a message has left the queue, so an
 idle worker would never hear of it. The busy worker therefore sends one replacement for it. That ends
-when an idle worker gets one, or when the busy workers have reached their prefetch limits.
+at an idle worker, at the prefetch limits, or at a worker that has started a copy of the same wake-up.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final
+from collections import deque
+from dataclasses import replace
+from typing import Final
 
 from django_outbox.background.agenda import CHORES
 from django_outbox.brokers.celery import compat
@@ -24,21 +26,23 @@ _MOST_HELD: Final = 200
 
 def passing_on_prefetched() -> Ticker:
     """Return a context manager during which this worker replaces the messages that it cannot start."""
-    waiting, replaced = set[str](), set[str]()
+    waiting, replaced = dict[str, WakeUp | None](), set[str]()
+    started = deque[object](maxlen=_MOST_HELD)
 
     def look() -> None:
         nonlocal waiting
-        held = {each.id: each for each in compat.prefetched()}
+        held = {
+            each.id: WakeUp.read(each.kwargs) if each.type == WAKE_UP_TASK else None
+            for each in compat.prefetched()
+        }
         replaced.intersection_update(held)
-        if waiting <= held.keys() and len(replaced) < _MOST_HELD:
-            replaced.update([each for each in waiting - replaced if _replace(held[each])])
-        waiting = set(held)
+        gone = [waiting[key] for key in waiting.keys() - held.keys()]
+        started.extend((it.job, it.sent_at) for it in gone if it)
+        if not gone and len(replaced) < _MOST_HELD:
+            for key in waiting.keys() - replaced:
+                if (it := held[key]) and (it.job, it.sent_at) not in started:
+                    wake_for_commit(it.job, replace(it.hints, as_of=it.sent_at))
+                    replaced.add(key)
+        waiting = held
 
     return Ticker("outbox prefetching", look, _INTERVAL, timeout=1, lane=CHORES)
-
-
-def _replace(request: Any) -> bool:
-    wake_up = WakeUp.read(request.kwargs) if request.type == WAKE_UP_TASK else None
-    if wake_up:
-        wake_for_commit(wake_up.job, wake_up.hints)
-    return wake_up is not None

@@ -1,6 +1,8 @@
 """How many wake-ups are sent, and what happens if the broker does not answer."""
 
+import json
 import time
+from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import pytest
@@ -8,10 +10,11 @@ import pytest
 from django_outbox.background.agenda import agenda
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.connecting import BrokerBlocked, abandon, connect
-from django_outbox.brokers.celery.names import PRUNE_TASK
+from django_outbox.brokers.celery.names import PRUNE_TASK, WAKE_UP_TASK
 from django_outbox.brokers.celery.wakeups import sender
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work
 from django_outbox.brokers.celery.wakeups.pacing import LONGEST_PAUSE, Pacing
+from django_outbox.celery_workers import prefetching
 from django_outbox.celery_workers.passes.pruning import send_prune_task
 from tests.support import services
 from tests.support.proxy import TcpProxy
@@ -148,3 +151,36 @@ def test_an_alarm_blocks_one_connection_and_sending_resumes_after_it(
         assert rabbitmq_node.control("list_connections", "state").split().count("blocked") == 1
     send_parcels(shop, 5)
     wait_until(lambda: any('"parcel": 4' in str(it.body) for it in shop.take()), "it is sent")
+
+
+def test_a_refused_queue_is_named_and_delays_no_other(shop, rabbitmq, monkeypatch, caplog):
+    shop.app.conf.broker_url = rabbitmq.url
+    refused = shop.app.amqp.queues["amq.reserved"].name
+    monkeypatch.setattr(sender, "_tick", lambda: DAY)
+    sender.send_parcel(sender.Parcel(Job(Work.CONSUMER, queue=refused), "", {}))
+    send_parcels(shop, 3)
+    assert [json.loads(each.body)[1]["parcel"] for each in shop.take()] == [0, 1, 2]
+    assert "'amq.reserved' could not be woken" in caplog.text
+    monkeypatch.setattr(sender, "_tick", lambda: 0)
+    wait_until(lambda: not sender._sender.size, "the refused parcel is dropped")
+    with shop.app.connection_for_write() as direct:
+        direct.default_channel.queue_delete(shop.queue)
+
+
+def test_the_copies_of_a_prefetched_wake_up_die_out_once_one_has_started(shop, monkeypatch):
+    monkeypatch.setattr(prefetching, "Ticker", lambda name, look, *args, **kwargs: look)
+    monkeypatch.setattr(compat, "prefetched", lambda: held[:4])
+    held, look = [], prefetching.passing_on_prefetched()
+    for _event in range(2):
+        sender.wake_in_background(Job(Work.RELAY))
+        counts = []
+        for _task in range(4):
+            for _ in range(5):
+                held += [
+                    SimpleNamespace(id=it.headers["id"], type=WAKE_UP_TASK, kwargs=it.decode()[1])
+                    for it in shop.take()
+                ]
+                look()
+            counts.append(len(held))
+            del held[:1]
+        assert counts == [3, 2, 1, 0]

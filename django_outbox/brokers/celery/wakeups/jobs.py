@@ -120,6 +120,8 @@ class Hints:
     """The lowest id of the finished deliveries in those lanes whose successors may still be blocked."""
     searches: bool = False
     """Whether the pass must survey the whole route, because a sender did not know where the work is."""
+    as_of: float = float("inf")
+    """For the copy of a wake-up, the ``sent_at`` of the original. The copy is recognized by it."""
 
     def merged(self, newer: Hints) -> Hints:
         """Return the hints of one wake-up that replaces two of the same job."""
@@ -130,6 +132,7 @@ class Hints:
             list(earliest.values()),
             _lowest(self.unblock_from, newer.unblock_from),
             self.searches or newer.searches,
+            max(self.as_of, newer.as_of),
         )
 
     def for_job(self, job: Job) -> Hints:

@@ -1,8 +1,8 @@
 """Send wake-ups, envelopes and markers in the background, so that nobody waits for the broker.
 
 The sender has one connection to the broker, and none to a database. It merges the pending wake-ups of
-each job, and slows them down as pacing.py describes. Envelopes and markers leave in their order, in short
-batches between the wake-ups. If the sender drops a message, a later tick finds the work.
+each job, and slows them down as pacing.py describes. Each queue's envelopes and markers leave in order, in
+short batches between the wake-ups. If the sender drops a message, a later tick finds the work.
 """
 
 from __future__ import annotations
@@ -48,8 +48,6 @@ _EXIT_TIMEOUT: Final = 2.0
 _BUFFER, _OVERHEAD = 128_000_000, 1000
 #: A batch of parcels ends after this many, or after this many seconds.
 _BATCH, _BATCH_SECONDS = 100, 0.01
-#: Stands for all waiting parcels among the pending wake-ups.
-_PARCELS: Final = Job(Work.CONSUMER)
 _LANE: Final = Lane("sender")
 
 
@@ -74,7 +72,7 @@ def send_wake_up(
     }
     if job.eta > time():
         fixed["eta"] = datetime.fromtimestamp(job.eta, UTC)
-    kwargs = WakeUp(job, max(time(), job.eta), route, hints).kwargs
+    kwargs = WakeUp(job, max(min(time(), hints.as_of), job.eta), route, hints).kwargs
     # Celery's own way to describe the arguments would take a fifth of the time of sending.
     app.send_task(WAKE_UP_TASK, kwargs=kwargs, kwargsrepr=repr(kwargs), **options | fixed)
 
@@ -118,7 +116,7 @@ class _Sender:
         """Start from scratch, as a forked process must. The parent's connection is left alone."""
         self._changed = threading.Condition()
         self._pending: dict[Job, _Pending] = {}
-        self._parcels = deque[tuple[float, Parcel]]()
+        self._parcels = defaultdict[Job, deque[tuple[float, Parcel]]](deque)
         self.size = 0
         """The bytes of the parcels."""
         self._pacings = defaultdict[tuple[str, int | None], Pacing](Pacing)
@@ -149,19 +147,20 @@ class _Sender:
         )
 
     def add_parcel(self, parcel: Parcel) -> None:
+        job = Job(Work.CONSUMER, queue=parcel.job.queue)  # It stands for the queue's parcels.
         with self._changed:
             if self.size > _BUFFER // 2:
                 parcel = parcel._replace(full=None, size=0)
             if self.size + parcel.size + _OVERHEAD > _BUFFER:
                 return
-            self._parcels.append((monotonic(), parcel))
+            self._parcels[job].append((monotonic(), parcel))
             self.size += parcel.size + _OVERHEAD
-            self._pending.setdefault(_PARCELS, _Pending(monotonic()))
-        agenda.plan(partial(self._run, _PARCELS), 0.0, (self, _PARCELS), _LANE)
+            self._pending.setdefault(job, _Pending(monotonic()))
+        agenda.plan(partial(self._run, job), 0.0, (self, job), _LANE)
 
-    def _remove_parcel(self) -> None:
+    def _remove_parcel(self, job: Job) -> None:
         with self._changed:
-            self.size -= self._parcels.popleft()[1].size + _OVERHEAD
+            self.size -= self._parcels[job].popleft()[1].size + _OVERHEAD
 
     def flush(self) -> None:
         def is_done() -> bool:
@@ -197,10 +196,9 @@ class _Sender:
         """Plan the next attempt or batch. A message that has been refused for a tick is dropped."""
         now = self._used_at = monotonic()
         oldest = now - _tick() if pause else -inf
-        if job is _PARCELS:
-            while self._parcels and self._parcels[0][0] < oldest:
-                self._remove_parcel()
-        if self._parcels if job is _PARCELS else pause is not None and pending.due_at > oldest:
+        while (parcels := self._parcels.get(job)) and parcels[0][0] < oldest:
+            self._remove_parcel(job)
+        if parcels if parcels is not None else pause is not None and pending.due_at > oldest:
             pending.not_before, pending.was_refused = now + (pause or 0.0), bool(pause)
             self.add(job, pending)
 
@@ -213,8 +211,8 @@ class _Sender:
             if (app := project_app()) is not self._app:  # A test may replace the app.
                 self._disconnect()
                 self._app, self._routings = app, {}
-            if job is _PARCELS:
-                self._send_batch(is_brief=pending.has_failed)
+            if job in self._parcels:
+                self._send_batch(job, is_brief=pending.has_failed)
             elif not self._wake(job, untimed, pending):
                 return _AGAIN_AFTER
         except Exception as error:  # Each kombu transport raises its own errors.
@@ -223,7 +221,14 @@ class _Sender:
             self._disconnect()
             if (must_wait or monotonic() > began + _TIMEOUT / 2) and untimed not in self._failing:
                 self._failing.add(untimed)
-                _log_failure(error)
+                routing = self._routings.get(untimed)
+                logger.warning(
+                    "The workers for %r could not be woken (%s). No message is lost: they find the"
+                    " work at the next tick.",
+                    routing[0].queue if routing else job.queue or job.own_route,
+                    class_name(error.__cause__ or error),
+                    extra={"event": "wake_up_failed", "error": class_name(error)},
+                )
             return _AGAIN_AFTER if must_wait else 0.0
         pending.has_failed = False
         self._failing.discard(untimed)
@@ -245,17 +250,17 @@ class _Sender:
         self._await_answer()
         return True
 
-    def _send_batch(self, *, is_brief: bool) -> None:
+    def _send_batch(self, job: Job, *, is_brief: bool) -> None:
         self._connect()
-        sent, most, ends = 0, min(len(self._parcels), _BATCH), monotonic() + _BATCH_SECONDS
+        sent, most, ends = 0, min(len(self._parcels[job]), _BATCH), monotonic() + _BATCH_SECONDS
         has_batches = most > 1 and not is_brief and hasattr(self._producer, "batch")  # kombu 5.7
         with self._producer.batch() if has_batches else nullcontext():
             while sent < most and (not sent or monotonic() < ends):
-                self._publish(self._parcels[sent][1], is_brief=is_brief)
+                self._publish(self._parcels[job][sent][1], is_brief=is_brief)
                 sent += 1
         self._await_answer()
         for _ in range(sent):
-            self._remove_parcel()
+            self._remove_parcel(job)
 
     def _await_answer(self) -> None:
         """Make sure that RabbitMQ has read the messages. Confirms would wait for the disk each time."""
@@ -327,15 +332,6 @@ def _tick() -> float:
     return outbox_settings().celery.tick.total_seconds()
 
 
-def _log_failure(error: Exception) -> None:
-    logger.warning(
-        "Celery's workers could not be woken (%s). No message is lost: they find the work at the next"
-        " tick.",
-        class_name(error.__cause__ or error),
-        extra={"event": "wake_up_failed", "error": class_name(error)},
-    )
-
-
 def wake_in_background(job: Job, after: float = 0.0, hints: Hints = NO_HINTS) -> None:
     """Wake the job in ``after`` seconds. This neither blocks nor raises."""
     _sender.add(job, _Pending(monotonic() + after, hints=hints))
@@ -353,7 +349,7 @@ def continue_in_background(job: Job, hints: Hints) -> None:
 
 
 def send_parcel(parcel: Parcel) -> None:
-    """Send the parcel behind all earlier ones, unless the buffer is full. This neither blocks nor raises."""
+    """Send the parcel behind those of its queue, unless the buffer is full. This neither blocks nor raises."""
     _sender.add_parcel(parcel)
 
 
