@@ -42,8 +42,6 @@ SECONDS = 3.0
 #: The number of payloads that one query reads. A payload of more than ``_LARGE`` bytes is read alone.
 _CHUNK: Final = 100
 _LARGE: Final = 100_000
-#: The most matching values that are shown for one call.
-_VALUES: Final = 3
 
 
 @dataclass(slots=True)
@@ -124,10 +122,8 @@ def _search(among: OutboxMessageQuerySet, selection: Selection, term: str) -> Se
         try:
             arguments = arguments_of(as_call(row))
             searched.shortened += isinstance(arguments["args"], str)
-            values = dict.fromkeys(filter(wanted.matches, _values(arguments)))
-            if values:
-                closest = sorted(values, key=len)[:_VALUES]
-                searched.matches[row.pk] = " · ".join(map(wanted.excerpt, closest))
+            if values := wanted.found_in(_values(arguments)):
+                searched.matches[row.pk] = " · ".join(values)
         except Exception:  # A key is missing, or another program has written the row.
             searched.unreadable += 1
         if row.pk != ids[-1] and (len(searched.matches) >= MATCHES or monotonic() >= until):

@@ -32,6 +32,7 @@ from django_outbox.admin.steps import (
     pauses_of,
     problems_first,
     steps_of,
+    totals,
     visible_status,
 )
 from django_outbox.admin.tabs import Tab
@@ -84,6 +85,9 @@ def list_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
             key: sorted((it for it in found if (it.kind, it.name) in own), key=Step.urgency)
             for key, found in lists.items()
         }
+    # The tabs count messages, like the figures that lead here.
+    counted = _apart(lists[""]) if text else [each.step for each in queues] if queue else steps
+    counts = {each.state: each.count for each in totals(counted, links)}
     state = state if state in lists else ""
     page = Paginator(lists[state], PER_PAGE).get_page(request.GET.get("page"))
     context = {
@@ -99,7 +103,7 @@ def list_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
                 key,
                 label,
                 links.page("consumers", state=key, q=text, queue=queue),
-                Count(len(lists[key])),
+                counts.get(key),
                 key == state,
             )
             for key, label in labels.items()
@@ -107,6 +111,12 @@ def list_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         "can_pause": may_pause(admin, request) and any(it.can_be_paused for it in page),
     }
     return admin.respond(request, "consumers.html", context)
+
+
+def _apart(steps: list[Step]) -> list[Step]:
+    """Prepare some steps for being added up without the others."""
+    runners = {each.name for each in steps if each.runs_tasks}
+    return [replace(each, is_part=each.run_by in runners, shared={}) for each in steps]
 
 
 def _steps_in(tab: str, steps: list[Step]) -> list[Step]:
@@ -147,7 +157,7 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
         "patterns": patterns,
         "problems": [
             replace(each, links=[link for link in each.links if not link[1].startswith(step.url)])
-            for each in problems(admin, links, by_cause(step.problems))
+            for each in problems(admin, links, by_cause(step.problems), step.figures.values())
         ],
         "pauses": [*own, *of_topics],
         "pauses_url": links.model("django_outbox.pause"),

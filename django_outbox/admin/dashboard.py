@@ -31,6 +31,7 @@ from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import Diagnosis, diagnose
 from django_outbox.operations.diagnoses.merging import across_outboxes, verdict
 from django_outbox.operations.messages.changes import REQUEUE
+from django_outbox.operations.messages.outcomes import has_outcomes
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.backlog import broker_name
@@ -82,6 +83,7 @@ def _figures(admin: MessagesAdmin, request: HttpRequest) -> dict[str, Any]:
     found = across_outboxes(diagnoses, _other_outboxes())
     level, sentence = verdict(found)
     every = steps_of(stats, diagnoses, links)
+    tiles = totals(every, links)
     # The queues already sum up the stored calls of all tasks.
     steps = [
         replace(each, is_part=False)
@@ -93,9 +95,9 @@ def _figures(admin: MessagesAdmin, request: HttpRequest) -> dict[str, Any]:
         "level": level,
         "sentence": sentence,
         "diagnoses": diagnoses,
-        "problems": problems(admin, links, found),
-        "totals": totals(every, links),
         "wait": longest_wait(every),
+        "problems": problems(admin, links, found, tiles),
+        "totals": tiles,
         "queues": queue_rows(stats, every, links),
         "processes_url": links.model("django_outbox.consumerprocess"),
         "brokers": _brokers(stats),
@@ -103,7 +105,7 @@ def _figures(admin: MessagesAdmin, request: HttpRequest) -> dict[str, Any]:
         "every_step": len(steps),
         "states": [
             {
-                "state": state,
+                "label": _outbox_label(state),
                 "count": stats.counts[state],
                 "link": query_string(Selection(state=state)),
             }
@@ -115,6 +117,15 @@ def _figures(admin: MessagesAdmin, request: HttpRequest) -> dict[str, Any]:
         "consumers": _recent(stats.consumers),
         "can_requeue": admin.may(request, REQUEUE.name),
     }
+
+
+def _outbox_label(state: MessageState) -> object:
+    """Name a state of outbox rows, so that it is not mistaken for a tab that follows their deliveries."""
+    labels = {
+        MessageState.PUBLISHED: _("left the outbox"),
+        MessageState.DISCARDED: _("discarded in the outbox"),
+    }
+    return labels[state] if state in labels and has_outcomes() else state.label
 
 
 def _other_outboxes() -> dict[str, list[Diagnosis]]:

@@ -171,7 +171,6 @@ class _Group:
     count: Count
     url: str
     advice: str
-    actions: list[str]
 
 
 def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
@@ -198,7 +197,7 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
         start = 0 if found or not part.start else max(part.start - rows.count(), 0)
         rest = list(calls[start : start + PER_PAGE + 1 - len(found)])
     has_next, found = len(found) + len(rest) > PER_PAGE, found[:PER_PAGE]
-    matching = [it for it in groups if it.state == state and key in ("", it.fault.key)]
+    matching = [it for it in groups if key in ("", it.fault.key)]
     return {
         "state": state,
         "state_label": STATE_LABELS[state],
@@ -226,7 +225,6 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
         "next_page": number + 1 if has_next and number * PER_PAGE < COUNTED else 0,
         "actions": actions_on(admin, request, state),
         "can_stop": may_stop(admin, request, step.kind, state),
-        "group_actions": actions_on(admin, request, "dead"),
     }
 
 
@@ -318,28 +316,26 @@ def _has_backlog(step: Step) -> bool:
 def _groups(
     admin: MessagesAdmin, links: Links, step: Step, shown: DeliveryList
 ) -> Iterator[_Group]:
-    """Yield the groups of all dead deliveries, and of the first retrying and due ones."""
-    query = query_parameters(shown.filters)
-    for state in ("dead",) if query else filter(step.number, FAILED):
-        rows = visible(admin, links.request, replace(shown, state=state).in_order())
-        is_sample = state != "dead" and step.number(state) > delivery_lists.GROUPED
-        if is_sample:
-            rows = rows.filter(
-                id__in=list(rows.values_list("id", flat=True)[: delivery_lists.GROUPED])
+    """Yield the groups of the list that is shown: of all dead deliveries, or of the first of any others."""
+    state, query = shown.state, query_parameters(shown.filters)
+    if state not in FAILED or not (query or step.number(state)):
+        return
+    rows = visible(admin, links.request, shown.in_order())
+    is_sample = state != "dead" and step.number(state) > delivery_lists.GROUPED
+    if is_sample:
+        rows = rows.filter(id__in=list(rows.values_list("id", flat=True)[: delivery_lists.GROUPED]))
+    for each in fault_groups(rows, by_task=False):
+        advice = advice_for(each.fault.cause, each.name)
+        if each.fault.error or state != "due":
+            yield _Group(
+                state,
+                str(LABELS[state]),
+                each.fault,
+                Count(each.number, is_sample),
+                links.consumer(step.kind, step.name, state, **query, fault=each.fault.key),
+                # The advice for an ordinary exception only says where to find its traceback.
+                "" if each.fault.cause == Cause.RAISED else advice,
             )
-        for each in fault_groups(rows, by_task=False):
-            advice = advice_for(each.fault.cause, each.name)
-            if each.fault.error or state != "due":
-                yield _Group(
-                    state,
-                    str(LABELS[state]),
-                    each.fault,
-                    Count(each.number, is_sample),
-                    links.consumer(step.kind, step.name, state, **query, fault=each.fault.key),
-                    # The advice for an ordinary exception only says where to find its traceback.
-                    "" if each.fault.cause == Cause.RAISED else advice,
-                    actions_on(admin, links.request, state),
-                )
 
 
 def _page_number(request: HttpRequest) -> int:

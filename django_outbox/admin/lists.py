@@ -392,6 +392,12 @@ class MessageList(ChangeList):
         return self._counter.unlisted_letters()
 
     @property
+    def may_omit_queued(self) -> bool:
+        """Return whether the dashboard may count more due or dead messages, because it asks the brokers."""
+        has_left = any(it.state == "published" and it.count != Count(0) for it in self.tabs)
+        return has_left and self.selection.shown_state in (None, "waiting", "ready", "dead")
+
+    @property
     def follows_consumers(self) -> bool:
         """Return whether a consumer's failure can move a message to another tab."""
         return has_outcomes()

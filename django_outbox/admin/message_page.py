@@ -253,6 +253,8 @@ def _headline(message: OutboxMessage, story: Story) -> tuple[SafeString, StrOrPr
     if state is not MessageState.PUBLISHED:
         if shown_state(message) is Progress.REVOKED:
             return badge(message), _("The application has revoked the call.")
+        if shown_state(message) is MessageState.PAUSED:
+            return badge(message), MessageOutcome.PAUSED.meaning
         return badge(message), _POSTPONED if is_postponed(message) else state.meaning
     if task_of(message.topic):
         for each in story.receivers:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
 from typing import Final
 from zlib import crc32
 
@@ -12,6 +12,7 @@ from django.utils.translation import gettext as _
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.links import Links
 from django_outbox.admin.outboxes import in_outbox
+from django_outbox.admin.steps import Figure
 from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.operations.diagnoses import Button, Diagnosis, Level
 from django_outbox.operations.diagnoses.merging import Problem
@@ -45,9 +46,18 @@ class ShownProblem:
     more_url: str
 
 
-def problems(admin: MessagesAdmin, links: Links, found: Sequence[Problem]) -> list[ShownProblem]:
-    """Return the problems with their links."""
-    return [_shown(admin, links, each) for each in found]
+def problems(
+    admin: MessagesAdmin, links: Links, found: Sequence[Problem], figures: Iterable[Figure]
+) -> list[ShownProblem]:
+    """Return the problems with their links.
+
+    A button for all messages in one state leads to the same place as that state among the page's ``figures``.
+    """
+    urls = {links.page("consumers", state=each.state): each.url for each in figures}
+    return [
+        replace(shown, links=[(label, urls.get(url, url)) for label, url in shown.links])
+        for shown in (_shown(admin, links, each) for each in found)
+    ]
 
 
 def _shown(admin: MessagesAdmin, links: Links, problem: Problem) -> ShownProblem:

@@ -1,4 +1,4 @@
-"""The search for messages by id, task, aggregate, correlation id or personal value."""
+"""The search for messages by id, task, topic, aggregate, correlation id or personal value."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from django.utils.translation import gettext as _
 from django.views.decorators.debug import sensitive_variables
 
 from django_outbox.admin.base import MessagesAdmin
+from django_outbox.admin.deliveries import is_name
 from django_outbox.admin.lists import SECONDS, query_string, split_aggregate
 from django_outbox.admin.outboxes import in_outbox
 from django_outbox.conf import task_backends
@@ -43,6 +44,7 @@ _NOTHING = "?unmatched=1"
 #: An e-mail address, with or without a display name. An aggregate as ``type:id`` does not match.
 _ADDRESS = re.compile(r"(?:[^<]*<|mailto:)?[^:<@]*@.*", re.DOTALL)
 _SHORT_ID = re.compile(r"(?:-?[0-9a-f]){8,31}-?")
+_TOPIC = re.compile(r"[\w:/-]+(?:\.[\w:/-]+)*")
 #: A part of an id has no index, so it is searched for among this many of the latest messages.
 RECENT = 100_000
 
@@ -84,8 +86,10 @@ def _search(admin: MessagesAdmin, request: HttpRequest, text: str) -> str | None
     for each in tried:
         if address := _search_exactly(admin, request, among, each):
             return address
-    pk = _by_short_id(among, unwrapped(text))
-    return None if pk is None else admin.page_address(pk)
+    if (pk := _by_short_id(among, unwrapped(text))) is not None:
+        return admin.page_address(pk)
+    selection = _by_topic(among, unwrapped(text))
+    return None if selection is None else admin.list_address(query_string(selection))
 
 
 @sensitive_variables()
@@ -240,6 +244,17 @@ def _by_task(among: OutboxMessageQuerySet, text: str) -> Selection | None:
         return None
     found = Selection(task=text).find(among=among, newest_first=True, most=1, seconds=SECONDS)
     return found.selection if found.matches else None
+
+
+@sensitive_variables()
+def _by_topic(among: OutboxMessageQuerySet, text: str) -> Selection | None:
+    """Return the messages with this topic. No index has topics, so this is the last thing to try."""
+    if not _TOPIC.fullmatch(text) or not is_name(text) or ids_in(text):
+        return None
+    declared = (it.topic for it in all_event_types() if it.topic.lower() == text.lower())
+    spellings = Selection(topics=tuple({text, text.lower(), *declared}))
+    found = spellings.find(among=among, newest_first=True, most=1, seconds=SECONDS)
+    return Selection(topics=(found.matches[0].topic,)) if found.matches else None
 
 
 def _by_aggregate_or_correlation(

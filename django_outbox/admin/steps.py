@@ -404,11 +404,7 @@ def _problems_of(step: Step, about: dict[tuple[str, str], list[Diagnosis]]) -> l
 
 
 def totals(steps: Sequence[Step], links: Links) -> list[Figure]:
-    """Return the number of messages in each state, in all steps together.
-
-    A total links to the list of the only step that has such messages, or else to the list of steps or
-    of all dead letters.
-    """
+    """Return the number of messages in each state, in all steps together."""
     found = []
     for state in STATES:
         # Several queues can share one dead-letter queue. Their figures then have the same URL.
@@ -419,13 +415,35 @@ def totals(steps: Sequence[Step], links: Links) -> list[Figure]:
         }.values()
         is_estimate = any(each.count is None or each.count.is_estimate for each in own)
         number = sum(each.number for each in own) - sum(it.shared.get(state, 0) for it in steps)
-        filled = [each for each in own if each.number]
         is_unknown = not number and any(each.count is None for each in own)
-        url = filled[0].url if len(filled) == 1 else ""
         count = None if is_unknown else Count(number, is_estimate)
-        several = links.page(LETTERS) if state == "dead" else links.page("consumers", state=state)
-        found.append(Figure(state, count, url or several))
+        found.append(Figure(state, count, _url_of_total(state, steps, links)))
     return found
+
+
+def _url_of_total(state: str, steps: Sequence[Step], links: Links) -> str:
+    """Return the URL of a page that shows the same number, and if possible the messages themselves."""
+    filled = [each for each in steps if each.number(state) and not each.is_part]
+    urls = {each.figures[state].url for each in filled}
+    only = urls.pop() if len(urls) == 1 else ""
+    if state == "dead":
+        return only or links.page(LETTERS)
+    if only and filled[0].kind != OUTBOX:
+        return only
+    if filled and all(_is_listed_alike(each, steps) for each in filled):
+        return links.page("changelist", state=IN_OUTBOX[state].value)
+    return links.page("consumers", state=state)
+
+
+def _is_listed_alike(step: Step, steps: Sequence[Step]) -> bool:
+    """Return whether the list of messages has a row, in the same state, for all that the step counts.
+
+    It lacks what a broker holds, and has only one row for an event that several consumers wait for.
+    """
+    if not step.has_deliveries:
+        return step.kind == OUTBOX
+    of_events = (it for it in steps if it.has_deliveries and not (it.is_part or it.runs_tasks))
+    return step.runs_tasks or not any(it.load or it.held for it in of_events if it is not step)
 
 
 def _is_measured(step: Step, state: str) -> bool:

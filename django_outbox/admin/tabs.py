@@ -17,7 +17,7 @@ _RARE: Final = ("blocked", "paused", "other_kind")
 
 @dataclass(frozen=True, slots=True)
 class Tab:
-    """A link to a list, with the number of its rows."""
+    """A link to a list, with the number of its messages."""
 
     state: str
     label: object

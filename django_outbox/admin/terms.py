@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime
 from decimal import Decimal
@@ -21,19 +21,44 @@ _NUMBER: Final = re.compile(r"-?(?:0|[1-9]\d*)(?:\.\d+)?(?:e[+-]\d{1,3})?")
 _THOUSANDS: Final = re.compile(r"-?[1-9]\d{0,2}(?:[.,' _]\d{3})+")
 _DAY: Final = re.compile(r"\d{4}-\d\d-\d\d")
 _TIMESTAMP: Final = re.compile(r"\d{4}-\d\d-\d\d[t ]\d\d:\d\d[\d:.]*(?:z|[+-]\d\d:?\d\d)?")
+#: What may stand between the digits of a phone number. A dot would make 12345.67 the same as 1234567.
+_GAP: Final = r"(?:\s?\(0\))?[\s()/-]{0,3}"
+_PHONE: Final = re.compile(rf"(?P<prefix>\+|00(?=[1-9]))?(?P<digits>\d(?:{_GAP}\d){{6,18}})")
+#: The most matching values that are shown for one call.
+_VALUES: Final = 3
+#: A longer text is only searched for as a phrase.
+_MOST_WORDS: Final = 6
 #: The number of characters of a long value that are shown, besides those of the term.
 _CONTEXT: Final = 120
 
 
 class Term:
-    """A whole word, phrase, number, day or id to search for, however it is spelt."""
+    """A whole word, phrase, number, phone number, day or id to search for, however it is spelt."""
 
     def __init__(self, typed: str) -> None:
         __traceback_hide__ = True
         core = unwrapped(typed)
         self._length, self._numbers = len(core), set(_numbers(fold(core)))
         words = {*_spellings(core), *_days(fold(core)), *map(fold, ids_in(typed))}
-        self._pattern = re.compile("|".join(_whole(it) for it in words if it.strip()) or "(?!)")
+        patterns = [*(_whole(it) for it in words if it.strip()), *_phone_patterns(fold(core))]
+        self._pattern = re.compile("|".join(patterns) or "(?!)")
+        parts = core.split() if any(map(str.isalpha, core)) else []
+        self._words = [*map(Term, parts)] if 1 < len(parts) <= _MOST_WORDS else []
+
+    def found_in(self, values: Iterable[str]) -> list[str]:
+        """Return excerpts of the values that match, the closest first.
+
+        If none does, the term's words may be in any order and in several values, but all must be there.
+        """
+        __traceback_hide__ = True
+        distinct = sorted(dict.fromkeys(values), key=len)
+        if found := list(filter(self.matches, distinct)):
+            return [*map(self.excerpt, found[:_VALUES])]
+        for word in self._words:
+            if not (own := word.found_in(distinct)):
+                return []
+            found.append(own[0])
+        return list(dict.fromkeys(found))
 
     def matches(self, value: str) -> bool:
         """Return whether the value is the term, or contains it as a whole word."""
@@ -66,6 +91,15 @@ def _whole(word: str) -> str:
     if _DAY.fullmatch(word):  # A "T" and the time may follow.
         after = r"(?!\d)"
     return before + r"\s+".join(map(re.escape, word.split())) + after
+
+
+def _phone_patterns(text: str) -> Iterator[str]:
+    """Yield a pattern that finds a phone number however its digits are grouped."""
+    __traceback_hide__ = True
+    if not _DAY.match(text) and (phone := _PHONE.fullmatch(text.replace("(0)", ""))):
+        prefix = {None: "", "+": "(?:00)?", "00": r"(?:\+|00)"}[phone["prefix"]]
+        digits = _GAP.join(filter(str.isdigit, phone["digits"]))
+        yield rf"(?<![^\W_]){prefix}{digits}(?![^\W_])"
 
 
 def _spellings(text: str) -> Iterator[str]:

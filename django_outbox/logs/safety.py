@@ -8,6 +8,8 @@ escaped, so pass untrusted text as an argument or in ``extra``.
 from __future__ import annotations
 
 import logging
+import re
+from collections.abc import Iterator
 from typing import Final
 
 from django_outbox.libraries.loggers import lasting_logger
@@ -18,6 +20,8 @@ from django_outbox.logs.text import printable
 
 #: The attributes of every record. The others come from ``extra``.
 _STANDARD: Final = frozenset(vars(logging.makeLogRecord({})))
+#: The end of a text that an option's value or a command's argument follows.
+_IN_COMMAND: Final = re.compile(r"(?<![\w-])(?:--?[A-Za-z][\w-]*|outbox_\w+)[ =]\S*$")
 _WITHHELD: Final = (
     " (Its text is hidden, because it may contain personal data. To log it, set"
     ' OUTBOX["SHOW_ERROR_DETAILS"] = True.)'
@@ -54,15 +58,23 @@ def _escape_record(record: logging.LogRecord) -> bool:
     if not record.args:
         record.msg = _escaped(record.msg)
     elif isinstance(record.args, tuple):
-        # The record's attributes keep the stored name, for programs.
-        names = getattr(record, "consumer", None), getattr(record, "queue", None)
-        args = (shown_name(it) if isinstance(it, str) and it in names else it for it in record.args)
-        record.args = tuple(map(_escaped, args))
+        record.args = tuple(map(_escaped, _with_shown_names(record)))
     else:
         record.args = {name: _escaped(value) for name, value in record.args.items()}
     for name in vars(record).keys() - _STANDARD:
         setattr(record, name, _escaped(getattr(record, name)))
     return True
+
+
+def _with_shown_names(record: logging.LogRecord) -> Iterator[object]:
+    """Yield the arguments with names for people. Command lines and the record's attributes keep stored names."""
+    names = getattr(record, "consumer", None), getattr(record, "queue", None)
+    texts = str(record.msg).replace("%%", "").split("%")
+    for number, value in enumerate(record.args or (), 1):
+        if isinstance(value, str) and value in names and shown_name(value) != value:
+            yield value if _IN_COMMAND.search("%".join(texts[:number])) else shown_name(value)
+        else:
+            yield value
 
 
 def _escaped(value: object) -> object:

@@ -71,6 +71,7 @@ def test_twelve_rows_are_on_the_first_screen_with_no_worker(operator):
         **{each: f"{LIST}?state={each}" for each in tabs},
         "filtered": f"{LIST}?state=retrying&task={LONG}&error=closed",
         **{f"task-{each}": f"{TASK}&state={each}" for each in ("dead", "running")},
+        "dead-tile": f"{LIST}consumers/consumer/?name=celery-tasks&state=dead",
         "dead-letters": f"{LIST}dead-letters/",
         "inbox": "/admin/django_outbox/processedmessage/",
     }
@@ -111,3 +112,12 @@ def test_a_row_leads_to_its_message_and_has_the_exact_values_on_hover(operator):
     assert link.get_attribute("title") == full
     link.click()
     page.wait_for_url(f"**/{call.pk}/change/")
+
+
+def test_a_task_has_one_red_button_which_follows_the_selection(operator):
+    delivered(LONG, 2)
+    page = operator.visit(TASK)
+    red = page.locator(".outbox-danger:visible")
+    expect(red).to_have_text(["Discard all…"])
+    page.locator(ROWS).first.get_by_role("checkbox").check()
+    expect(red).to_have_text(["Discard selected…"])

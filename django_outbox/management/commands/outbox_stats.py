@@ -31,6 +31,7 @@ from django_outbox.operations.diagnoses.merging import by_cause
 from django_outbox.operations.diagnoses.workers import affected_by
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.backlog import delivery_row
+from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import CONSUMER, FlowRow
 from django_outbox.operations.monitoring.outboxes import left_out, left_out_note, unreadable
 from django_outbox.operations.monitoring.queue_table import stored_queues
@@ -258,16 +259,20 @@ def _flow(stats: Stats) -> Iterator[str]:
     for row in stats.flow:
         where = f"on the queue {row.queue}" if row.queue else row.transport
         yield from _wrapped(f"{with_kind(row.kind, row.name)} ({where}) {row.paused}", 2)
-        yield _COLUMNS.format(*_figures(_with_all_calls(row, stats)))
+        yield _COLUMNS.format(*_figures(_as_in_admin(row, stats)))
     if any(row.failed_per_minute for row in stats.flow):
         yield "  failed/min is the recent rate of failed attempts, including retried ones."
 
 
-def _with_all_calls(row: FlowRow, stats: Stats) -> FlowRow:
-    if not (row.runs_tasks and (own := stats.tallies.get((row.kind, row.name)))):
+def _as_in_admin(row: FlowRow, stats: Stats) -> FlowRow:
+    """Include the calls that are still in the outbox, and count a retry whose time has come as backlog."""
+    if row.queue or not (own := stats.tallies.get((row.kind, row.name))):
         return row
-    whole = delivery_row(with_all_calls(stats.tallies, own))
-    return replace(row, backlog=whole.backlog, oldest=whole.oldest)
+    whole = with_all_calls(stats.tallies, own)
+    parts = [whole[state].count for state in ("due", "blocked", "paused")]
+    backlog = Count(sum(it.number for it in parts), any(it.is_estimate for it in parts))
+    oldest = delivery_row(whole).oldest
+    return replace(row, backlog=backlog, oldest=oldest, retrying=whole["retrying"].count)
 
 
 def _figures(row: FlowRow) -> Iterator[str]:

@@ -58,14 +58,17 @@ class MessageCounter:
 
     def count(self, selection: Selection) -> Count:
         """Return the number of selected messages, or a lower bound."""
-        rows, is_partial = selection.messages(self._among), False
+        is_partial = False
         if selection.is_indexed:
-            rows = rows.order_by(*selection.index_order)
+            rows = selection.messages(self._among).order_by(*selection.index_order)
         else:
             parts = list(self._candidates(selection))
             is_partial = any(each is None or len(each) > CANDIDATES for each in parts)
             keys = {pk for each in parts for pk in each or () if pk and selection.spans(pk)}
-            rows = rows.filter(self._database.has_pk_in([0, *keys])).order_by("-id")
+            if not keys:  # Building the filter takes longer than running it.
+                return Count(0, is_partial)
+            is_candidate = self._database.has_pk_in(list(keys))
+            rows = selection.messages(self._among).filter(is_candidate).order_by("-id")
         _now, number = self._database.scalars([ScalarQuery(rows.values("id")[: CAP + 1])])
         return capped(number, is_partial=is_partial)
 
@@ -121,7 +124,9 @@ class MessageCounter:
 
     def _messages_of(self, rows: QuerySet[Any], is_own: Q) -> list[int | None]:
         keys = self._database.some_ids(rows.using(self._among.db), CANDIDATES + 1)
-        some = rows.model.objects.using(self._among.db).filter(self._database.has_pk_in([0, *keys]))
+        if not keys:
+            return []
+        some = rows.model.objects.using(self._among.db).filter(self._database.has_pk_in(keys))
         message = OutboxMessage.objects.filter(is_own).values("pk")[:1]
         return list(some.values_list(Subquery(message), flat=True))
 

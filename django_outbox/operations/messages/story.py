@@ -46,6 +46,7 @@ from django_outbox.models import (
 from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.operations.messages.states import MessageState, is_postponed, state_of
 from django_outbox.operations.monitoring.figures import Subject
+from django_outbox.pauses.state import Paused, read_pauses
 from django_outbox.tenants import UnknownTenant, in_tenant_of
 
 #: The maximum number of deliveries that are shown for a message. An event can have thousands of
@@ -161,7 +162,25 @@ def story_of(row: OutboxMessage, alias: str) -> Story:
         consumers += _consumers(row, message, known, failures, [each for _name, each in letters])
     shown = {(each.kind, each.name) for each in (*publishers, *consumers)}
     others = [each for key, each in known.items() if key not in shown]
-    return Story([*publishers, *consumers, *others], letters, len(deliveries) > MAX_DELIVERIES)
+    paused = read_pauses(alias)
+    receivers = [_with_pauses(each, row, paused) for each in (*publishers, *consumers, *others)]
+    return Story(receivers, letters, len(deliveries) > MAX_DELIVERIES)
+
+
+def _with_pauses(found: Receiver, row: OutboxMessage, paused: Paused) -> Receiver:
+    """Show waiting work as paused if a pause holds it, whether or not a process has parked it yet."""
+    is_held = (found.kind == "consumer" and found.name in paused.consumers) or (
+        found.kind in DestinationKind.values and row.topic in paused.topics
+    )
+    if found.delivery is not None:
+        is_waiting = found.delivery.state in (State.DUE, State.CLAIMED)  # type: ignore[attr-defined]  # annotated
+        is_waiting &= found.progress in (Progress.WAITING, Progress.RETRYING)
+    else:
+        is_waiting = found.progress is Progress.WAITING
+        is_held |= state_of(row) is MessageState.PAUSED
+    return (
+        replace(found, progress=Progress.PAUSED, due_at=None) if is_held and is_waiting else found
+    )
 
 
 def _deliveries(row: OutboxMessage, alias: str) -> list[Delivery]:

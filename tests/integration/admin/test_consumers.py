@@ -162,8 +162,9 @@ def test_failures_are_grouped_by_exception_and_line_and_one_group_is_retried(bro
     entry = AuditEntry.objects.get(action="deliveries.requeue")
     assert (entry.count, entry.outcome, LogEntry.objects.count()) == (2, "done", 1)
     publish(0)
-    groups = client.get(LEDGER).context["groups"]
-    assert [(it.state, it.count.number) for it in groups] == [("due", 2), ("retrying", 1)]
+    for state, number in [("due", 2), ("retrying", 1)]:
+        groups = client.get(f"{LEDGER}&state={state}").context["groups"]
+        assert [(it.state, it.count.number) for it in groups] == [(state, number)]
 
 
 @pytest.mark.slow

@@ -10,6 +10,8 @@ from django.utils import timezone
 
 from django_outbox.models import Delivery, Destination, OutboxMessage
 from django_outbox.operations.messages import counts
+from django_outbox.operations.messages.outcomes import MessageOutcome
+from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.monitoring.figures import Count
 from tests.integration.admin.conftest import LIST, make, one_in_every_state
 from tests.support.celery_shop import shop
@@ -76,7 +78,7 @@ def test_a_count_that_has_stopped_early_is_a_lower_bound(durable, monkeypatch):
 
 
 def test_queries_do_not_grow_with_tasks_or_rows(durable, browse):
-    client, first = browse("view"), dict(list(TASKS.items())[:2])
+    client, first = browse("view"), dict(list(TASKS.items())[:13])  # They fill the same tabs.
 
     def queries():
         with CaptureQueriesContext(connection) as made:
@@ -110,3 +112,73 @@ def test_the_age_of_a_call_is_that_of_its_delivery(durable):
     later = timezone.now() + HOUR
     delivered(attempts=1, available_at=later)
     assert listing().result_list[0].summary.at == later
+
+
+def test_an_empty_tab_takes_no_query_beyond_its_candidates(durable, django_assert_num_queries):
+    counter = counts.MessageCounter(OutboxMessage.objects.all())
+    with django_assert_num_queries(2):
+        assert counter.count(Selection(outcome=MessageOutcome.DISCARDED)) == Count(0)
+
+
+@pytest.mark.parametrize("consumers", [1, 2])
+def test_a_figure_opens_a_page_with_the_same_number(durable, browse, consumers):
+    store_backlog(dict(list(TASKS.items())[:13]))
+    in_outbox("shop.held", 3), make("pending")
+    run("outbox_pause", "--task", "shop.held", "--reason", "upgrade")
+    event, client = make("published"), browse("view")
+    for name in range(consumers):
+        to = Destination.objects.create(kind="consumer", name=name)
+        Delivery.objects.create(destination=to, message_id=event.message_id)
+    shown = client.get(f"{LIST}dashboard/").context
+    [mail] = (each.step for each in shown["queues"] if each.step.name == "mail")
+    for figure in (it for it in (*shown["totals"], mail.figures["due"]) if it.number):
+        page = client.get(figure.url).context
+        tabs = page["cl"].finer_states if "cl" in page else page["tabs"]
+        assert [it.count for it in tabs if it.is_current] == [figure.count], figure
+    due = LIST + ("?state=ready" if consumers == 1 else "consumers/?state=due")
+    assert shown["totals"][0].url == due
+    assert [("View the waiting messages", due)] in [each.links for each in shown["problems"]]
+
+
+def test_a_retry_whose_time_has_come_is_due_everywhere(durable, browse):
+    failed = {"attempts": 1, "last_cause": "raised", "last_error": "OSError"}
+    delivered(number=3, **failed), delivered(status="dead", **failed), in_outbox()
+    client = browse("view")
+    for state in ("due", "dead"):
+        page = client.get(f"{LIST}consumers/task/?name=shop.mail&state={state}")
+        assert [each.state for each in page.context["groups"]] == [state]
+    tabs = client.get(f"{LIST}consumers/?q=shop.m").context["tabs"]
+    assert {it.state: it.count.number for it in tabs if it.count and it.count.number} == {
+        "due": 4,
+        "dead": 1,
+    }
+    row = run("outbox_stats").partition("durable tasks (database)")[2].splitlines()[1].split()
+    assert (row[0], *row[-5:-3]) == ("4", "0", "1")
+
+
+def test_counts_that_differ_say_what_they_count(durable, browse):
+    delivered(status="done")
+    client, note = browse("view"), "count as published here"
+    assert "<dt>Left the outbox</dt>" in client.get(f"{LIST}dashboard/").text
+    assert note not in client.get(LIST).text
+    make("published")
+    assert note in client.get(LIST).text
+
+
+@pytest.mark.parametrize("target", ["--task=shop.mail", "--consumer=celery-tasks"])
+def test_a_paused_call_is_paused_at_its_receiver(durable, browse, target):
+    calls, client = in_outbox() + delivered() + delivered(attempts=1), browse("view")
+    run("outbox_pause", target, "--reason", "upgrade")
+    for each in calls:
+        page = client.get(f"{LIST}{each.pk}/change/").context
+        assert "paused" in page["badge"]
+        assert [it.receiver.progress for it in page["receivers"]] == ["paused"]
+
+
+def test_the_topic_that_a_row_shows_can_be_searched_for(durable, browse):
+    make(topic="invoice.issued")
+    client = browse("view")
+    for text in ("invoice.issued", '"Invoice.Issued"'):
+        assert client.post(f"{LIST}search/", {"text": text}).url == f"{LIST}?topic=invoice.issued"
+    for text in ("invoice.paid", "#", "a..b"):
+        assert client.post(f"{LIST}search/", {"text": text}).url == f"{LIST}?unmatched=1"

@@ -25,6 +25,7 @@ def mentions(text):
     prose = re.sub(
         rf"(--[a-z-]+[\s=]+(consumer:)?|^consumer[: ]){NAME}", "", text, flags=re.MULTILINE
     )
+    assert not re.findall(r"\s--?[A-Za-z][\w-]*[\s=]+\S*durable\s+tasks", text)
     return re.findall(rf".{{0,50}}{NAME}.{{0,30}}", prose)
 
 
@@ -69,6 +70,15 @@ def test_log_records_keep_the_name_for_programs(caplog):
     log_dead_letter("1", NAME, "ValueError")
     assert mentions(caplog.text) == []
     assert (caplog.records[0].consumer, caplog.records[1].queue) == (NAME, NAME)
+
+
+@pytest.mark.parametrize(
+    "command", ["-Q %s", "--consumer=%r", "--queue consumer:%s", "outbox_x %s"]
+)
+def test_a_logged_command_line_keeps_the_name(command, caplog):
+    text = f"%d%% of %s failed. Use {command} for %s."
+    get_logger("django_outbox.consumers").warning(text, 5, *[NAME] * 3, extra={"queue": NAME})
+    assert caplog.messages == [text % (5, "durable tasks", NAME, "durable tasks")]
 
 
 def test_pages(calls, admin_client):

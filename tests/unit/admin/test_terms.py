@@ -54,3 +54,19 @@ def test_a_long_value_is_shown_around_its_match():
     shown = Term("4711").excerpt("47110 " * 500 + "order 4711 is late " + "x " * 500)
     assert "order 4711 " in shown
     assert len(shown) < 200
+
+
+@pytest.mark.parametrize(
+    ("values", "found", "missed"),
+    [
+        (["İpek Y\u0131ld\u0131z"], ["yildiz ipek", "Yildiz, Ipek"], ["yildiz anna"]),
+        (["Anna", "Smith"], ["anna smith"], ["anna smit"]),
+        (["+49 171 234 5678"], ["+491712345678", "0049 171/2345678"], ["+49171234567", "5678 171"]),
+        (["+491712345678"], ["+49 (0) 171 234-5678"], ["+49 171 234 5679"]),
+        (["(415) 555-0134"], ["4155550134"], []),
+        (["12345.67"], [], ["1234567"]),
+    ],
+)
+def test_words_in_any_order_and_digits_in_any_groups(values, found, missed):
+    shown = {each: Term(each).found_in(["other", *values]) for each in found + missed}
+    assert shown == {each: values if each in found else [] for each in shown}
