@@ -8,6 +8,7 @@ import sys
 import sysconfig
 import traceback
 from dataclasses import dataclass
+from inspect import currentframe
 from pathlib import PurePath
 from types import TracebackType
 from typing import Final
@@ -129,15 +130,20 @@ def raised_at(error: BaseException, parts: int = 1) -> str:
 
 
 def forget_frames(*errors: BaseException | None) -> None:
-    """Remove the tracebacks of exceptions and their causes, so that nothing keeps their local variables."""
-    left, seen = list(errors), set[int]()
+    """Remove the tracebacks of exceptions and their causes, so that nothing keeps their local variables.
+
+    A cause that an outer function is still handling stays as it is.
+    """
+    left, seen = [each for each in errors if each is not None], set[int]()
+    outer = [frame for frame, _ in traceback.walk_stack(currentframe())][2:] if left else []
     while left:
-        if (error := left.pop()) is not None and id(error) not in seen:
+        if id(error := left.pop()) not in seen:
             seen.add(id(error))
             BaseException.with_traceback(error, None)  # Its class may be a frozen dataclass.
             args = error.args if isinstance(error.args, tuple) else ()
             if args and args[0] is error:  # Celery's Retry would keep itself and its call alive.
                 error.args = args[1:]
             causes = error.__cause__, error.__context__, *args
-            left += (it for it in causes if isinstance(it, BaseException))
+            linked = (it for it in causes if isinstance(it, BaseException))
+            left += (it for it in linked if getattr(it.__traceback__, "tb_frame", 0) not in outer)
             left += error.exceptions if isinstance(error, BaseExceptionGroup) else ()
