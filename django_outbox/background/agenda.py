@@ -10,13 +10,14 @@ for the running jobs, and new jobs wait for the fork. See docs/decisions/forks.m
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context
+from functools import partial
 from heapq import heappop, heappush
 from itertools import count
 from math import inf
-from time import monotonic, sleep
 from typing import Final, NamedTuple, TypeAlias
 
 from django.db import connections
@@ -26,6 +27,8 @@ from django_outbox.background import register_at_fork
 #: A job returns the seconds after which it must run again, or None. It must not raise.
 AgendaJob: TypeAlias = Callable[[], float | None]
 
+#: freezegun would replace a plain reference with a clock that differs from thread to thread.
+monotonic: Final = partial(time.monotonic)
 #: The most threads that wait for jobs, and the seconds for which they do so if none is planned.
 _SPARE, _LINGER = 2, 1.0
 #: For this many seconds, a fork lets the jobs go first that were due before it.
@@ -62,7 +65,7 @@ class _Agenda:
         self._planned, self._calmer = (threading.Condition(self._lock) for _ in range(2))
         self._jobs: dict[tuple[Lane, Hashable], tuple[float, AgendaJob]] = {}
         self._queues: dict[Lane, list[tuple[float, int, Hashable]]] = {}
-        self._numbers, self._spare = count(), set[threading.Thread]()
+        self._numbers, self._spare = count(), set[object]()
         self._busy: dict[Lane, bool] = {}
         """The lanes with a running job, and whether that job may be repeated."""
         self._working: dict[int, float] = {}
@@ -74,26 +77,46 @@ class _Agenda:
 
     def plan(
         self, job: AgendaJob, after: float = 0.0, key: Hashable = None, lane: Lane = CHORES
-    ) -> None:
-        """Run the job in ``after`` seconds. Of a lane's waiting jobs with one key, the earliest is kept."""
+    ) -> bool:
+        """Run the job in ``after`` seconds. Of a lane's waiting jobs with one key, the earliest is kept.
+
+        Return False if it must wait for a thread, because none can be started.
+        """
         with self._lock:
             self._add(job, after, object() if key is None else key, lane)
-        self._provide_thread()
+        return self._provide_thread()
+
+    def run(self, name: str, job: Callable[[], None], seconds: float) -> None:
+        """Run the job at once, and wait up to ``seconds`` for it. After that, it goes on alone."""
+        self.plan(job, lane=(lane := Lane(name, object(), is_urgent=True)))
+        self.finish(lane, seconds)
 
     def _add(self, job: AgendaJob, after: float, key: Hashable, lane: Lane) -> None:
         if (due_at := monotonic() + after) < self._jobs.get((lane, key), (inf,))[0]:
-            self._jobs[lane, key] = due_at, job
+            # In the other order, a time limit between these lines would block the key forever.
             heappush(self._queues.setdefault(lane, []), (due_at, next(self._numbers), key))
+            self._jobs[lane, key] = due_at, job
             if lane not in self._busy:
                 self._planned.notify()
+
+    def _first_due(self, lane: Lane) -> float:
+        """Return the time of the lane's first job, and drop the entries before it that have no job."""
+        while queue := self._queues.get(lane):
+            due_at, _, key = queue[0]
+            if self._jobs.get((lane, key), (inf,))[0] == due_at:
+                return due_at
+            heappop(queue)
+        self._queues.pop(lane, None)
+        return inf
 
     def cancel(self, lane: Lane) -> None:
         """Drop the lane's waiting jobs, and do not repeat its running one."""
         with self._lock:
             if lane in self._busy:
                 self._busy[lane] = False
-            for _, _, key in self._queues.pop(lane, ()):
+            for _, _, key in self._queues.get(lane, ()):
                 self._jobs.pop((lane, key), None)
+            self._queues.pop(lane, None)
             self._planned.notify_all()
 
     def finish(self, lane: Lane, seconds: float = inf) -> bool:
@@ -101,30 +124,34 @@ class _Agenda:
         now = monotonic()
 
         def is_done() -> bool:
-            queue = self._queues.get(lane)
-            return lane not in self._busy and not (queue and queue[0][0] <= now)
+            return lane not in self._busy and self._first_due(lane) > now
 
+        if not self._provide_thread() and lane not in self._busy:
+            seconds = min(seconds, _LONGEST_WAIT if self._busy else 0)
         with self._lock:
             return self._calmer.wait_for(is_done, None if seconds == inf else seconds)
 
-    def _provide_thread(self) -> None:
-        with self._lock:
-            if self._spare or self._queues.keys() <= self._busy.keys():
-                return
-            thread = threading.Thread(target=self._run, name="outbox", daemon=True)
-            self._spare.add(thread)
+    def _provide_thread(self) -> bool:
+        thread = None
         try:
+            with self._lock:
+                if self._spare or self._queues.keys() <= self._busy.keys():
+                    return True
+                thread = threading.Thread(target=self._run, name="outbox", daemon=True)
+                self._spare.add(thread)
             Context().run(thread.start)  # It must not keep the user or the trace of a request.
         except BaseException as error:  # A time limit may interrupt the caller.
             self._spare.discard(thread)
             if not isinstance(error, RuntimeError):  # No thread can start during the shutdown.
                 raise
+            return False
+        return True
 
     def _run(self) -> None:
         thread = threading.current_thread()
         try:
             while self._run_next(thread):
-                sleep(0)  # Under gevent, nothing else could run otherwise.
+                time.sleep(0)  # Under gevent, nothing else could run otherwise.
         finally:
             with self._lock:
                 self._spare.discard(thread)
@@ -138,12 +165,9 @@ class _Agenda:
                 if len(self._spare) > _SPARE or (not self._queues and monotonic() >= ends):
                     return False
                 self._planned.wait(min(lane, _LINGER))
-            _, _, key = heappop(queue := self._queues[lane])
+            _, _, key = heappop(self._queues[lane])
             _, job = self._jobs.pop((lane, key))
-            while queue and self._jobs.get((lane, queue[0][2]), (inf,))[0] != queue[0][0]:
-                heappop(queue)  # An earlier job has replaced it.
-            if not queue:
-                del self._queues[lane]
+            self._first_due(lane)
             self._spare.discard(thread)
             self._busy[lane] = True
             self._working[threading.get_ident()] = monotonic()
@@ -165,9 +189,10 @@ class _Agenda:
     def _next(self) -> Lane | float:
         """Return a lane whose first job may start, or else the seconds after which to look again."""
         now, seconds = monotonic(), inf
-        for lane, queue in self._queues.items():
-            if lane not in self._busy and queue:
-                if (due_at := queue[0][0]) <= now and self._may_start(lane.is_urgent, due_at):
+        for lane in list(self._queues):
+            if lane not in self._busy:
+                due_at = self._first_due(lane)
+                if due_at <= now and self._may_start(lane.is_urgent, due_at):
                     return lane
                 seconds = min(seconds, due_at - now if due_at > now else _HEAD_START)
         return seconds

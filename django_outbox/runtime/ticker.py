@@ -6,8 +6,8 @@ By default, each job has a lane of its own, so a slow job never delays another o
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Callable
+from math import inf
 from typing import Any, Final, Self
 
 from django_outbox.background.agenda import Lane, agenda
@@ -31,7 +31,7 @@ class Ticker:
         interval: float,
         *,
         last: Callable[[], object] | None = None,
-        timeout: float | None = None,
+        timeout: float = inf,
         lane: Lane | None = None,
     ) -> None:
         """Prepare to call ``job`` every ``interval`` seconds. It may return a new interval.
@@ -41,9 +41,9 @@ class Ticker:
         in the background too, and the caller waits up to ``timeout`` seconds for that.
         """
         self._name, self._job, self._interval = name, job, interval
-        self._last, self._timeout = last, timeout
+        self._last, self._timeout, self._shares_lane = last, timeout, lane is not None
         self._lane = lane or Lane(name.removeprefix("outbox "), object(), is_urgent=True)
-        self._is_due, self._is_ending, self._ended = interval == 0, False, threading.Event()
+        self._is_due, self._is_ending = interval == 0, False
         self._process: int | None = None
 
     def __enter__(self) -> Self:
@@ -60,10 +60,14 @@ class Ticker:
 
     def stop(self) -> None:
         """Stop calling the job, and wait for the end of its current call."""
-        if self._process == os.getpid():
-            self._is_ending = True
+        if self._process != os.getpid():
+            return
+        self._is_ending = True
+        if self._is_due or self._last or self._shares_lane:
             agenda.plan(self._tick, 0, self, self._lane)
-            self._ended.wait(self._timeout)
+        else:  # This needs no thread, and the relay does it after every batch.
+            agenda.cancel(self._lane)
+        agenda.finish(self._lane, self._timeout)
 
     def _tick(self) -> float | None:
         if self._is_due or not self._is_ending:
@@ -71,9 +75,9 @@ class Ticker:
             self._interval = call_logged(self._name, self._job) or self._interval or _AFTER_ERROR
         if not self._is_ending:
             return self._interval
-        if self._last and not self._ended.is_set():
-            call_logged(self._name, self._last)
-        self._ended.set()
+        if last := self._last:
+            self._last = None
+            call_logged(self._name, last)
         return None
 
 

@@ -1,4 +1,6 @@
+import sys
 import threading
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -54,6 +56,37 @@ def test_a_fork_that_stops_asking_loses_its_turn(slow_job, monkeypatch):
     monkeypatch.setattr("django_outbox.background.agenda._TURN", 0.01)
     assert not agenda.pause(0)
     agenda.plan((ran := threading.Event()).set, lane=Lane("other"))
+    assert ran.wait(PATIENCE)
+
+
+def test_a_time_limit_at_any_line_of_plan_does_not_block_the_key():
+    def interrupt(frame, event, argument):
+        if frame.f_code.co_name != "_add":
+            return None
+        if event == "line" and next(lines) == 0:
+            raise TimeoutError
+        return interrupt
+
+    for number in range(4):
+        lines, ran, tracer = iter(range(number, -99, -1)), threading.Event(), sys.gettrace()
+        sys.settrace(interrupt)
+        try:
+            with pytest.raises(TimeoutError):
+                agenda.plan(ran.set, key=ran)
+        finally:
+            sys.settrace(tracer)
+        agenda.plan(ran.set, key=ran)
+        assert ran.wait(PATIENCE)
+
+
+def test_jobs_run_while_the_callers_clock_is_frozen(monkeypatch):
+    def frozen():  # Like freezegun, which replaces every reference, and spares other threads.
+        return 1.7e9 if threading.current_thread() is caller else time.monotonic()
+
+    module, caller = sys.modules[Lane.__module__], threading.current_thread()
+    for name in [name for name, value in vars(module).items() if value is time.monotonic]:
+        monkeypatch.setattr(module, name, frozen)
+    agenda.plan((ran := threading.Event()).set)
     assert ran.wait(PATIENCE)
 
 

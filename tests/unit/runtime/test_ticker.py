@@ -1,5 +1,8 @@
 import threading
 
+import pytest
+
+from django_outbox.background.agenda import agenda
 from django_outbox.runtime.ticker import Ticker
 from tests.support.threads import PATIENCE, wait_until
 
@@ -23,3 +26,17 @@ def test_a_short_block_still_has_its_first_and_last_call():
     with Ticker("history", lambda: calls.append("first"), 0, last=lambda: calls.append("last")):
         pass
     assert calls == ["first", "last"]
+
+
+@pytest.mark.parametrize("interval", [0, 60])
+def test_a_block_ends_although_no_thread_can_start(monkeypatch, interval):
+    def refuse(thread):
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    monkeypatch.setattr("django_outbox.background.agenda.register_at_fork", lambda **_: None)
+    monkeypatch.setattr("django_outbox.runtime.ticker.agenda", type(agenda)())
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    calls = []
+    with Ticker("lease", lambda: calls.append("job"), interval):
+        calls.append("block")
+    assert calls == ["block"]
