@@ -15,6 +15,7 @@ from weakref import WeakSet
 from django.db import Error as DatabaseError
 from django.db import connections
 
+from django_outbox.background.agenda import agenda
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import without_pools
 from django_outbox.databases.errors import is_transient
@@ -84,7 +85,8 @@ def start_thread(
     def activate(stack: ExitStack) -> bool:
         while hook is not None:
             try:
-                stack.enter_context(hook.activate(tenant))
+                with agenda.working():
+                    stack.enter_context(hook.activate(tenant))
                 break
             except UnknownTenant:
                 return False  # The caller serves the same tenant, and reports its deletion.

@@ -223,7 +223,8 @@ class Connection:
             self.loop.call_later(self._timeout + 0.5, self._give_up_connecting)
             options = stack.enter_context(self.choosing(options, name))
             try:
-                self._untried += zip(options.addresses, options.parameters(name), strict=True)
+                with agenda.working():
+                    self._untried += zip(options.addresses, options.parameters(name), strict=True)
             # The TLS files are read for each connection, and someone may be replacing them.
             except OSError as error:
                 self._reason = CloseReason(f"the TLS files cannot be used: {type(error).__name__}")
@@ -242,6 +243,7 @@ class Connection:
             with stack:
                 self._finish(self._reason or CloseReason("the connection ended"))
 
+    @agenda.working()
     def _finish(self, reason: CloseReason) -> None:
         with self._lock:
             self.close_reason = reason
@@ -266,6 +268,7 @@ class Connection:
         while self._calls and (self._was_opened or self.close_reason):
             self._calls.popleft()()
 
+    @agenda.working()
     def _connect(self) -> None:
         address, parameters = self._untried.popleft()
         self.pika = pika.SelectConnection(

@@ -160,20 +160,19 @@ class DeadLetterMover:
     def run(self, stop: StopFlag) -> None:
         """Move dead letters until ``stop`` is set. Failures are logged and retried."""
         aliases = {each.alias for each in self._queues.values()}
-        brokers = {each.alias: each for each in all_brokers() if each.alias in aliases}
         with ExitStack() as stack:
-            monitors = {
-                alias: stack.enter_context(closing(monitor))
-                for alias, broker in brokers.items()
-                if (monitor := broker.monitor(())) is not None
-            }
+            with agenda.working():
+                monitors = {
+                    each.alias: stack.enter_context(closing(monitor))
+                    for each in all_brokers()
+                    if each.alias in aliases and (monitor := each.monitor(())) is not None
+                }
             ended_at = monotonic()
             while not stop.is_set:
                 with agenda.working():
                     if monotonic() > ended_at + _ENDING_INTERVAL:
-                        with suppress(
-                            Exception
-                        ):  # It must not stop the moving. A list raises it too.
+                        # It must not stop the moving. A list raises it too.
+                        with suppress(Exception):
                             end_handled(outbox_alias())
                         _release_connections()
                         ended_at = monotonic()
