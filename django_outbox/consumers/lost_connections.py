@@ -9,11 +9,11 @@ on every transport.
 
 from __future__ import annotations
 
-import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 from time import monotonic
 from typing import Final
 from uuid import UUID
@@ -21,6 +21,7 @@ from uuid import UUID
 from django.db import Error as DatabaseError
 from django.db import OperationalError, connections
 
+from django_outbox.background.agenda import agenda
 from django_outbox.causes import Cause
 from django_outbox.consumers.failures import add_lost_connections
 from django_outbox.databases import alias_for, database_for
@@ -165,11 +166,8 @@ def _on_new_connection(alias: str, work: Callable[[], object]) -> None:
 
     def run() -> None:
         with suppress(Exception):
-            connection = connections[alias] = own_connection(alias)
-            with closing(connection), as_tenant(tenant):
+            connections[alias] = own_connection(alias)
+            with as_tenant(tenant):
                 work()
-        connections.close_all()
 
-    thread = threading.Thread(target=copy_context().run, args=[run], daemon=True)
-    thread.start()
-    thread.join(_PATIENCE)
+    agenda.run("lost connection", partial(copy_context().run, run), _PATIENCE)

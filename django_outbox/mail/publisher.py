@@ -10,11 +10,12 @@ from typing import Any
 from django.core.mail.backends.base import BaseEmailBackend
 from django.db import Error as DatabaseError
 
+from django_outbox.background.agenda import Lane, agenda
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import MAIL_BACKEND, report_of, store_failure
 from django_outbox.consumers.policy import Failed, Failure
-from django_outbox.context import context, start_detached
+from django_outbox.context import context
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.encryption.exceptions import (
     DecryptionFailed,
@@ -82,7 +83,7 @@ class MailPublisher(InProcessPublisher):
         self._connection: Connection | None = None
         self._connected_for: tuple[str, str | None] | None = None
         """The mailer and the tenant of the connection. A backend may choose its server by the tenant."""
-        self._closing: threading.Timer | None = None
+        self._closing = Lane("mail", object())
         self._refusals = Refusals()
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
@@ -98,7 +99,9 @@ class MailPublisher(InProcessPublisher):
                 )
                 is_down |= receipt.outcome is Outcome.BROKER_DOWN
                 receipts.append(receipt)
-            self._close_when_idle()
+            agenda.cancel(self._closing)
+            if self._connection is not None:
+                agenda.plan(self.close, _IDLE_SECONDS, lane=self._closing)
         return receipts
 
     def probe(self) -> str:
@@ -115,21 +118,12 @@ class MailPublisher(InProcessPublisher):
         """Close the connection, unless another thread is still sending through it."""
         if self._lock.acquire(blocking=False):
             try:
-                if self._closing is not None:
-                    self._closing.cancel()
+                agenda.cancel(self._closing)
                 if self._connection is not None:
                     self._connection.close()
                 self._connection = None
             finally:
                 self._lock.release()
-
-    def _close_when_idle(self) -> None:
-        if self._closing is not None:
-            self._closing.cancel()
-        if self._connection is not None:
-            self._closing = threading.Timer(_IDLE_SECONDS, self.close)
-            self._closing.daemon = True
-            start_detached(self._closing)
 
     def _publish(self, message: Message) -> Receipt:
         __traceback_hide__ = True

@@ -5,7 +5,6 @@ They decide which topics may be claimed, and when to check whether a broker is b
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -13,8 +12,7 @@ from math import inf
 from time import monotonic
 
 from django_outbox import signals
-from django_outbox.background.agenda import agenda
-from django_outbox.context import start_detached
+from django_outbox.background.agenda import Lane, agenda
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import EVERY_TOPIC, Routes, TopicSelection, server_of
 from django_outbox.publishers.base import Outcome, Publisher, Receipt
@@ -37,23 +35,19 @@ class Outage:
 
 
 class Probe:
-    """Tests in a separate thread whether a broker is up, by calling its publisher's ``probe()``
-    once.
-    """
+    """Tests in the background whether a broker is up, by calling its publisher's ``probe()`` once."""
 
     def __init__(self, alias: str, publisher: Publisher) -> None:
         self.answer: str | None = None
         """None while the probe runs. Then an empty string if the broker is up, or else the error.
         """
-        self._publisher = publisher
-        self._thread = threading.Thread(target=self._run, name=f"outbox probe {alias}", daemon=True)
-        start_detached(self._thread)
+        self._publisher, self._lane = publisher, Lane(f"probe {alias}", self, is_urgent=True)
+        agenda.plan(self._run, lane=self._lane)
 
-    def wait(self, seconds: float | None = None) -> None:
+    def wait(self, seconds: float = inf) -> None:
         """Wait until the probe has finished, or for at most ``seconds``."""
-        self._thread.join(seconds)
+        agenda.finish(self._lane, seconds)
 
-    @agenda.working()
     def _run(self) -> None:
         try:
             self.answer = self._publisher.probe()

@@ -8,12 +8,12 @@ skipped. It may be redelivered, and the inbox detects that.
 
 from __future__ import annotations
 
-import threading
 from collections import Counter, deque
 from collections.abc import Hashable, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from enum import Enum, auto
+from functools import partial
 from time import monotonic
 from typing import Final
 
@@ -21,6 +21,7 @@ from confluent_kafka import Consumer as KafkaClient
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from confluent_kafka import Message as Polled
 
+from django_outbox.background.agenda import agenda
 from django_outbox.brokers.kafka.client import Client, error_name, new_client
 from django_outbox.brokers.kafka.options import HANDSHAKE_ADVICE, GroupQueue, KafkaOptions
 from django_outbox.brokers.kafka.publisher import (
@@ -428,11 +429,7 @@ class KafkaSource(Source):
         self._polled.clear()
         if client is not None:
             # Leaving waits for the brokers, and has no timeout of its own.
-            closing = threading.Thread(
-                target=self._leave, args=[client], name="outbox kafka close", daemon=True
-            )
-            closing.start()
-            closing.join(_CLOSE_TIMEOUT)
+            agenda.run("kafka close", partial(self._leave, client), _CLOSE_TIMEOUT)
 
     def _leave(self, client: KafkaClient) -> None:
         """Finish any rebalance that is waiting for a poll, and then close the client.

@@ -11,15 +11,13 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable
-from contextvars import Context
 from copy import copy
+from functools import partial
 from time import monotonic
 from typing import Generic, TypeVar
 
-from django.db import connections
-
 from django_outbox.background import reset_after_fork
-from django_outbox.background.agenda import agenda
+from django_outbox.background.agenda import Lane, agenda
 from django_outbox.encryption.exceptions import EncryptionError, provider_outage
 from django_outbox.libraries.loggers import lasting_logger
 
@@ -149,24 +147,11 @@ class LoadedKeys(Generic[Keys]):
                 return self._reloading
             done = self._reloading = threading.Event()
             self._due = monotonic() + self._interval
-        if self._local:
-            self._run(done)
-            return done
-        thread = threading.Thread(
-            target=self._run_in_thread, args=[done], name="outbox-keys", daemon=True
-        )
-        try:
-            Context().run(thread.start)  # It must not keep the user or the trace of a request.
-        except RuntimeError:  # The interpreter is shutting down, or has too many threads.
+        lane = Lane("keys", done, is_urgent=True)
+        if self._local or not agenda.plan(partial(self._run, done), lane=lane):
+            agenda.cancel(lane)
             self._run(done)
         return done
-
-    def _run_in_thread(self, done: threading.Event) -> None:
-        with agenda.working():
-            try:
-                self._run(done)
-            finally:
-                connections.close_all()  # A provider may have used the database.
 
     def _run(self, done: threading.Event) -> None:
         old = self.keys

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -17,6 +16,7 @@ from kombu.transport.native_delayed_delivery import (
     level_name,
 )
 
+from django_outbox.background.agenda import agenda
 from django_outbox.brokers.celery.calls.storing import StoredCall, stored_call
 from django_outbox.brokers.celery.connecting import connected
 from django_outbox.brokers.celery.events.publisher import CeleryOptions, TaskPublisher
@@ -90,7 +90,8 @@ class CallPublisher(TaskPublisher):
         if self._app is not None and self._app.conf.task_send_sent_event:
             sent = {each.message_id for each in receipts if each.outcome is Outcome.CONFIRMED}
             calls = [stored_call(message) for message in messages if message.id in sent]
-            _run_with_timeout(partial(_send_task_sent_events, self._app, calls), ends - monotonic())
+            send = partial(_send_task_sent_events, self._app, calls)
+            agenda.run("kombu", send, min(ends - monotonic(), _TIMEOUT))
         lacking = {each.message_id for each in receipts if each.cause == _UNDECLARED}
         returned = {each.message_id for each in receipts if each.is_unroutable} - self._redeclared
         waiting = [message for message in messages if message.id in lacking | returned]
@@ -162,7 +163,8 @@ class CallPublisher(TaskPublisher):
             if len(remembered) > _MAX_REMEMBERED:
                 remembered.clear()
         answered: list[UUID] = []
-        _run_with_timeout(partial(self._declare_each, messages, answered), seconds)
+        # kombu has no overall timeout, and the relay's lease could expire.
+        agenda.run("kombu", partial(self._declare_each, messages, answered), min(seconds, _TIMEOUT))
         return set(answered)
 
     def _declare_each(self, messages: Sequence[Message], answered: list[UUID]) -> None:
@@ -199,19 +201,6 @@ def _declare_entity(app: Any, entity: Entity) -> None:
                 class_name(error),
                 extra={"event": "declaration_refused", "error": class_name(error)},
             )
-
-
-def _run_with_timeout(work: Callable[[], None], seconds: float) -> None:
-    """Run ``work`` in a background thread, and wait until it ends or a timeout passes.
-
-    The timeout is ``seconds`` or ``_TIMEOUT``, whichever is less, and the thread keeps running
-    after it. The wait is limited because kombu has no overall timeout, and the relay's lease could
-    expire. This function never raises, because the batch has already been sent.
-    """
-    thread = threading.Thread(target=work, daemon=True)
-    with suppress(RuntimeError):  # The thread could not be started.
-        thread.start()
-        thread.join(min(max(seconds, 0), _TIMEOUT))
 
 
 def _send_task_sent_events(app: Any, calls: Iterable[StoredCall]) -> None:
