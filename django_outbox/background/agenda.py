@@ -9,6 +9,7 @@ for the running jobs, and new jobs wait for the fork. See docs/decisions/forks.m
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections.abc import Callable, Hashable, Iterator
@@ -28,7 +29,10 @@ from django_outbox.background import register_at_fork
 AgendaJob: TypeAlias = Callable[[], float | None]
 
 #: freezegun would replace a plain reference with a clock that differs from thread to thread.
-monotonic: Final = partial(time.monotonic)
+#: A frozen test may also be the first to import this module.
+monotonic: Final[Callable[[], float]] = partial(
+    getattr(sys.modules.get("freezegun.api"), "real_monotonic", time.monotonic)
+)
 #: The most threads that wait for jobs, and the seconds for which they do so if none is planned.
 _SPARE, _LINGER = 2, 1.0
 #: For this many seconds, a fork lets the jobs go first that were due before it.
