@@ -2,6 +2,7 @@
 
 import inspect
 import socket
+from concurrent.futures import ThreadPoolExecutor
 
 import pika
 import pytest
@@ -10,6 +11,7 @@ from pika.adapters.select_connection import IOLoop
 from pika.adapters.utils import connection_workflow as workflow
 from pika.adapters.utils.selector_ioloop_adapter import SelectorIOServicesAdapter
 
+from django_outbox.background.agenda import agenda
 from django_outbox.brokers.rabbitmq import compat
 
 pytestmark = pytest.mark.canary
@@ -69,3 +71,26 @@ def test_connection_errors_keep_their_causes():
 def test_a_timeout_of_the_connector_is_recognised():
     timeout = workflow.AMQPConnectorStackTimeout()
     assert compat.is_connect_timeout(timeout), changed("the names of its timeouts")
+
+
+def test_a_fork_waits_for_the_lookup_of_an_address(monkeypatch):
+    def can_fork():
+        is_paused = agenda.pause(0)
+        agenda.resume()
+        return is_paused
+
+    def look_up(*args, **kwargs):
+        with ThreadPoolExecutor() as other:
+            seen.append(other.submit(can_fork).result())
+        raise socket.gaierror
+
+    def fail(connection, error):
+        seen.append("failed")
+        loop.stop()
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    loop, seen = IOLoop(), []
+    pika.SelectConnection(on_open_error_callback=fail, custom_ioloop=compat.IOServices(loop, None))
+    loop.start()
+    loop.close()
+    assert seen == [False, "failed"], changed("how it looks up an address")

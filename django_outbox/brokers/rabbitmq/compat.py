@@ -8,6 +8,7 @@ from __future__ import annotations
 import socket
 import ssl
 from collections.abc import Callable
+from concurrent.futures import Future
 from typing import Any, Final
 
 from pika import spec
@@ -19,6 +20,7 @@ from pika.adapters.utils.nbio_interface import (
 )
 from pika.adapters.utils.selector_ioloop_adapter import SelectorIOServicesAdapter
 
+from django_outbox.background.agenda import Lane, agenda
 from django_outbox.brokers.rabbitmq.frames import DeliveryReader, RawDelivery
 
 
@@ -72,6 +74,20 @@ class IOServices(SelectorIOServicesAdapter):
         connection.
         """
         self._on_delivery = on_delivery
+
+    def getaddrinfo(self, host: str, port: int, on_done: Any, *_: int, **options: int) -> Any:
+        """Look up an address in a job, because a fork would not wait for pika's own thread."""
+
+        def look_up() -> None:
+            try:
+                found: object = socket.getaddrinfo(host, port, type=options["socktype"])
+            except Exception as error:
+                found = error
+            self.add_callback_threadsafe(lambda: None if handle.cancelled() else on_done(found))
+
+        handle = Future[None]()
+        agenda.plan(look_up, lane=Lane("addresses", handle, is_urgent=True))
+        return handle
 
     def create_streaming_connection(
         self,

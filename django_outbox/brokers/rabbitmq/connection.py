@@ -389,6 +389,7 @@ class RequestConnection(Connection):
             channel.add_on_close_callback(closed)
 
 
+@agenda.working()
 def log_next_host(reason: str) -> None:
     """Log that one address has failed, and that the next one is used."""
     logger.info(

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from pika import spec
 
+from django_outbox.background.agenda import agenda
 from django_outbox.brokers.rabbitmq.connection import (
     CloseReason,
     Connection,
@@ -218,6 +219,7 @@ def _search(options: ConnectionOptions, name: str) -> NodeSearch:
     )
 
 
+@agenda.working()
 def _log_forbidden() -> None:
     logger.warning(
         "This process cannot tell whether its RabbitMQ node is cut off from the cluster. Give its"
