@@ -39,7 +39,7 @@ from django_outbox.databases import main_alias
 from django_outbox.databases.connection_cache import share_connections, shared_connection
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes, by_database
 from django_outbox.deliveries.leases import KeptLease
-from django_outbox.history.recorder import Recorder
+from django_outbox.history.recorder import Recorder, writing
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.orm.tenancy import configured
@@ -49,8 +49,6 @@ from django_outbox.tenants import claiming
 _CONNECTIONS, _WITH_THREADS = 2, 4
 #: Ticks that have piled up cause one search in this many seconds.
 _BETWEEN_SEARCHES: Final = 0.5
-#: The seconds between two writes of the history, which happen only if there is a new minute to add.
-_HISTORY_INTERVAL: Final = 10.0
 
 
 class KeepsWork(bootsteps.StartStopStep):
@@ -61,6 +59,7 @@ class KeepsWork(bootsteps.StartStopStep):
         worker.outbox_main = main = MainProcess(worker)
         inherit(share_connections, 1)
         share_connections(_CONNECTIONS if main.keeper.pool == "prefork" else _WITH_THREADS)
+        main.history.start()
         worker.steps.insert(0, self)
         return True
 
@@ -80,6 +79,7 @@ class MainProcess:
         self.reception = Reception(self.keeper)
         self._searches: dict[OutboxTable, DueWorkSearch] = {}
         self._recorders: dict[OutboxTable, Recorder] = {}
+        self.history = writing(self._recorders.values())
         self._measured: dict[OutboxTable, int] = {}
         """The minute in which this worker last had each outbox measured for the charts."""
         self._searched_at = -inf
@@ -90,7 +90,6 @@ class MainProcess:
         self.search_now(is_from_beat=False)
         self._plan(self._tick, _tick().total_seconds())
         self._plan(self._prune, PRUNE_INTERVAL)
-        self.keeper.plan("history", "", self._write_history, _HISTORY_INTERVAL, "history")
 
     def disconnect(self) -> None:
         """Leave the searches to other workers."""
@@ -100,8 +99,8 @@ class MainProcess:
     def stop(self, *, is_warm: bool) -> None:
         """Store what is left, once the pool has stopped."""
         self.reception.close()
-        self.keeper.plan("history", "", partial(self._write_history, is_last=True), 0, None)
         self.keeper.stop(PATIENCE if is_warm else 1.0)
+        self.history.stop()
         share_connections(0)
 
     # Messages.
@@ -246,11 +245,6 @@ class MainProcess:
         return found or self._recorders.setdefault(
             outbox, Recorder(outbox.database, tenant=outbox.tenant)
         )
-
-    def _write_history(self, *, is_last: bool = False) -> float:
-        for each in list(self._recorders.values()):
-            each.write(is_last=is_last)
-        return _HISTORY_INTERVAL
 
 
 def _tick() -> timedelta:

@@ -245,11 +245,9 @@ def brief_connection(alias: str, tenant: str | None) -> Iterator[None]:
     which the handlers may have exhausted and which must not be opened before a fork.
     """
     connections[alias] = own_connection(alias)
-    try:
-        with shared_connection(alias) if are_shared() else nullcontext(), as_tenant(tenant):
-            yield
-    finally:
-        connections.close_all()
+    lent = shared_connection(alias) if are_shared() else nullcontext()
+    with in_background(), lent, as_tenant(tenant):
+        yield
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 import threading
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import lru_cache, partial
@@ -20,6 +20,7 @@ from time import monotonic, time
 from typing import Final, TypeAlias, TypeVar
 
 from django_outbox.background import register_at_fork
+from django_outbox.background.agenda import Lane
 from django_outbox.databases import database_for, outbox_alias, serving, set_to
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.connection_cache import brief_connection
@@ -105,23 +106,6 @@ class Recorder:
             for each in _series_of("", consumer, task)[1:]:
                 times[each].add(seconds)
 
-    def running(self, *, at_once: bool = False) -> Ticker:
-        """Return a block that writes regularly, when it ends, and with ``at_once`` when it begins."""
-        second = random.uniform(1, SETTLING - 5)  # noqa: S311 - spreads load
-
-        def write() -> float:
-            self.write()
-            return 60 - (time() - second) % 60
-
-        last = partial(self.write, is_last=True)
-        return Ticker(
-            "outbox history",
-            write,
-            0 if at_once else FIRST_WRITE,
-            last=last,
-            timeout=_LAST_WRITE_TIMEOUT,
-        )
-
     def write(self, *, is_last: bool = False) -> None:
         """Store the counts of past minutes and measure the backlogs, or store all counts.
 
@@ -179,6 +163,20 @@ class Recorder:
             rows.add(measured)
 
 
+def writing(recorders: Collection[Recorder], *, at_once: bool = False) -> Ticker:
+    """Return a block that writes regularly, when it ends, and with ``at_once`` when it begins."""
+    second = random.uniform(1, SETTLING - 5)  # noqa: S311 - spreads load
+
+    def write(*, is_last: bool = False) -> float:
+        for each in list(recorders):  # Another thread may add one.
+            each.write(is_last=is_last)
+        return 60 - (time() - second) % 60
+
+    first, last = 0 if at_once else FIRST_WRITE, partial(write, is_last=True)
+    lane = Lane("history", write)
+    return Ticker("outbox history", write, first, last=last, timeout=_LAST_WRITE_TIMEOUT, lane=lane)
+
+
 @lru_cache(maxsize=MOST_SERIES)
 def _series_of(queue: str, consumer: str, task: str) -> tuple[Series, ...]:
     series = [TOTAL]
@@ -207,7 +205,7 @@ def recording(
     recorder = Recorder(alias, measure)
     _current.set(recorder)
     try:
-        with recorder.running(at_once=at_once):
+        with writing([recorder], at_once=at_once):
             yield
     finally:
         _current.set(None)
@@ -224,7 +222,7 @@ def recording_each(aliases: Sequence[str], measure: Measure | None = None) -> It
     with ExitStack() as stack:
         stack.enter_context(set_to(_several, recorders))
         for recorder in recorders.values():
-            stack.enter_context(recorder.running())
+            stack.enter_context(writing([recorder]))
         yield
 
 

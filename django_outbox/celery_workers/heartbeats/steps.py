@@ -31,6 +31,7 @@ from django_outbox.databases import main_alias
 from django_outbox.databases.connecting import without_pools
 from django_outbox.databases.connection_cache import shared_connection
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes
+from django_outbox.history.recorder import writing
 from django_outbox.orm.tenancy import UnknownTenant, configured
 from django_outbox.runtime.ticker import Ticker, call_logged
 
@@ -66,7 +67,7 @@ class WritesHeartbeats(bootsteps.StartStopStep):
     def start(self, worker: Any) -> None:
         if self._tasks:
             self._add(self._tasks)
-            self._until_stop.enter_context(self._tasks.recorder.running())
+            self._until_stop.enter_context(writing([self._tasks.recorder]))
         if main := getattr(worker, "outbox_main", None):
             job_reports.warn_of_weak_limits(worker, job_reports.JobActivity(worker).served())
             self._receivers["attempts"] = self._count

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import asdict
-from functools import cache, partial
+from functools import cache
 from math import inf
 from time import monotonic, time
 from typing import Any, Final
@@ -34,13 +34,12 @@ from django_outbox.databases.connection_cache import borrowed_connection, close_
 from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.event_loops import hiding_event_loop, uses_greenlets
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes, listed_aliases
-from django_outbox.history.recorder import recording, recording_in
+from django_outbox.history.recorder import Recorder, recording, recording_in, writing
 from django_outbox.observers import untraced
 from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.operations.prune import prune
 from django_outbox.orm.tenancy import UnknownTenant
 from django_outbox.relay.settle import Totals
-from django_outbox.runtime.ticker import Ticker
 from django_outbox.runtime.visiting import take_turns
 from django_outbox.tenants import claiming, current_tenant
 from django_outbox.transports import SourceUnavailable
@@ -51,9 +50,6 @@ SLICE: Final = 0.5
 _KEEP_CONNECTION: Final = 10.0
 #: The seconds for which wake-ups skip one of several databases after it was unavailable.
 _SKIP_DOWN: Final = 5.0
-#: The seconds between two writes of the history, which happen only if there is a new minute to add.
-_HISTORY_INTERVAL: Final = 10.0
-
 #: The seconds after which a tick goes on to the next database, and leaves the slow one to its thread.
 _PATIENCE: Final = 2.0
 
@@ -209,6 +205,7 @@ def _serving(job: Job, *, is_probe: bool = False, keep_for: float = 0.0) -> Iter
 
 
 _outboxes: dict[Job, Passes] = {}
+_recorders: dict[Job, Recorder] = {}
 
 
 def _outbox_of(job: Job) -> Passes:
@@ -216,21 +213,14 @@ def _outbox_of(job: Job) -> Passes:
     passes = _outboxes.get(relay)
     if passes is None or passes.settings is not outbox_settings():
         passes = _outboxes[relay] = Passes(relay)
+        _recorders[relay] = passes.recorder
     return passes
 
 
 @cache
 def _prepare_process() -> None:
     """Start the job that writes the history. This waits for the first call, which follows any fork."""
-
-    def write(*, is_last: bool = False) -> None:
-        for each in list(_outboxes.values()):
-            each.recorder.write(is_last=is_last)
-
     count_repeats()
-    ticker = Ticker(
-        "outbox history", write, _HISTORY_INTERVAL, last=partial(write, is_last=True), timeout=2
-    )
-    until_shutdown().enter_context(ticker)
+    until_shutdown().enter_context(writing(_recorders.values()))
     until_shutdown().callback(flush_wake_ups)
     until_shutdown().callback(close_kept_connections)
