@@ -32,7 +32,7 @@ def test_a_dead_message_is_found_understood_requeued_and_published(script: bool,
         page.goto(f"{somebody.address}{LIST}")
     page.get_by_role("link", name="Open the dashboard").click()
     page.get_by_role("link", name="Requeue or discard").click()
-    page.get_by_role("link", name=re.compile("invoice.issued.*" + str(dead.message_id))).click()
+    page.get_by_role("link", name=str(dead.message_id), exact=True).click()
     expect(page.get_by_text(WHY)).to_be_visible()
     expect(page.get_by_text("The broker could not route the message")).to_be_visible()
     page.get_by_role("button", name="Requeue…").click()
