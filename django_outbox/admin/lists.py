@@ -83,7 +83,7 @@ class FilterForm(forms.Form):
     task = forms.CharField(required=False, max_length=255, label=_("Task's full name"))
     topic = forms.CharField(
         required=False,
-        max_length=255,
+        max_length=4000,
         label=_("Topic"),
         widget=forms.TextInput(attrs={"list": "outbox-topics", "placeholder": "invoice.*"}),
     )
@@ -98,13 +98,14 @@ class FilterForm(forms.Form):
     before = _row_field()
 
     def clean_topic(self) -> str:
-        """Validate the topic as a pattern, in the same syntax as in routes."""
-        pattern: str = self.cleaned_data["topic"]
+        """Validate the topic as patterns with spaces between them, in the same syntax as in routes."""
+        patterns: str = self.cleaned_data["topic"]
         try:
-            pattern_regex(pattern or "#")
+            for each in patterns.split():
+                pattern_regex(each)
         except ValueError as error:
             raise ValidationError(str(error)) from None
-        return pattern
+        return patterns
 
     def clean_task(self) -> str:
         """Validate the task as a name that a topic can contain."""
@@ -132,7 +133,7 @@ class FilterForm(forms.Form):
             with_delivery_errors=follows and bool(clean["error"]),
             is_for_undo=bool(clean["undo"]),
             task=clean["task"],
-            topics=(clean["topic"],) if clean["topic"] else (),
+            topics=tuple(clean["topic"].split()),
             error=clean["error"],
             since=clean["since"],
             until=clean["until"],
@@ -219,7 +220,7 @@ def query_parameters(selection: Selection, **changes: Any) -> dict[str, str]:
         "state": selection.shown_state,
         "outbox": int(selection.state is not None and has_outcomes()),
         "task": selection.task,
-        "topic": "".join(selection.topics),
+        "topic": " ".join(selection.topics),
         "error": selection.error,
         "undo": int(selection.is_for_undo),
         "cause": selection.cause,

@@ -38,6 +38,7 @@ from django_outbox.operations.monitoring.queue_table import stored_queues
 from django_outbox.operations.monitoring.stats import FailureGroup, Stats
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.monitoring.tallies import LABELS, with_all_calls
+from django_outbox.operations.monitoring.waiting_events import with_events_in_outbox
 from django_outbox.runtime.visiting import read_each
 
 #: The exit code if a message or an external request has waited longer than --max-age.
@@ -265,10 +266,10 @@ def _flow(stats: Stats) -> Iterator[str]:
 
 
 def _as_in_admin(row: FlowRow, stats: Stats) -> FlowRow:
-    """Include the calls that are still in the outbox, and count a retry whose time has come as backlog."""
+    """Include what is still in the outbox, and count a retry whose time has come as backlog."""
     if row.queue or not (own := stats.tallies.get((row.kind, row.name))):
         return row
-    whole = with_all_calls(stats.tallies, own)
+    whole = with_events_in_outbox(stats, with_all_calls(stats.tallies, own))
     parts = [whole[state].count for state in ("due", "blocked", "paused")]
     backlog = Count(sum(it.number for it in parts), any(it.is_estimate for it in parts))
     oldest = delivery_row(whole).oldest

@@ -8,6 +8,7 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import resolve
 from django.utils import timezone
 
+from django_outbox.admin.lists import query_string
 from django_outbox.models import Delivery, Destination, OutboxMessage
 from django_outbox.operations.messages import counts
 from django_outbox.operations.messages.outcomes import MessageOutcome
@@ -182,3 +183,9 @@ def test_the_topic_that_a_row_shows_can_be_searched_for(durable, browse):
         assert client.post(f"{LIST}search/", {"text": text}).url == f"{LIST}?topic=invoice.issued"
     for text in ("invoice.paid", "#", "a..b"):
         assert client.post(f"{LIST}search/", {"text": text}).url == f"{LIST}?unmatched=1"
+
+
+def test_a_link_can_select_several_topics(durable):
+    make(topic="a.b"), make(topic="a.c"), make(topic="a.d")
+    found = listing(query_string(Selection(topics=("a.b", "a.c")))).result_list
+    assert {each.topic for each in found} == {"a.b", "a.c"}
