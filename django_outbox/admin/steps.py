@@ -319,8 +319,8 @@ def _of_flow(row: FlowRow, stats: Stats, links: Links) -> Step:
         whole = with_all_calls(stats.tallies, tallies)
         step.figures = _of_tallies(whole, links)
         # The outbox counts these calls as due even if their consumer is paused.
-        calls = Tallies(TASK, "", tuple(each for each in whole.cohorts if each.is_in_outbox))
-        step.shared = {state: each.count.number for state, each in calls.items()}
+        unsent = Tallies(TASK, "", tuple(each for each in whole.cohorts if each.is_in_outbox))
+        step.shared = {state: each.count.number for state, each in unsent.items()}
         if events := events_in_outbox(step, stats, links):
             step.figures = _of_tallies(with_events_in_outbox(stats, tallies), links)
             if step.number("due") == events.number:
