@@ -176,7 +176,8 @@ def test_the_rows_add_up_during_a_pause(backlog, browse, option, name, due, note
     assert page["problems"][-1].diagnosis.summary.startswith(note)
 
 
-def test_the_messages_of_a_paused_broker_queue_are_paused(browse, monkeypatch):
+def test_the_messages_of_a_paused_broker_queue_are_paused(durable, browse, monkeypatch):
+    durable.shop.task()(lambda message: None)
     row = FlowRow(kind="queue", name="a", backlog=Count(40), paused="Yes", without_progress=MINUTE)
     stats = replace(collect_status(with_brokers=False), flow=(row,))
     monkeypatch.setattr("django_outbox.admin.steps.collect_status", lambda **options: stats)
@@ -184,6 +185,7 @@ def test_the_messages_of_a_paused_broker_queue_are_paused(browse, monkeypatch):
     assert due_by_queue(page.context) == {"a": 0}
     assert "40 paused" in page.text
     assert "without progress" not in page.text
+    assert "no running process reports it" in page.text
 
 
 @pytest.mark.parametrize("calls", [1, 100])
