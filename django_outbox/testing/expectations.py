@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django.utils.module_loading import import_string
 
-from django_outbox.brokers.celery.calls.storing import call_in
 from django_outbox.conf import TASK_BACKEND, has_durable_setting
 from django_outbox.consumers.failures import has_keyring
 from django_outbox.encryption.conf import keyring
@@ -174,6 +173,7 @@ def _of_durable_task(task: Any, given: Mapping[str, Any]) -> Expectation:
 def _of_task(task: Task[..., Any], given: Mapping[str, Any]) -> Expectation:
     from django_outbox.django_tasks import OutboxBackend
     from django_outbox.django_tasks.compat import framework_of
+    from django_outbox.django_tasks.results import arguments_of
 
     backend, path = task.get_backend(), task.module_path
     if not isinstance(backend, OutboxBackend):
@@ -196,7 +196,7 @@ def _of_task(task: Task[..., Any], given: Mapping[str, Any]) -> Expectation:
         run_after = message.payload["run_after"]
         stored = {**message.payload, "run_after": run_after and datetime.fromisoformat(run_after)}
         return all(stored.get(name) == value for name, value in options.items()) and all(
-            _is_same(call_in(message).arguments()[name], value) for name, value in wanted.items()
+            _is_same(arguments_of(message)[name], value) for name, value in wanted.items()
         )
 
     shown = dict.fromkeys(wanted, "(encrypted)") if backend.seal else wanted
