@@ -53,7 +53,7 @@ def install_worker(sender: Any, **kwargs: Any) -> None:
         text += ", so it does not start." if is_durable else ", so it may handle no events."
         if hasattr(sender, "setup_logging"):  # Celery has not opened its --logfile yet.
             sender.setup_logging()
-        logger.exception("%s %s", text, error, extra={"event": "worker_not_installed"})
+        logger.exception(text, extra={"event": "worker_not_installed"})
         if is_durable:  # Celery's signal would swallow an Exception.
             raise SystemExit(f"{text} {error}") from error
 

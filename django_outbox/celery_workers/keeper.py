@@ -151,6 +151,6 @@ def log_unavailable(alias: str, error: Exception) -> None:
         "The outbox in the database %r is unavailable (%s). %s",
         alias,
         class_name(error.__cause__ or error),
-        "Run migrate." if is_unmigrated(error) else "The work continues when it is back.",
+        "Run migrate." if is_unmigrated(error) else "Work continues when it is back or unlocked.",
         extra={"event": "database_away", "database": alias},
     )

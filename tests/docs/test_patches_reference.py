@@ -118,9 +118,9 @@ def consumer(message): ...
 
 
 def report():
-    worker = app.WorkController(pool_cls="solo")
+    worker = app.WorkController(pool_cls="prefork", concurrency=1)
     objects = {{"app": app, "worker": worker, "consumer": worker.consumer, "task": plain}}
-    objects |= {{"backend.result_consumer": app.backend.result_consumer}}
+    objects |= {{"backend.result_consumer": app.backend.result_consumer, "pool": worker.pool}}
     steps = [step.partition(":")[2] for each in app.steps.values() for step in each]
     print("patched:", *patched(), *patched_objects(**objects), *steps)
 """

@@ -225,7 +225,7 @@ def test_a_database_outage_during_a_handler_counts_no_attempt(woken, database, t
         proxy.refuse()
         proxy.cut()
         (tmp_path / "released").touch()
-        worker.wait_for_line("The work continues when it is back")
+        worker.wait_for_line("Work continues when it is back")
         proxy.accept()
         wait_until(lambda: [each[:2] for each in outcomes()] == [("done", 1)] * 2, "both are done")
     assert list(LedgerEntry.objects.order_by("id").values_list("reference", flat=True)) == ids
