@@ -15,6 +15,10 @@ __all__ = ["workers"]
 
 pytestmark = pytest.mark.deep
 
+#: Other tests' processes start faster because they hardly collect garbage and take memory in large pages.
+#: See tests/support/startup and tests/conftest.py. A worker that is measured needs Python's defaults.
+UNTUNED = {"PYTHONPATH": "", "PYTHONMALLOC": ""}
+
 
 @pytest.fixture
 def project(request, database, workers, outbox_settings, monkeypatch):
@@ -31,8 +35,9 @@ def status(pid, field):
 @pytest.mark.parametrize(
     ("calls", "size", "allowed_kb"), [(20_000, 1000, 8000), (100, 1_000_000, 30_000)]
 )
-def test_memory_stays_level_in_every_process(project, calls, size, allowed_kb):
-    project.worker("--pool", "prefork", "--concurrency", "1")
+def test_memory_stays_level_in_every_process(no_forks, project, calls, size, allowed_kb):
+    # In each thread's own arena, glibc may keep the space of one batch. That swings by 10 MB.
+    project.worker("--pool", "prefork", "--concurrency", "1", MALLOC_ARENA_MAX="1", **UNTUNED)
     project.app.tasks["plain"].delay("first")
     project.diary.wait_for("ended")
     pool = project.diary.entries("ended")[0]["pid"]
