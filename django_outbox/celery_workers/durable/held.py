@@ -90,7 +90,10 @@ class HeldCall:
         return not is_newer and own.eta <= max(other.eta, time())
 
     def acknowledge(self, *args: object) -> None:
-        """Acknowledge the envelope, unless that has been done."""
+        """Acknowledge the envelope, unless that has been done.
+
+        Do this last. After a reconnect, Celery also restores its prefetch limit here, which can raise.
+        """
         if not self._is_acknowledged:
             self._is_acknowledged = True
             self._ack()
@@ -146,6 +149,7 @@ class HeldCall:
         elif report.may_be_leased:
             self._end(self.request)
             self._do(self._give_back)
+            self.acknowledge()
         else:
             self._keeper.leases.drop(self.offer.token)
             if self._is_terminated and report.outcome not in (None, RunOutcome.SUCCEEDED):
@@ -192,13 +196,13 @@ class HeldCall:
         self._has_ended, self.request = True, None
         if request is not None:
             compat.forget(request)
-        self.acknowledge()
         self._reception.remove(self)
 
     def _end_in_keeper(self, decide: Callable[[DurableAttempt], Ended | None]) -> None:
         if not self._has_ended:
             self._end(request := self.request)
             self._keeper.do(self.offer.outbox, partial(self._settle, request, decide))
+            self.acknowledge()
 
     def _settle(
         self, request: Any, decide: Callable[[DurableAttempt], Ended | None]
@@ -256,6 +260,7 @@ class HeldCall:
             self._keeper.count(self.offer.outbox, task, cause, report.reason, report.seconds)
         if report.concerns_others:
             self._do(self._follow)
+        self.acknowledge()
 
     def _tell_celery(self, request: Any, report: PoolReport) -> None:
         if not report.traced and report.cause and report.cause not in DISCARDING:

@@ -45,6 +45,28 @@ def test_a_lost_process_fails_the_result_only_of_a_dead_call(
     assert worker.comes_to_rest()
 
 
+def test_a_lost_call_is_settled_although_its_acknowledgement_fails(durable, worker):
+    paying(durable, SystemExit, acks_late=True).delay()
+    [envelope] = durable.shop.take()
+    worker.main.receive(envelope.decode()[1], script(BrokenPipeError), ())
+    with pytest.raises(BrokenPipeError):
+        worker.calls[0].run().lose()
+    worker.run_jobs()
+    assert outcomes() == [("pending", "crashed")]
+
+
+def test_a_duplicate_is_forgotten_although_its_acknowledgement_fails(durable, worker):
+    paying(durable, acks_late=True).delay()
+    [envelope] = durable.shop.take()
+    worker.receive(envelope)
+    worker.calls[0].run().report()
+    worker.main.receive(envelope.decode()[1], script(BrokenPipeError), ())
+    with pytest.raises(BrokenPipeError):
+        worker.calls[1].run().report()
+    worker.receive(envelope)
+    assert len(worker.calls) == 3
+
+
 def test_a_process_that_is_lost_before_its_claim_has_interrupted_nothing(durable, worker):
     paying(durable).delay()
     worker.take().accept().lose()
