@@ -85,6 +85,7 @@ def _bootsteps(app: Any) -> Iterator[tuple[str, str]]:
     shares_broker = celery_app_path() and app.conf.broker_url == project_app().conf.broker_url
     if is_woken := shares_broker and WAKE_UP_TASK in app.tasks:
         yield "worker", "main_process:KeepsWork"
+        yield "worker", "pool_reports:ReadsWholeReports"
     if has_messages or is_woken:
         yield "worker", "heartbeats.steps:WritesHeartbeats"
         yield "consumer", "heartbeats.steps:FollowsConnection"

@@ -49,6 +49,13 @@ SAFE_FORKS: Final = Feature(
         "celery.concurrency.prefork:TaskPool": "Pool BlockingPool",
     },
 )
+WHOLE_REPORTS: Final = Feature(
+    "a worker that loses its broker may miss the end of a durable call",
+    {
+        "celery.concurrency.asynpool:AsynPool": "ResultHandler",
+        "celery.concurrency.asynpool:ResultHandler": "_recv_message",
+    },
+)
 WORKER_REPORTS: Final = Feature(
     "the reports and warnings about Celery's workers are incomplete",
     {
@@ -108,6 +115,7 @@ CELERY: Final = (
     RATE_LIMITS,
     BUSY_WORKERS,
     SAFE_FORKS,
+    WHOLE_REPORTS,
     WORKER_REPORTS,
     QUEUE_LENGTHS,
     MESSAGE_GUARD,

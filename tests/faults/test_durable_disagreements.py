@@ -67,6 +67,19 @@ def test_a_lost_process_is_noticed_before_its_lease_ends_and_fails_only_a_dead_c
     fail_for(site.run_together(scenarios)[1])
 
 
+def test_an_outcome_is_stored_although_the_broker_is_lost_while_the_pool_reports_it(site):
+    site.worker("prefork", 1, "--include", "tests.transports.disconnecting")
+    call = site.call("reporting").hold().plan("database", "task_postrun")
+    call.send(kwargs={"ending": "long error"}).wait_for("Request.on_accepted").wait_for("began")
+
+    site.app.control.broadcast("disconnect_during_report", {"task_id": call.id})
+
+    wait_until(lambda: "Connection to broker lost" in site.log, "the worker has lost its broker")
+    call.wait_for("Request.on_failure").wait_for_status("dead")
+    assert (call.runs, Delivery.objects.get().last_cause) == (1, "raised")
+    site.call("next").send().wait_for_status("done")
+
+
 class Messages:
     """Records what this process sends to Redis. Each scenario has a queue with the name of its call."""
 

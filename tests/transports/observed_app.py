@@ -187,6 +187,8 @@ def work(self, value=None, *, books=False, retries=0, countdown=0, ending=""):
             raise Ignore
         case "reject":
             raise Reject("unwanted", requeue=False)
+        case "long error":  # Its report does not fit into a pipe.
+            raise ValueError("x" * 500_000)
         case "replace":
             raise self.replace(self.si("replaced"))
         case "compiled code":  # This holds Python's lock, and runs no signal handler.

@@ -32,6 +32,7 @@ from django_outbox.libraries.names import (
     REDIS_AND_SQS,
     STORED_CALLS,
     TASK_DISCOVERY,
+    WHOLE_REPORTS,
     WORKER_REPORTS,
     WORKER_STATE,
 )
@@ -564,3 +565,22 @@ def guard_forks(task_pool: Any, guard: Callable[..., None]) -> None:
         task_pool.Pool, task_pool.BlockingPool = map(
             guarded, (task_pool.Pool, task_pool.BlockingPool)
         )
+
+
+@needs(WHOLE_REPORTS, otherwise=skip)
+def read_whole_reports(task_pool: Any, seconds: float) -> None:
+    """Make a prefork pool that has not started wait up to ``seconds`` for each part of a process's report."""
+    from multiprocessing.connection import wait
+
+    if not hasattr(task_pool, "BlockingPool"):
+        return
+    pool, handler = task_pool.Pool, task_pool.Pool.ResultHandler
+    read_in_parts = handler._recv_message
+
+    def read(self: Any, add_reader: Any, fd: int, *args: Any) -> Iterator[None]:
+        for _ in read_in_parts(self, add_reader, fd, *args):
+            if not wait([fd], seconds):
+                yield
+
+    patient = type(handler.__name__, (handler,), {"_recv_message": read})
+    task_pool.Pool = type(pool.__name__, (pool,), {"ResultHandler": patient})
