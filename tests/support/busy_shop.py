@@ -89,7 +89,7 @@ while True:
         # The lock makes the numbers of a customer's invoices ascend in the order of their commits.
         customer = Customer.objects.select_for_update().get(pk=random.randint(1, 10))
         number = Invoice.objects.create(customer=customer, issued_by=settings.DEPLOYMENT).pk
-        payload = {"number": number, "tax_number": f"tax-{number}"}
+        payload = {"number": number, "tax_number": f"tax #{number}"}
         enqueue("invoice.issued", payload, aggregate=customer)
         transaction.set_rollback(number % 10 == 0)
     # On a busy machine, the backlog would otherwise grow faster than the workers can handle it.
@@ -105,10 +105,12 @@ from django_outbox.models import OutboxMessage
 from shop.models import Entry
 
 for entry in Entry.objects.all():
-    assert entry.tax_number == f"tax-{entry.number}"
+    assert entry.tax_number == f"tax #{entry.number}"
     assert Entry.objects.get(tax_number=str(entry.number)) == entry
 payloads = str(list(OutboxMessage.objects.values_list("payload")))
-assert "tax_number" in payloads and "tax-" not in payloads
+assert "tax_number" in payloads
+# Base64 has no space, so the ciphertext cannot contain this by chance.
+assert "tax #" not in payloads, payloads[payloads.find("tax #") :][:200]
 """
 
 
