@@ -219,13 +219,7 @@ class Oracle:
 
     def _check_attempts(self, fault_count):
         calls = self._calls()
-        # Django numbers every call of a task, including those that the task has postponed.
-        postponed = {("django-tasks", k) for k, e in self._events.items() if e.fate == "postponed"}
-        counted = [each for each in calls if each[:2] not in postponed]
-        # It also numbers a call whose failure could not be stored, although an outage counts no attempt.
-        limits = {"django-tasks": MAX_ATTEMPTS + fault_count}
-        excess = [each for each in counted if int(each[2]) > limits.get(each[0], MAX_ATTEMPTS)]
-        self._blame("too_many_attempts", excess)
+        self._blame("too_many_attempts", [each for each in calls if int(each[2]) > MAX_ATTEMPTS])
         # Each fault can leave a copy with its own attempts. A batch that fails is tried again in halves.
         most = MAX_ATTEMPTS * (1 + fault_count) * (6 if self._options.batch else 1)
         counts = Counter(each[:2] for each in calls)
