@@ -1,7 +1,8 @@
 """Let the report of a pool process reach the keeper, even if the worker loses its broker meanwhile.
 
-A report with a traceback can be larger than a pipe. Celery's event loop reads it in parts, and forgets those
-when it reconnects. The call would then seem to run forever, and an outcome in the report would be lost.
+A report with a traceback can be larger than a pipe's buffer. Celery's event loop reads it in parts, and
+drops the parts that it has read when it reconnects. The call would then seem to run forever, and an outcome
+in the report would be lost.
 """
 
 from __future__ import annotations

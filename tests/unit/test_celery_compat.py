@@ -1,6 +1,9 @@
 """Canaries for django_outbox/brokers/celery/compat.py. A failure means that an undocumented part changed."""
 
 import inspect
+import os
+import pickle
+from multiprocessing import Pipe
 from types import SimpleNamespace
 from uuid import uuid4
 
@@ -12,6 +15,7 @@ from billiard import common
 from celery import Celery
 from celery.app.amqp import AMQP
 from celery.apps import worker as program
+from celery.concurrency.prefork import TaskPool
 from celery.exceptions import Retry
 from celery.utils import log
 from celery.worker import state
@@ -23,6 +27,7 @@ from kombu.utils.limits import TokenBucket
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.calls.storing import encoded
 from tests.support.celery_versions import changed
+from tests.support.threads import PATIENCE, elsewhere
 
 pytestmark = pytest.mark.canary
 
@@ -217,3 +222,32 @@ def test_the_pydantic_option_is_recognised(app, is_on):
     def book(order): ...
 
     assert compat.uses_pydantic(book.run) is is_on, changed("pydantic_wrapper()")
+
+
+def report_reader(pipe, seconds, reports):
+    """Return the generator with which the pool reads one report. Each yield returns to the event loop."""
+    pool = TaskPool()
+    compat.read_whole_reports(pool, seconds)
+    os.set_blocking(pipe.fileno(), False)
+    read, handler = pool.Pool.ResultHandler._recv_message, SimpleNamespace(handle_event=None)
+    return read(handler, lambda *args: None, pipe.fileno(), reports.append)
+
+
+def test_the_pool_reads_a_large_report_without_returning_to_the_event_loop():
+    (reader, writer), reports, report = Pipe(duplex=False), [], "x" * 5_000_000
+    with reader, writer:
+        writing = elsewhere(lambda: writer.send(report))
+        assert list(report_reader(reader, PATIENCE, reports)) == []
+        writing.result()
+    assert reports == [report]
+
+
+def test_the_pool_returns_to_the_event_loop_if_a_process_stops_writing_its_report():
+    (reader, writer), reports, body = Pipe(duplex=False), [], pickle.dumps("late")
+    with reader, writer:
+        os.write(writer.fileno(), len(body).to_bytes(4))
+        next(reading := report_reader(reader, 0.01, reports))
+        assert reports == []
+        os.write(writer.fileno(), body)
+        assert list(reading) == []
+    assert reports == ["late"]
