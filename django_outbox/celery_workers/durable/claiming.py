@@ -17,6 +17,7 @@ from django.db.models import Q, QuerySet
 from django_outbox.brokers.celery.durable.consumer import CONSUMER
 from django_outbox.brokers.celery.durable.envelopes import digest_of
 from django_outbox.causes import Cause
+from django_outbox.celery_workers.durable.answers import Refusal
 from django_outbox.celery_workers.durable.attempt import DurableAttempt
 from django_outbox.celery_workers.durable.outcomes import RunOutcome
 from django_outbox.celery_workers.durable.settling import DISCARDING, Ended
@@ -78,21 +79,14 @@ class Offer(NamedTuple):
         return OutboxMessage.objects.using(self.outbox.database).filter(message_id=self.message_id)
 
 
-class NotYet(Exception):
-    """The call's row is locked or almost due, so another claim may soon succeed."""
-
-
 @lru_cache(maxsize=1024)
 def pauses_of(outbox: OutboxTable) -> PauseWatch:
     """Return this process's cache of the outbox's pauses."""
     return PauseWatch(outbox.database)
 
 
-def claim(offer: Offer, *, starts: bool = False) -> DurableAttempt | None:
-    """Lease the call and return its attempt, or return None if the offer is no longer valid.
-
-    :raises NotYet: The claim should be repeated in a moment.
-    """
+def claim(offer: Offer, *, starts: bool = False) -> DurableAttempt | Refusal:
+    """Lease the call and return its attempt, or return why that is not possible."""
     store, seconds = store_for(offer.outbox.database), outbox_settings().lease.total_seconds()
     lease = Lease(offer.token, seconds, f"{socket.gethostname()}:{os.getpid()}"[:LEASED_BY_LENGTH])
     with claiming():
@@ -101,20 +95,20 @@ def claim(offer: Offer, *, starts: bool = False) -> DurableAttempt | None:
         )
         if delivery is None:
             if _is_almost_free(offer):
-                raise NotYet
+                return Refusal.NOT_YET
             withdraw(offer)
-            return None
+            return Refusal.DUPLICATE if offer.messages.exists() else Refusal.ROW_MISSING
     if (message := delivery.message) is None:
         reason = "the message is no longer in the outbox"
         store.end(delivery, DeliveryStatus.DEAD, delivery.failures, reason, Cause.MALFORMED)
-        return None
+        return Refusal.DUPLICATE
     if is_published:
         send_message_published([message])
     # Only a retry changes the message. Re-encryption does too, but the envelope's copy stays valid.
     is_replaced = delivery.was_attempted and offer.digest != digest_of(message.payload)
     if offer.digest and (is_replaced or offer.requeues != delivery.requeues):
         release(offer, delivery)
-        return None
+        return Refusal.DUPLICATE
     return attempt_of(offer, delivery, message)
 
 
@@ -148,27 +142,33 @@ def may_start_with_claim(offer: Offer, options: AttemptOptions) -> bool:
     return not (is_paused or options.limits or options.outage_on)
 
 
-def start(offer: Offer, attempt: DurableAttempt) -> bool:
-    """Start the claimed call, unless a pause, a limit or an outage forbids that. Otherwise release it."""
+def start(offer: Offer, attempt: DurableAttempt) -> Refusal | None:
+    """Start the claimed call and return None, or release it and return why it must wait."""
     leased, pauses, topic = attempt.lease, pauses_of(offer.outbox), attempt.message.topic
     store, delivery, limiter = leased.store, leased.delivery, leased.limiter
     if delivery.is_started and not delivery.may_be_held:
-        return True
+        return None
     if DURABLE_CONSUMER in pauses.paused.consumers or topic in pauses.paused.topics:
         pauses.forget()  # The keeper may have sent the envelope because the pause has just ended.
         pauses.current()
     gate, lane = DeliveryGate(store, pauses), _lane_of(delivery)
-    own = [] if DURABLE_CONSUMER in pauses.paused.consumers else gate.admit(lane, [delivery])
-    if own:
-        own = (
-            limiter.claim(own.copy, may_wait=True) if offset_of(lane) else limiter.admit(gate, own)
-        )
-    if leased.services.admit(gate, own) and (delivery.is_started or store.start(own)):
-        return True
+    own = [delivery]
+    if DURABLE_CONSUMER in pauses.paused.consumers or not gate.admit(lane, own):
+        refusal = Refusal.PAUSED
+    elif not (
+        limiter.claim(own.copy, may_wait=True) if offset_of(lane) else limiter.admit(gate, own)
+    ):
+        refusal = Refusal.LIMITED
+    elif not leased.services.admit(gate, own):
+        refusal = Refusal.PAUSED
+    elif not (delivery.is_started or store.start(own)):
+        refusal = Refusal.NOT_YET
+    else:
+        return None
     release(offer, delivery)
     leased.services.give_back([delivery])
     limiter.give_back()
-    return False
+    return refusal
 
 
 def settle(attempt: DurableAttempt, ended: Ended) -> bool:

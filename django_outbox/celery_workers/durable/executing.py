@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from threading import get_ident
@@ -21,8 +21,9 @@ from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.state import count_repeats, is_worker_or_beat
 from django_outbox.causes import Cause
 from django_outbox.celery_workers.durable import claiming
+from django_outbox.celery_workers.durable.answers import Refusal
 from django_outbox.celery_workers.durable.attempt import DurableAttempt
-from django_outbox.celery_workers.durable.claiming import BRIEFLY, NotYet, Offer
+from django_outbox.celery_workers.durable.claiming import BRIEFLY, Offer
 from django_outbox.celery_workers.durable.outcomes import RunOutcome
 from django_outbox.celery_workers.durable.settling import Ended, may_pass
 from django_outbox.consumers.policy import Failed
@@ -51,8 +52,10 @@ class PoolReport(NamedTuple):
     """For how long the task has run, or None if it was not called."""
     traced: Any = None
     """What Celery's tracer has returned for the main process, if anything."""
-    may_be_leased: bool = False
-    """Whether the database has failed, so that the keeper must give the call back or settle it."""
+    refusal: Refusal | None = None
+    """Why the call has not started."""
+    is_lost: bool = False
+    """Whether the task was called and its outcome cannot be stored, so that it counts as interrupted."""
     unsettled: tuple[ClaimedDelivery, Message, Ended] | None = None
     """What the keeper must store, because the database was unavailable at the end of the run."""
     concerns_others: bool = True
@@ -79,17 +82,21 @@ def run_offer(offer: Offer, *arguments: Any) -> PoolReport:
             attempt = _claim_patiently(offer, name)
     except Exception as error:
         log_error("claimed", name, error)
-        return PoolReport(may_be_leased=True)
-    if isinstance(attempt, PoolReport) or alarms:  # The task would otherwise have no soft limit.
-        return attempt if isinstance(attempt, PoolReport) else PoolReport(may_be_leased=True)
-    began = monotonic()
+        return PoolReport(refusal=Refusal.DATABASE_DOWN)
+    if isinstance(attempt, Refusal):
+        return PoolReport(refusal=attempt)
+    if isinstance(attempt, PoolReport):
+        return attempt
+    if alarms:  # The task would have no soft limit.
+        return PoolReport(refusal=Refusal.DATABASE_DOWN)
     try:
         _keep_lease(offer)
         return own_context().run(_run, offer, attempt, arguments)
     except Exception as error:
         log_error("settled", name, error)
-        has_run = attempt.lease.delivery.must_not_repeat
-        return PoolReport(seconds=monotonic() - began if has_run else None, may_be_leased=True)
+        if attempt.lease.delivery.must_not_repeat:
+            return PoolReport(is_lost=True)
+        return PoolReport(refusal=Refusal.DATABASE_DOWN)
     finally:
         forget_frames(*attempt.errors)
         own_leases.drop(offer.token)
@@ -108,7 +115,7 @@ def _keep_lease(offer: Offer) -> None:
     own_leases.keep(KeptLease(offer.outbox, offer.token, message_id=offer.message_id, on_stop=stop))
 
 
-def _claim_patiently(offer: Offer, name: str) -> DurableAttempt | PoolReport:
+def _claim_patiently(offer: Offer, name: str) -> DurableAttempt | Refusal | PoolReport:
     """Return the started attempt, or why there is none. The time limits are running, so wait only briefly."""
     began, is_in_doubt = monotonic(), False
     while True:
@@ -117,25 +124,24 @@ def _claim_patiently(offer: Offer, name: str) -> DurableAttempt | PoolReport:
             with offer.shared_connection():
                 if is_in_doubt:
                     store_for(offer.outbox.database).undo_claim(offer.message_id, offer.token)
-                with suppress(NotYet):
-                    return _claim(offer, name)
+                claimed = _claim(offer, name)
+            if is_last or claimed is not Refusal.NOT_YET:
+                return claimed
         except DatabaseError:
             if is_last:
                 raise
             is_in_doubt = True
-        if is_last:
-            return PoolReport(may_be_leased=True)
         sleep(min(max(monotonic() - began, 0.01), 0.2))
 
 
-def _claim(offer: Offer, name: str) -> DurableAttempt | PoolReport:
+def _claim(offer: Offer, name: str) -> DurableAttempt | Refusal | PoolReport:
     options = options_of_task(project_app().tasks.get(name))
     attempt = claiming.claim(offer, starts=claiming.may_start_with_claim(offer, options))
-    if attempt is None:
-        return PoolReport()
+    if isinstance(attempt, Refusal):
+        return attempt
     if ended := attempt.review():
         return PoolReport.of(ended) if claiming.settle(attempt, ended) else PoolReport()
-    return attempt if claiming.start(offer, attempt) else PoolReport()
+    return claiming.start(offer, attempt) or attempt
 
 
 def _run(offer: Offer, attempt: DurableAttempt, arguments: Any) -> PoolReport:

@@ -22,8 +22,9 @@ from django_outbox.brokers.celery.durable.revoking import is_without_signal, rev
 from django_outbox.brokers.celery.log import logger
 from django_outbox.causes import Cause
 from django_outbox.celery_workers.durable import claiming, failures
+from django_outbox.celery_workers.durable.answers import Refusal, answer
 from django_outbox.celery_workers.durable.attempt import DurableAttempt
-from django_outbox.celery_workers.durable.claiming import NotYet, Offer
+from django_outbox.celery_workers.durable.claiming import Offer
 from django_outbox.celery_workers.durable.executing import PoolReport, log_error, run_offer
 from django_outbox.celery_workers.durable.outcomes import RunOutcome
 from django_outbox.celery_workers.durable.recovery import Recovery
@@ -144,12 +145,10 @@ class HeldCall:
             self._keeper.unsettled.add(self.offer.token)
             self._keeper.do(self.offer.outbox, partial(self._store_for_pool, *report.unsettled))
             self._report(self.request, report)
-        elif report.may_be_leased and report.seconds is not None:
+        elif report.is_lost:
             self._on_error(None)
-        elif report.may_be_leased:
-            self._end(self.request)
-            self._do(self._give_back)
-            self.acknowledge()
+        elif report.refusal:
+            answer(report.refusal, self)
         else:
             self._keeper.leases.drop(self.offer.token)
             if self._is_terminated and report.outcome not in (None, RunOutcome.SUCCEEDED):
@@ -190,6 +189,19 @@ class HeldCall:
 
         self._end_in_keeper(decide)
 
+    # The answers to a refusal.
+
+    def drop(self) -> None:
+        """Forget the envelope. If the call is still waiting, a keeper offers it when it may start."""
+        self._keeper.leases.drop(self.offer.token)
+        self._report(self.request, PoolReport())
+
+    def give_back(self) -> None:
+        """Undo a claim that may have committed, and let a keeper offer the call again."""
+        self._end(self.request)
+        self._do(self._give_back)
+        self.acknowledge()
+
     # The end.
 
     def _end(self, request: Any) -> None:
@@ -209,12 +221,11 @@ class HeldCall:
     ) -> float | None:
         """Claim the call and store what ``decide`` returns. If that is None, leave the call to the next tick."""
         self._keeper.leases.drop(self.offer.token)
-        try:
-            attempt = claiming.claim(self.offer)
-        except NotYet:
+        attempt = claiming.claim(self.offer)
+        if attempt is Refusal.NOT_YET:
             return _AGAIN
-        if attempt is None:
-            self._follow()
+        if isinstance(attempt, Refusal):
+            self._keeper.in_main_loop(partial(answer, attempt, self))
         elif (ended := decide(attempt)) is None:
             claiming.release(self.offer, attempt.lease.delivery)
         elif claiming.settle(attempt, ended):

@@ -1,0 +1,52 @@
+"""Why a worker cannot start an offered call, and what it does for each reason."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Protocol, assert_never
+
+
+class Refusal(Enum):
+    """The reason why a call has not started."""
+
+    DUPLICATE = auto()
+    """The call is running or has ended, or it was replaced or postponed after the envelope was sent."""
+    ROW_MISSING = auto()
+    """The database does not have the call."""
+    UNKNOWN_TASK = auto()
+    """The task is not in this worker's code."""
+    NOT_YET = auto()
+    """The row is locked or almost due, so another claim may soon succeed."""
+    DATABASE_DOWN = auto()
+    """The claim has failed or taken too long. It may have committed nevertheless."""
+    LIMITED = auto()
+    """The call waits for its task's limit."""
+    PAUSED = auto()
+    """The call waits for the end of a pause or an outage."""
+
+
+class RefusedCall(Protocol):
+    """What a worker's main process can do with an envelope. No method waits for the database."""
+
+    def drop(self) -> None:
+        """Forget the envelope. If the call is still waiting, a keeper offers it when it may start."""
+
+    def give_back(self) -> None:
+        """Undo a claim that may have committed, and let a keeper offer the call again."""
+
+
+def answer(refusal: Refusal, call: RefusedCall) -> None:
+    """Deal with a call that has not started. Call this in the worker's main process."""
+    match refusal:
+        case Refusal.DUPLICATE | Refusal.PAUSED:
+            call.drop()
+        case Refusal.ROW_MISSING:
+            call.drop()
+        case Refusal.UNKNOWN_TASK:
+            call.drop()
+        case Refusal.NOT_YET | Refusal.DATABASE_DOWN:
+            call.give_back()
+        case Refusal.LIMITED:
+            call.drop()
+        case _:
+            assert_never(refusal)
