@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -73,6 +73,21 @@ def commit_callbacks(connection: BaseDatabaseWrapper) -> int:
 def functions_on_commit(connection: BaseDatabaseWrapper) -> list[Callable[[], object]]:
     """Return the ``on_commit`` callbacks of the open transaction."""
     return [entry[1] for entry in connection.run_on_commit]
+
+
+def latest_commit_callbacks(connection: BaseDatabaseWrapper) -> Iterator[tuple[int, object]]:
+    """Yield the ``on_commit`` callbacks with their positions, from the last to the first."""
+    callbacks = connection.run_on_commit
+    for position in reversed(range(len(callbacks))):
+        yield position, callbacks[position][1]
+
+
+def insert_commit_callback(
+    connection: BaseDatabaseWrapper, position: int, callback: Callable[[], None]
+) -> None:
+    """Register an ``on_commit`` callback of the open ``atomic()`` block at this position."""
+    connection.on_commit(callback)
+    connection.run_on_commit.insert(position, connection.run_on_commit.pop())
 
 
 def wrap_commit_callbacks(

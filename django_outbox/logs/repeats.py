@@ -38,7 +38,18 @@ _MOST_REASONS: Final = 10
 
 #: The attributes by which similar log records are grouped, in addition to their event and reason.
 #: They contain names from code and settings, never values from a message.
-_FIELDS = ("topic", "consumer", "queue", "publisher", "database", "error", "raised_at", "path")
+_FIELDS = (
+    "topic",
+    "consumer",
+    "queue",
+    "publisher",
+    "database",
+    "error",
+    "raised_at",
+    "path",
+    "task",
+    "option",
+)
 #: This event is summarised even below the warning level, because it follows every failure.
 _FREQUENT: Final = "delivery_retried"
 #: Maps each event that ends an outage to the event that starts it.

@@ -6,8 +6,8 @@ import pytest
 from celery.backends.cache import _DUMMY_CLIENT_CACHE
 from celery.worker import state
 
-from django_outbox.brokers.celery.calls import bypass
-from django_outbox.brokers.celery.durable import matching, transactions
+from django_outbox.brokers.celery.calls import bypass, once
+from django_outbox.brokers.celery.durable import matching
 from django_outbox.celery_workers.durable import claiming
 from django_outbox.conf import outbox_settings, with_durable_route
 from django_outbox.databases.clock import DatabaseNow
@@ -84,10 +84,9 @@ def booked():
 
 @pytest.fixture
 def durable(shop, settings, monkeypatch):
-    for module, name in [(bypass, "_logged"), (matching, "_stored")]:
-        monkeypatch.setattr(module, name, {})
-    for name in ("_called_late", "_rolled_back"):
-        monkeypatch.setattr(transactions, name, set())
+    monkeypatch.setattr(matching, "_stored", {})
+    monkeypatch.setattr(bypass, "_names", set())
+    monkeypatch.setattr(once, "_logged", set())
     # After two slow searches on a busy machine, the tick in later() would leave its search out.
     monkeypatch.setattr(
         "django_outbox.celery_workers.passes.answering._SHORTEST_SPACING", float("inf")

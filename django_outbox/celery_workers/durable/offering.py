@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from django.db.models import Q
 
+from django_outbox.brokers.celery.durable.broker_options import groups_of
 from django_outbox.brokers.celery.durable.consumer import options_of_task
 from django_outbox.brokers.celery.durable.envelopes import LARGEST_COPY, Envelope, send_envelope
 from django_outbox.brokers.celery.project import project_app
@@ -133,13 +134,14 @@ class Offering:
             each[0]: each[1:]
             for each in messages.values_list("message_id", "payload", "headers", "size")
         }
+        groups = groups_of(self._outbox.database, {each[0] for each in calls} - copies.keys())
         niceness = lane.niceness - offset_of(lane)
         for key, topic, attempts, requeues in calls:
             payload, headers, size = copies.get(key, (None, {}, 0))
             envelope = Envelope(
                 key.hex, topic, lane.queue, niceness, payload, headers, attempts, requeues or 0
             )
-            send_envelope(self._outbox, envelope, size)
+            send_envelope(self._outbox, envelope, size, group=groups.get(key, ""))
         return len(calls)
 
     def moment(self, stored: datetime) -> datetime:

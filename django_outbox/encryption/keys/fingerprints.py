@@ -228,6 +228,12 @@ def record_after_migrate(*, using: str, **kwargs: Any) -> None:
                 _verify(ring, key, using, record=True)
 
 
+def lacks_fingerprint_table(using: str) -> bool:
+    """Return whether nothing can be encrypted for this database until ``migrate`` has run."""
+    home = home_of(KeyFingerprint, using)
+    return home not in _being_created and not has_table(KeyFingerprint, home)
+
+
 def _verify(ring: Keyring, key: Key, using: str, *, record: bool) -> None:
     home = home_of(KeyFingerprint, using)
     use = _use(ring, key, using)

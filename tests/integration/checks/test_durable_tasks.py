@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from celery import Task
 from django.core.checks import run_checks
+from kombu import Queue
 
 from django_outbox.brokers.celery.events import checks as event_checks
 from django_outbox.conf import DATABASE_PUBLISHER, settings_problems
@@ -146,3 +147,17 @@ def test_a_task_that_gets_each_event_twice_is_reported(
         "ROUTES": [("order.*", {"publisher": publishers})],
     }
     assert [each.id for each in event_checks.check_tasks()] == ["django_outbox.W323"] * is_reported
+
+
+@pytest.mark.parametrize(
+    "limit", [{"message_ttl": 0}, {"max_length": 1}, {"queue_arguments": {"x-message-ttl": 5}}]
+)
+def test_a_queue_that_drops_messages_is_reported_unless_it_is_for_other_tasks(durable, limit):
+    limited = [Queue(name, **limit) for name in ("durable", "excluded", "unrouted")]
+    durable.app.conf.task_queues = [Queue(durable.shop.queue, max_priority=5), *limited]
+    durable.configure(DURABLE=["#"], EXCLUDE=["shop.excluded"])
+    for name in ("durable", "excluded"):
+        durable.task(f"shop.{name}", queue=name)(book)
+    assert [it.split("'")[1] for it in reported("django_outbox.W324")] == ["durable", "unrouted"]
+    durable.configure(DURABLE=[])
+    assert reported("django_outbox.W324") == []

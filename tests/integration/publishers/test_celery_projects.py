@@ -16,7 +16,7 @@ from django.db import transaction
 from prometheus_client import CollectorRegistry
 
 from django_outbox.brokers.celery import state
-from django_outbox.brokers.celery.calls import bypass
+from django_outbox.brokers.celery.calls import bypass, once
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.contrib import prometheus
 from django_outbox.contrib.celery import OutboxCelery, OutboxTask, send_through_outbox
@@ -157,7 +157,8 @@ def test_beat_may_call_outside_a_transaction(outbox_settings, monkeypatch):
 @pytest.fixture
 def bypassed(monkeypatch):
     """Returns the counter's values by task and reason."""
-    monkeypatch.setattr(bypass, "_logged", {})
+    monkeypatch.setattr(bypass, "_names", set())
+    monkeypatch.setattr(once, "_logged", set())
     registry = CollectorRegistry()
     prometheus.install(registry, database=False)
     yield lambda: {

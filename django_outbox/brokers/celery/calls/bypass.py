@@ -8,14 +8,14 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 from enum import StrEnum
-from functools import partial
 from typing import Any, Final
 
 from django.db import Error as DatabaseError
 
 from django_outbox import observers
 from django_outbox.brokers.celery import state
-from django_outbox.brokers.celery.calls.side_connection import outside_event_loop
+from django_outbox.brokers.celery.calls.once import is_first
+from django_outbox.brokers.celery.calls.tables import lacks_tables
 from django_outbox.brokers.celery.log import logger
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
@@ -139,22 +139,21 @@ def reason_to_bypass(
             return Bypass.SENT_BY_CELERY if is_by_celery else Bypass.OUTSIDE_TRANSACTION
     # If the database is down, storing the call fails too, and the caller handles that.
     with suppress(DatabaseError):
-        if state.is_migrating() and not outside_event_loop(partial(state.has_outbox_table, alias)):
+        if lacks_tables(alias, is_durable=is_durable):
             return Bypass.NOT_MIGRATED
     return None
 
 
-#: The bypass reasons that this process has already logged, by task name.
-_logged: dict[str, set[Bypass]] = {}
+#: The task names in the bypass metric.
+_names: set[str] = set()
 
 
 def report_bypass(task: str, reason: Bypass) -> None:
     """Count a task call that bypasses the outbox, and log it once per task and reason."""
-    name = task if task in _logged or len(_logged) < _MAX_NAMES else "other"
+    name = task if task in _names or len(_names) < _MAX_NAMES else "other"
     observers.task_bypassed(name, reason.value)
-    logged = _logged.setdefault(name, set())
-    if reason not in logged:
-        logged.add(reason)
+    _names.add(name)
+    if is_first("task_bypassed", name, reason):
         level, explanation = _EXPLANATIONS[reason]
         text = "A call of the task %r bypasses the outbox, because %s. This is logged once per process."
         extra = {"event": "task_bypassed", "task": task, "reason": reason.value}

@@ -23,6 +23,7 @@ from django_outbox.databases import database_for, outbox_alias, set_to
 from django_outbox.startup.lazy import on_use
 
 _is_durable = on_use("brokers.celery.durable.matching.is_durable")
+_watch_until_commit = on_use("brokers.celery.calls.commit_order.watch_until_commit")
 
 
 class _RetriesDirectly(Task):  # type: ignore[type-arg] # generic in the stubs only
@@ -70,14 +71,18 @@ class OutboxTask(DjangoTask, _RetriesDirectly):  # type: ignore[type-arg] # gene
         """
         if _is_stored_now(self):
             with set_to(is_for_commit, True):
-                return self.delay(*args, **kwargs)
+                result = self.delay(*args, **kwargs)
+            _watch_until_commit(self, (*args, *kwargs.values()), {})
+            return result
         return super().delay_on_commit(*args, **kwargs)
 
     def apply_async_on_commit(self, *args: Any, **kwargs: Any) -> Any:
         """Queue the task like ``delay_on_commit``, but with the arguments of ``apply_async``."""
         if _is_stored_now(self):
             with set_to(is_for_commit, True):
-                return self.apply_async(*args, **kwargs)
+                result = self.apply_async(*args, **kwargs)
+            _watch_until_commit(self, (*args[:2], kwargs.get("args"), kwargs.get("kwargs")), kwargs)
+            return result
         return super().apply_async_on_commit(*args, **kwargs)
 
 

@@ -19,7 +19,7 @@ from django_outbox.brokers.celery.calls.side_connection import (
 )
 from django_outbox.databases import Database
 from django_outbox.databases.connection_cache import are_shared, shared_connection
-from django_outbox.databases.errors import is_transient, lost_connection
+from django_outbox.databases.errors import is_transient, is_unmigrated, lost_connection
 from django_outbox.databases.features import has_one_writer
 from django_outbox.encryption.compat import is_in_test_case
 from django_outbox.exceptions import MessageInProgress
@@ -99,6 +99,8 @@ def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Byp
     except SideConnectionBusy:
         return Bypass.DATABASE_DOWN
     except DatabaseError as error:
+        if not is_written and is_unmigrated(error):
+            return Bypass.NOT_MIGRATED
         # A failed commit may have succeeded, so the call must not be sent as well.
         if is_written or not (lost_connection(error) or is_transient(error)):
             raise

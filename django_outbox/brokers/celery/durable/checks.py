@@ -6,6 +6,7 @@ They run only if ``OUTBOX["CELERY"]["APP"]`` is set. Importing this module does 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from importlib.util import find_spec
 from inspect import iscoroutinefunction
@@ -37,7 +38,7 @@ _SETTING: Final = "OUTBOX['CELERY']['DURABLE']"
 
 
 def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check the database, the patterns, and the options of the ordinary tasks."""
+    """Check the database, the patterns, the queues, and the options of the ordinary tasks."""
     patterns = outbox_settings().celery.durable
     if patterns is not None:
         yield from _check_database()
@@ -50,6 +51,8 @@ def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
         if not any(matches(pattern, name) for name in tasks):
             yield matches_no_task(pattern)
     yield from check_globs(tasks)
+    if patterns:
+        yield from _check_queues()
     for name, task in tasks.items():
         if is_selected(name) and not has_own_strategy(task):
             yield from _check_durable(task)
@@ -74,6 +77,30 @@ def check_globs(names: Collection[str]) -> Iterator[CheckMessage]:
         for pattern in patterns:
             if meant := [name for name in missed if fnmatchcase(name, pattern)]:
                 yield not_a_glob(key, pattern, min(meant))
+
+
+def _check_queues() -> Iterator[CheckMessage]:
+    from django_outbox.brokers.celery.durable.broker_options import ignored_settings
+    from django_outbox.brokers.celery.project import project_app
+
+    app = project_app()
+    for name, queue in sorted(app.amqp.queues.items()):
+        for setting, advice in ignored_settings(queue):
+            if _may_get_durable_calls(app, name):
+                yield queue_setting_ignored(name, setting, advice)
+
+
+def _may_get_durable_calls(app: Any, queue: str) -> bool:
+    """Return False if only other tasks are routed to the queue. If none is, any call may name it."""
+    from django_outbox.brokers.celery.durable.matching import durable_tasks
+    from django_outbox.brokers.celery.wakeups.routes import destination_of
+
+    routed = set()
+    for name, task in app.tasks.items():
+        with suppress(Exception):  # A router may return anything, and the call then reports that.
+            if not name.startswith(_BUILT_IN) and destination_of(task, {})[0] == queue:
+                routed.add(name)
+    return not routed or not routed.isdisjoint(durable_tasks(app))
 
 
 def _check_durable(task: Any) -> Iterator[CheckMessage]:
@@ -210,4 +237,13 @@ def option_of_consumers(task: str, option: str, instead: str) -> checks.Warning:
         f"The durable task {task!r} has {option}, which only a consumer task uses.",
         hint=f"Use Celery's {instead}. If the attribute is your own, rename it or silence this check.",
         id="django_outbox.W322",
+    )
+
+
+def queue_setting_ignored(queue: str, setting: str, advice: str) -> checks.Warning:
+    return checks.Warning(
+        f"The Celery queue {queue!r} has {setting}, which does not remove the calls of durable tasks."
+        " If the broker drops the message of such a call, it is sent again.",
+        hint=f"{advice}, or list the queue's tasks in OUTBOX['CELERY']['EXCLUDE'].",
+        id="django_outbox.W324",
     )

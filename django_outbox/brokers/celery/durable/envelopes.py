@@ -24,6 +24,8 @@ from django_outbox.tenants import current_tenant, sharing_tenant
 ENVELOPE, MARKER = "envelope", "marker"
 #: A larger call is not copied into its envelope, so that every broker accepts that.
 LARGEST_COPY: Final = 100_000
+#: The field of the payload with the call's ``MessageGroupId``. A retry without one keeps it.
+GROUP: Final = "message_group"
 
 
 class Envelope(NamedTuple):
@@ -73,17 +75,19 @@ def _job(outbox: OutboxTable, queue: str, niceness: int, eta: float = 0.0) -> Jo
 
 
 def send_envelope(
-    outbox: OutboxTable, envelope: Envelope, size: int, since: int | None = None
+    outbox: OutboxTable, envelope: Envelope, size: int, since: int | None = None, group: str = ""
 ) -> None:
     """Send the envelope of a call with this many bytes. This neither blocks nor raises.
 
-    ``since`` is as in ``Hints``, if the call may not have been published yet.
+    ``since`` is as in ``Hints``, if the call may not have been published yet. ``group`` is the call's
+    ``MessageGroupId``, if the envelope has no payload.
     """
     job = _job(outbox, envelope.queue, envelope.niceness, envelope.eta)
     fields = envelope._asdict()
     full, size = ({ENVELOPE: fields}, size) if size <= LARGEST_COPY else (None, 0)
     brief = {ENVELOPE: fields | {"payload": None}}
-    send_parcel(Parcel(job, repr(envelope), brief, full, size, since))
+    group = (envelope.payload or {}).get(GROUP, group)
+    send_parcel(Parcel(job, repr(envelope), brief, full, size, since, group))
 
 
 def send_marker(outbox: OutboxTable, queue: str, niceness: int, fields: Sequence[Any]) -> None:

@@ -17,8 +17,9 @@ from django.db import Error as DatabaseError
 
 from django_outbox.brokers.celery.calls.bypass import Bypass, is_excluded, report_bypass
 from django_outbox.brokers.celery.calls.side_connection import on_usable_connection
+from django_outbox.brokers.celery.calls.tables import may_precede_migrations
 from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.state import durable_apps, is_migrating
+from django_outbox.brokers.celery.state import durable_apps
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries, store_destinations
@@ -106,7 +107,7 @@ def _is_stored(name: str) -> bool:
 
 
 def _read_names(alias: str) -> frozenset[str] | None:
-    if is_migrating() and not has_deliveries(alias):
+    if may_precede_migrations() and not has_deliveries(alias):
         return None
     rows = Destination.objects.using(alias).filter(kind=_NAMES)
     return frozenset(rows.values_list("patterns", flat=True).first() or ())

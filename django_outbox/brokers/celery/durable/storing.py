@@ -25,7 +25,7 @@ from django_outbox.brokers.celery.calls.storing import (
     topic_of_task,
 )
 from django_outbox.brokers.celery.calls.writing import has_transaction, write_call
-from django_outbox.brokers.celery.durable import refusals, steps, transactions
+from django_outbox.brokers.celery.durable import broker_options, refusals, steps, transactions
 from django_outbox.brokers.celery.durable.beat import ending_beat_without_keys
 from django_outbox.brokers.celery.durable.envelopes import outbox_in
 from django_outbox.brokers.celery.durable.matching import is_durable, is_selected
@@ -174,6 +174,7 @@ def _row_of(outgoing: Outgoing, call: Captured, *, is_sequel: bool) -> NewCall |
         raise MessageTooLarge(topic_of_task(call.task, Kind.DURABLE_TASK), call.size, limit)
     priority = urgency_of(call, outgoing.producer.connection)
     fields = {"task": call.task, "queue_name": queue, "priority": priority}
+    fields |= broker_options.apply(outgoing.app, call, queue, outgoing.producer.connection)
     fields[OFFERED] = is_offered_at_once(outgoing.app, call, has_key=KEY_OPTION in outgoing.options)
     revoked = run.revoked_steps if run else ()
     fields |= steps.fields_for(call.task, str(call.details["id"]), outgoing.message.body, revoked)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 from weakref import finalize
 
+from django_outbox.brokers.celery.calls.once import is_first, was_logged
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.state import is_for_commit
 from django_outbox.context import current_context, uncommitted_consumer
@@ -13,10 +14,6 @@ from django_outbox.encryption.compat import is_in_test_case, on_commit_first
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.orm.transactions import on_commit
 from django_outbox.producer.placement import runs_commit_hooks
-
-#: The tasks that this process has named for a call after a commit, and for one that was rolled back.
-_called_late: set[str] = set()
-_rolled_back: set[str] = set()
 
 
 def needs_commit(app: Any) -> bool:
@@ -35,7 +32,11 @@ def needs_commit(app: Any) -> bool:
 
 def watch_for_rollback(app: Any, database: Database, task: str) -> None:
     """Name the task if the call that has just been stored is rolled back."""
-    if task in _rolled_back or is_for_commit.get() or is_in_test_case(database.alias):
+    if (
+        is_for_commit.get()
+        or was_logged("task_rolled_back", task)
+        or is_in_test_case(database.alias)
+    ):
         return
     if compat.commits_at_block_end(database.connection):
         # If an earlier callback raises, Django drops this one too. A handler has its own first one.
@@ -56,8 +57,7 @@ class _UnlessCommitted:
 
 def name_rolled_back(task: str) -> None:
     """Log once that a call of this task has been rolled back."""
-    if task not in _rolled_back:
-        _rolled_back.add(task)
+    if is_first("task_rolled_back", task):
         logger.warning(
             "A call of the durable task %r was rolled back with its transaction, and will not run. If"
             " it must survive a rollback, list the task in OUTBOX['CELERY']['EXCLUDE'], or call it"
@@ -70,8 +70,7 @@ def name_rolled_back(task: str) -> None:
 
 def name_if_called_late(task: str) -> None:
     """Log once that this task is called from an ``on_commit`` callback, if it is."""
-    if task not in _called_late and runs_commit_hooks():
-        _called_late.add(task)
+    if runs_commit_hooks() and is_first("task_called_late", task):
         logger.warning(
             "The durable task %r is called from an on_commit callback, so a crash just after the commit"
             " loses the call. Call it inside the transaction instead. If its task class defers the call"

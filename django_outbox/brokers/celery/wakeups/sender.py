@@ -90,6 +90,8 @@ class Parcel(NamedTuple):
     size: int = 0
     """The bytes of ``full``."""
     since: int | None = None
+    group: str = ""
+    """The ``MessageGroupId`` for Amazon SQS."""
 
 
 @dataclass(slots=True)
@@ -278,6 +280,8 @@ class _Sender:
         headers |= {"argsrepr": "()", "kwargsrepr": parcel.label, "shadow": job.own_route}
         options = self._options_for(job.queue)
         own = {"priority": job.priority, "headers": headers | options["headers"]}
+        if parcel.group:
+            own["MessageGroupId"] = parcel.group
         self._producer.publish(((), kwargs, {}), **options | own)
 
     def _options_for(self, name: str) -> dict[str, Any]:
