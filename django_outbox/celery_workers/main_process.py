@@ -28,6 +28,7 @@ from django_outbox.brokers.celery.wakeups.jobs import WakeUp, Work
 from django_outbox.brokers.celery.wakeups.routes import destination_of
 from django_outbox.causes import Cause
 from django_outbox.celery_workers.durable.attempt import PATIENCE
+from django_outbox.celery_workers.durable.missing import log_missing
 from django_outbox.celery_workers.durable.reception import Reception
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.celery_workers.passes.pruning import send_prune_task
@@ -115,7 +116,8 @@ class MainProcess:
         elif (
             outbox := OutboxTable(kwargs["database"], kwargs["tenant"])
         ).database not in connections:
-            pass  # Another project has sent it.
+            if ENVELOPE in kwargs:  # Another project has sent it.
+                log_missing(Envelope.read(kwargs[ENVELOPE]), outbox.database)
         elif ENVELOPE in kwargs:
             self.reception.receive(outbox, Envelope.read(kwargs[ENVELOPE]), ack, callbacks)
             return True

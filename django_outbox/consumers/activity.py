@@ -122,6 +122,8 @@ class ActivityReport:
     """The queue from which a Celery worker gets the wake-ups. It is busy if all its processes are."""
     celery_queues: Sequence[str] = ()
     """All queues that a Celery worker reads, which are those whose durable calls it runs."""
+    celery_tasks: Sequence[int] | None = None
+    """In the first report with ``celery_queues``, a checksum of each task's topic. Older releases have None."""
     celery_name: str = ""
     """The name by which Celery knows the worker, such as ``celery@host``."""
     running: int = 0

@@ -88,6 +88,13 @@ _NOT_RUNNING: Final = _OPEN & (Q(is_running=False) | _FREE)
 _TO_STOP: Final = Q(stop_requested_at__isnull=False)
 _MOVABLE: Final = Q(_FREE, ~is_parked(), status=DeliveryStatus.PENDING)
 _HELD_BACK: Final = Q(_MOVABLE, last_cause=Cause.SERVICE_DOWN.value)
+#: A filter for the deliveries that are postponed because a worker did not know their task.
+WAITS_FOR_CODE: Final = Q(
+    _MOVABLE,
+    last_cause=Cause.UNHANDLED.value,
+    unroutable_since__isnull=False,
+    available_at__gt=DatabaseNow(),
+)
 _BLOCKING: Final = Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
 _KEYS_PER_SCAN: Final = 10_000
 
@@ -973,6 +980,43 @@ class Lifecycle(DeliveryTable):
         due = DatabaseNow() + delay if delay else DatabaseNow()
         values = {"available_at": due, "last_cause": Cause.SERVICE_DOWN.value}
         return lock_matching(self._rows, ids, applies).update(**values)
+
+    # Durable calls whose task a worker does not know. Locked deliveries are skipped.
+
+    def wait_for_code(self, deliveries: QuerySet[Delivery], delay: timedelta, reason: str) -> int:
+        """Postpone due calls without an attempt, and return their number.
+
+        An interrupted call stays so, because only the task's options say whether it may run again.
+        """
+        # overdue() needs the error of an interrupted call.
+        error = Case(
+            When(was_interrupted=True, then="last_error"),
+            default=Value(reason),
+            output_field=TextField(),
+        )
+        postponed = self.update_unlocked(
+            deliveries,
+            Q(State.DUE.condition, is_running=False),
+            **_UNCLAIMED,
+            available_at=DatabaseNow() + delay,
+            offered_at=None,
+            last_error=error,
+            last_cause=Cause.UNHANDLED.value,
+            unroutable_since=Coalesce("unroutable_since", DatabaseNow()),
+        )
+        return len(postponed)
+
+    def extend_wait_for_code(self, deliveries: QuerySet[Delivery], delay: timedelta) -> None:
+        """Make the calls that ``wait_for_code()`` has postponed due after ``delay`` instead."""
+        in_order = deliveries.order_by("id")
+        self.update_unlocked(in_order, WAITS_FOR_CODE, available_at=DatabaseNow() + delay)
+
+    def end_wait_for_code(self, deliveries: QuerySet[Delivery]) -> list[int]:
+        """Make the calls that ``wait_for_code()`` has postponed due in their order. Return their ids."""
+        in_order = deliveries.order_by("id")
+        return self.update_unlocked(
+            in_order, WAITS_FOR_CODE, available_at=DatabaseNow(), unroutable_since=None
+        )
 
     # What applications do.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from hashlib import sha256
 from operator import add
@@ -31,6 +32,8 @@ TOTAL: Final = Series("total")
 RELAYS: Final = Series("relays")
 #: What is known about every task, including those that have no figures of their own.
 ANY_TASK: Final = Series("task")
+#: The durable calls that reached a worker, but were not in the database.
+MISSING_CALLS: Final = Series("missing calls")
 
 
 class Figures(NamedTuple):
@@ -49,6 +52,8 @@ class Figures(NamedTuple):
     """Whether a part of the backlog was not counted."""
     times: dict[str, Any] | None = None
     """The JSON of the handler's ``RunningTimes``, and under the key ``of``, its series."""
+    tasks: dict[str, int] | None = None
+    """For ``MISSING_CALLS``, the number of calls by the name of their task."""
 
     def merged(self, other: Figures) -> Figures:
         """Return the sums of the attempts, and the maximums of the measurements.
@@ -62,6 +67,7 @@ class Figures(NamedTuple):
             _combined(max, self.wait, other.wait),
             self.is_lower_bound or other.is_lower_bound,
             _combined(_added_times, self.times, other.times),
+            _combined(_added_counts, self.tasks, other.tasks),
         )
 
 
@@ -72,6 +78,10 @@ UNKNOWN: Final = Figures()
 
 def _added_times(first: dict[str, Any], second: dict[str, Any]) -> dict[str, Any]:
     return first | (RunningTimes.from_json(first) + RunningTimes.from_json(second)).as_json()
+
+
+def _added_counts(first: dict[str, int], second: dict[str, int]) -> dict[str, int]:
+    return dict(Counter(first) + Counter(second))
 
 
 def _combined(combine: Callable[[_N, _N], _N], first: _N | None, second: _N | None) -> _N | None:

@@ -18,7 +18,7 @@ from django.db import IntegrityError
 from django.db.models.fields.json import KeyTransform
 
 from django_outbox.databases.clock import EPOCH
-from django_outbox.history.figures import RELAYS, TOTAL, UNKNOWN, Figures, Series
+from django_outbox.history.figures import MISSING_CALLS, RELAYS, TOTAL, UNKNOWN, Figures, Series
 from django_outbox.models import HistoryInterval
 
 #: The seconds after the end of a minute by which the running processes have stored their counts.
@@ -127,7 +127,7 @@ class MinuteRows:
 
 def _column(series: Series) -> str:
     # The dashboard reads only the totals, which stay small however many consumers there are.
-    return "totals" if series in (TOTAL, RELAYS) else "series"
+    return "totals" if series in (TOTAL, RELAYS, MISSING_CALLS) else "series"
 
 
 def _figures(stored: Sequence[Any] | None) -> Figures:
@@ -171,7 +171,7 @@ def stored_figures(
         slot__startswith=f"{period.name}-", start__gte=first
     )
     if only is not None:
-        yield from map(_figures, rows.values_list(KeyTransform(only.key, "series"), flat=True))
+        yield from map(_figures, rows.values_list(KeyTransform(only.key, _column(only)), flat=True))
         return
     for column in rows.values_list("series", flat=True).iterator(chunk_size=10):
         yield from map(_figures, column.values())

@@ -12,7 +12,7 @@ class Refusal(Enum):
     DUPLICATE = auto()
     """The call is running or has ended, or it was replaced or postponed after the envelope was sent."""
     ROW_MISSING = auto()
-    """The database does not have the call."""
+    """The database does not have the call, or its requeue."""
     UNKNOWN_TASK = auto()
     """The task is not in this worker's code."""
     NOT_YET = auto()
@@ -34,6 +34,12 @@ class RefusedCall(Protocol):
     def give_back(self) -> None:
         """Undo a claim that may have committed, and let a keeper offer the call again."""
 
+    def report_missing(self) -> None:
+        """Forget the envelope, and name the call in the log and the status unless it was pruned."""
+
+    def leave_to_others(self) -> None:
+        """Pass the call on to a worker of its queue that has the task, or hold it until there is one."""
+
 
 def answer(refusal: Refusal, call: RefusedCall) -> None:
     """Deal with a call that has not started. Call this in the worker's main process."""
@@ -41,9 +47,9 @@ def answer(refusal: Refusal, call: RefusedCall) -> None:
         case Refusal.DUPLICATE | Refusal.PAUSED:
             call.drop()
         case Refusal.ROW_MISSING:
-            call.drop()
+            call.report_missing()
         case Refusal.UNKNOWN_TASK:
-            call.drop()
+            call.leave_to_others()
         case Refusal.NOT_YET | Refusal.DATABASE_DOWN:
             call.give_back()
         case Refusal.LIMITED:

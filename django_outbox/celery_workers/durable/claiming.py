@@ -97,7 +97,7 @@ def claim(offer: Offer, *, starts: bool = False) -> DurableAttempt | Refusal:
             if _is_almost_free(offer):
                 return Refusal.NOT_YET
             withdraw(offer)
-            return Refusal.DUPLICATE if offer.messages.exists() else Refusal.ROW_MISSING
+            return Refusal.ROW_MISSING if _is_missing(offer) else Refusal.DUPLICATE
     if (message := delivery.message) is None:
         reason = "the message is no longer in the outbox"
         store.end(delivery, DeliveryStatus.DEAD, delivery.failures, reason, Cause.MALFORMED)
@@ -187,6 +187,14 @@ def settle(attempt: DurableAttempt, ended: Ended) -> bool:
 
 def _lane_of(delivery: ClaimedDelivery) -> Lane:
     return Lane(delivery.destination_id, DURABLE_CONSUMER, delivery.queue, delivery.niceness, 0.0)
+
+
+def _is_missing(offer: Offer) -> bool:
+    """Return whether the call is gone, or has ended and lacks the requeue that the envelope is for."""
+    if offer.requeues:
+        for requeues, finished_at in offer.deliveries.values_list("requeues", "finished_at"):
+            return finished_at is not None and (requeues or 0) < offer.requeues
+    return not offer.messages.exists()
 
 
 def _is_almost_free(offer: Offer) -> bool:

@@ -26,10 +26,12 @@ from django_outbox.celery_workers.durable.answers import Refusal, answer
 from django_outbox.celery_workers.durable.attempt import DurableAttempt
 from django_outbox.celery_workers.durable.claiming import Offer
 from django_outbox.celery_workers.durable.executing import PoolReport, log_error, run_offer
+from django_outbox.celery_workers.durable.missing import MissingCalls
 from django_outbox.celery_workers.durable.outcomes import RunOutcome
 from django_outbox.celery_workers.durable.recovery import Recovery
 from django_outbox.celery_workers.durable.request import announce, error_in, reporting
 from django_outbox.celery_workers.durable.settling import DISCARDING, Ended, may_pass
+from django_outbox.celery_workers.durable.unknown import UnknownTasks
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.consumers.policy import UNKNOWN_CAUSES, Failed
 from django_outbox.databases.outboxes import OutboxTable
@@ -38,7 +40,7 @@ from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
-from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS
+from django_outbox.messages.routing import DURABLE_CONSUMER
 
 #: The seconds after which the keeper tries a locked row again.
 _AGAIN: Final = 0.5
@@ -54,6 +56,10 @@ class Holder(Protocol):
     def remove(self, held: HeldCall) -> None: ...
 
     def recovery(self, outbox: OutboxTable) -> Recovery: ...
+
+    def missing(self, outbox: OutboxTable) -> MissingCalls: ...
+
+    def unknown(self, outbox: OutboxTable) -> UnknownTasks: ...
 
 
 class HeldCall:
@@ -116,7 +122,10 @@ class HeldCall:
 
     def refuse(self, error: Exception) -> None:
         """Store that this worker cannot make a request of the call."""
-        self._end_in_keeper(lambda it: (None if it.task else it.review()) or it.refuse(error))
+        if self.task is None:
+            answer(Refusal.UNKNOWN_TASK, self)
+        else:
+            self._end_in_keeper(lambda attempt: attempt.refuse(error))
 
     def on_terminate(self, send_signal: Callable[[], object]) -> None:
         """Let Celery send its signal. If there is none or the pool cannot, raise an exception in the task."""
@@ -202,6 +211,19 @@ class HeldCall:
         self._do(self._give_back)
         self.acknowledge()
 
+    def report_missing(self) -> None:
+        """Forget the envelope, and name the call in the log and the status unless it was pruned."""
+        self._do(lambda: self._reception.missing(self.offer.outbox).report(self.envelope))
+        self.drop()
+
+    def leave_to_others(self) -> None:
+        """Pass the call on to a worker of its queue that has the task, or hold it until there is one."""
+        self._end(self.request)
+        if self.envelope.task_id:  # The broker does not limit how many of these wait in memory.
+            self.envelope = self.envelope._replace(payload=None)
+        self._do(lambda: self._reception.unknown(self.offer.outbox).add(self.offer, self.envelope))
+        self.acknowledge()
+
     # The end.
 
     def _end(self, request: Any) -> None:
@@ -266,7 +288,7 @@ class HeldCall:
             ):
                 self._tell_celery(request, report)
         self._end(request)
-        task = self.envelope.topic.removeprefix(f"{DURABLE_TASKS}.")
+        task = self.envelope.task
         if report.outcome and cause not in (*DISCARDING, *UNKNOWN_CAUSES):
             self._keeper.count(self.offer.outbox, task, cause, report.reason, report.seconds)
         if report.concerns_others:

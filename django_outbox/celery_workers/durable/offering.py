@@ -128,8 +128,10 @@ class Offering:
         rows = self._rows.filter(id__in=marked).order_by("available_at", "id")
         calls = list(rows.values_list("message_id", "topic", "attempts", "requeues"))
         messages = OutboxMessage.objects.using(self._outbox.database).filter(
-            message_id__in=[each[0] for each in calls], size__lte=LARGEST_COPY
+            message_id__in=[each[0] for each in calls]
         )
+        task_ids = dict(messages.values_list("message_id", "correlation_id"))
+        messages = messages.filter(size__lte=LARGEST_COPY)
         copies = {
             each[0]: each[1:]
             for each in messages.values_list("message_id", "payload", "headers", "size")
@@ -141,6 +143,7 @@ class Offering:
             envelope = Envelope(
                 key.hex, topic, lane.queue, niceness, payload, headers, attempts, requeues or 0
             )
+            envelope = envelope._replace(task_id=task_ids.get(key, ""))
             send_envelope(self._outbox, envelope, size, group=groups.get(key, ""))
         return len(calls)
 

@@ -19,9 +19,12 @@ from django_outbox.brokers.celery.compat import connection_errors
 from django_outbox.brokers.celery.durable import compat
 from django_outbox.brokers.celery.durable.consumer import task_named_in
 from django_outbox.brokers.celery.durable.envelopes import Envelope
+from django_outbox.celery_workers.durable.answers import Refusal, answer
 from django_outbox.celery_workers.durable.held import HeldCall
+from django_outbox.celery_workers.durable.missing import MissingCalls
 from django_outbox.celery_workers.durable.recovery import Recovery
 from django_outbox.celery_workers.durable.request import CallMessage
+from django_outbox.celery_workers.durable.unknown import UnknownTasks
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.base import chunks
@@ -41,12 +44,27 @@ class Reception:
         self._held: dict[UUID, list[HeldCall]] = {}
         self._strategies: dict[str, Callable[..., Any]] = {}
         self._recoveries: dict[OutboxTable, Recovery] = {}
+        self._missing: dict[OutboxTable, MissingCalls] = {}
+        self._unknown: dict[OutboxTable, UnknownTasks] = {}
 
     def recovery(self, outbox: OutboxTable) -> Recovery:
         """Return the outbox's ``Recovery``. Call this only in a job of the keeper."""
         if outbox not in self._recoveries:
             self._recoveries[outbox] = Recovery(self.keeper, outbox)
         return self._recoveries[outbox]
+
+    def missing(self, outbox: OutboxTable) -> MissingCalls:
+        """Return the outbox's ``MissingCalls``. Call this only in a job of the keeper."""
+        if outbox not in self._missing:
+            self._missing[outbox] = MissingCalls(self.keeper, outbox)
+        return self._missing[outbox]
+
+    def unknown(self, outbox: OutboxTable) -> UnknownTasks:
+        """Return the outbox's ``UnknownTasks``. Call this only in a job of the keeper."""
+        if outbox not in self._unknown:
+            recovery, missing = self.recovery(outbox), self.missing(outbox)
+            self._unknown[outbox] = UnknownTasks(self.keeper, outbox, recovery, missing)
+        return self._unknown[outbox]
 
     def receive(
         self, outbox: OutboxTable, envelope: Envelope, ack: Callable[[], Any], callbacks: Any
@@ -63,6 +81,9 @@ class Reception:
         self.keeper.tend(outbox, partial(self._vouch, outbox), _vouching_interval(), "vouch")
         try:
             message = self._open(held) if envelope.payload else None
+        except UnknownTask as error:
+            held.refuse(error)
+            return
         except Exception:  # The row may have been re-encrypted since.
             message = None
         if message is None:
@@ -84,7 +105,10 @@ class Reception:
         """Read the call from its row, because its envelope has no usable copy."""
         __traceback_hide__ = True
         offer = held.offer
-        payload, headers = next(iter(offer.messages.values_list("payload", "headers")), ({}, {}))
+        if not (found := list(offer.messages.values_list("payload", "headers"))):
+            self.keeper.in_main_loop(partial(answer, Refusal.ROW_MISSING, held))
+            return
+        payload, headers = found[0]
         attempts, requeues = next(
             iter(offer.deliveries.values_list("attempts", "requeues")), (0, 0)
         )

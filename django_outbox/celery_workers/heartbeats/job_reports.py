@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.durable.compat import pool_name
+from django_outbox.brokers.celery.durable.consumer import task_checksums
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of
@@ -112,6 +113,7 @@ class JobActivity(Activity):
                 )
         busy_with = _oldest_task(running) if is_busy else {}
         reports = reports or [ActivityReport(transport=self.transport, busy_for=busy_for)]
+        reports[0] = replace(reports[0], celery_tasks=task_checksums(self._worker.app))
         queues = sorted(self._read_queues())
         name = getattr(self._worker, "hostname", "")
         return [

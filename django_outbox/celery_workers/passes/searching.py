@@ -70,6 +70,7 @@ class DueWorkSearch(Passes):
                 pauses=self.waker.pauses,
             )
             self._relays.append(relay)
+            reception.keeper.do(outbox, reception.unknown(outbox).adopt_holds)
 
     def run(self, *, is_from_beat: bool) -> None:
         """Publish, and wake the workers for all due work. Only beat's ticks start the schedules."""

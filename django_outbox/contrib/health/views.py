@@ -28,7 +28,14 @@ from django_outbox.runtime.visiting import read_each
 #: response lists them.
 _BASIC: Final = ("too_old", "no_relay", "relay_missing", "broker_down", "calls_unresolved", "dead")
 #: Warnings that are a normal part of retrying or that delay no message, and never fail the check.
-_HARMLESS: Final = ("retrying", "blocked", "schedule_skipping", "not_pruned", "vacuum_blocked")
+_HARMLESS: Final = (
+    "retrying",
+    "blocked",
+    "schedule_skipping",
+    "not_pruned",
+    "vacuum_blocked",
+    "calls_missing",
+)
 
 
 def stats_and_problems(

@@ -62,6 +62,7 @@ CONDITIONS: tuple[Condition, ...] = (
     consuming.messages_stranded,
     consuming.queue_unknown,
     publishing.calls_unresolved,
+    durable.calls_missing,
     publishing.dead,
     consuming.dead_letters,
     publishing.retrying,

@@ -240,6 +240,21 @@ def why_queue_is_behind(stats: Stats, queue: TaskQueue, lag: timedelta) -> tuple
     return cause_if_busy(stats, queue=queue.name), advice_if_behind(stats, queue.calls, queue.name)
 
 
+def advice_if_shared(stats: Stats, queue: str) -> str:
+    """Return a sentence if another project may be taking the calls that wait in this queue.
+
+    The signs are that its calls arrive here too, or that none of our workers is busy.
+    """
+    is_busy = any(each.busy_for for each in _readers(stats, queue=queue))
+    if not stats.missing_calls and (is_busy or not stats.relays_alive):
+        return ""
+    advice = _(
+        "If a project with another database also reads the queue '%s', its workers take these calls"
+        " and log call_missing. In that case, give each project its own queues."
+    )
+    return advice % queue
+
+
 def _share_overload(stats: Stats, readers: list[ActivityReport]) -> bool:
     """Return whether another consumer or a queue of calls overloads a worker with one of these reports."""
     workers = [each for each in stats.consumers if any(it in readers for it in each.reports)]

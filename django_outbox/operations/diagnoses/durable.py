@@ -1,4 +1,4 @@
-"""Detect the calls of durable tasks that wait for a worker, or that no running worker can run.
+"""Detect the calls of durable tasks that wait for a worker, that no running worker can run, or that are missing.
 
 Such a call never becomes a dead letter, so nothing else would tell an operator of it.
 """
@@ -69,12 +69,13 @@ def queue_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         otherwise = _(
             "Check whether a task hangs or fails. Otherwise, add workers for the queue '%s'."
         )
+        advice = advice or otherwise % queue.name
         yield Diagnosis(
             "consumer_behind",
             Level.ERROR if queue.wait > limits.age else Level.WARNING,
             DURABLE_CONSUMER,
             f"{summary} {cause}".rstrip(),
-            advice or otherwise % queue.name,
+            f"{celery.advice_if_shared(stats, queue.name)} {advice}".lstrip(),
             _button(queue.name),
             consumer=DURABLE_CONSUMER,
             task=task,
@@ -114,3 +115,31 @@ def task_unknown(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             advice % words,
             **naming(tallies, cohort),
         )
+
+
+def calls_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report the calls of the last day that reached a worker, but were not in the database.
+
+    This is only a warning, because nothing that an operator does can end it sooner.
+    """
+    if not (number := sum(stats.missing_calls.values())):
+        return
+    summary = ngettext(
+        "%(number)s call of a durable task did not run within the last day, because it was not in the database.",
+        "%(number)s calls of durable tasks did not run within the last day, because they were not in the database.",
+        number,
+    )
+    advice = _(
+        "The workers' logs name each task and id, as call_missing. If a failover or a restore has lost"
+        " the calls, repeat those that you still need. If a project with another database uses the"
+        " same Celery queue, give each project its own queues."
+    )
+    tasks = ", ".join(f"{name} ({count:,})" for name, count in stats.missing_calls.items())
+    yield Diagnosis(
+        "calls_missing",
+        Level.WARNING,
+        DURABLE_CONSUMER,
+        summary % {"number": f"{number:,}"},
+        advice,
+        details=_("Tasks: %s.") % tasks,
+    )

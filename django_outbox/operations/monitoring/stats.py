@@ -474,6 +474,8 @@ class Stats:
     """The last error of each mailer whose server has refused every mail for a long time, by its topic."""
     vacuum_holders: tuple[VacuumHolder, ...] = field(default=(), kw_only=True)
     """What has kept PostgreSQL from removing old row versions for a long time, the oldest first."""
+    missing_calls: Mapping[str, int] = field(default_factory=dict, kw_only=True)
+    """For each durable task, how many calls of the last day reached a worker but were not in the database."""
     unpruned_for: timedelta | None = field(default=None, kw_only=True)
     """For how long the oldest row has outlived its retention, if pruning should have deleted it by now."""
     extra: Mapping[str, Any] = field(default_factory=dict)

@@ -27,6 +27,7 @@ from django_outbox.operations.monitoring.flow import (
 )
 from django_outbox.operations.monitoring.limits import reached_limits
 from django_outbox.operations.monitoring.mail import refusing_mailers
+from django_outbox.operations.monitoring.missing_calls import missing_calls
 from django_outbox.operations.monitoring.outages import outages
 from django_outbox.operations.monitoring.queues import with_configured_queues
 from django_outbox.operations.monitoring.renames import likely_renames
@@ -70,6 +71,8 @@ def collect_status(
     with suppress(ImproperlyConfiguredOutbox):  # The system checks report it.
         names = [name for kind, name in stats.tallies if kind == CONSUMER]
         stats = replace(stats, renames=likely_renames(alias, names))
+    if outbox_settings().celery.app:
+        stats = replace(stats, missing_calls=missing_calls(alias, stats.taken_at))
     if outbox_settings().routes.of_kind(Kind.DEBEZIUM).routes:
         stats = replace(stats, connector=connector_state(alias))
     stats = with_flow(stats, alias, with_brokers=with_brokers)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any, Final
 from weakref import WeakKeyDictionary
+from zlib import crc32
 
 from celery.utils.time import rate
 
@@ -14,7 +15,7 @@ from django_outbox.consumers.options import AttemptOptions
 from django_outbox.consumers.registry import Consumer
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import Message
-from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS
+from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS, fitting_topic
 from django_outbox.startup.lazy import on_use
 
 #: With one attempt, the engine never repeats an interrupted call by itself, and does not mark a call as
@@ -28,6 +29,17 @@ def task_named_in(message: Message) -> Any:
     name = message.payload.get("task") if isinstance(message.payload, dict) else None
     task = project_app().tasks.get(name) if isinstance(name, str) else None
     return task if task is not None and is_ordinary(task) else None
+
+
+def checksum_of(topic: str) -> int:
+    """Return the number that stands for a task in a heartbeat, which may list thousands of them."""
+    return crc32(topic.encode())
+
+
+def task_checksums(app: Any) -> list[int]:
+    """Return ``checksum_of()`` for each task whose stored calls this app can run."""
+    names = [name for name, task in list(app.tasks.items()) if is_ordinary(task)]
+    return [checksum_of(fitting_topic(DURABLE_TASKS, name)) for name in names]
 
 
 def read_options(task: Any) -> AttemptOptions:

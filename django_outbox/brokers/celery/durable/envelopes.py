@@ -16,7 +16,7 @@ from django_outbox.brokers.celery.wakeups.jobs import Job, Work
 from django_outbox.brokers.celery.wakeups.sender import Parcel, send_parcel
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.messages import Message
-from django_outbox.messages.routing import DURABLE_CONSUMER
+from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS
 from django_outbox.models import OutboxMessage
 from django_outbox.tenants import current_tenant, sharing_tenant
 
@@ -44,11 +44,18 @@ class Envelope(NamedTuple):
     requeues: int = 0
     eta: float = 0.0
     """The Unix time at which the call's countdown ends, or 0 if the call is due."""
+    task_id: str = ""
+    """Celery's id for the call, so that a worker can name it without its row or its key."""
 
     @classmethod
     def read(cls, fields: Mapping[str, Any]) -> Envelope:
         """Return the envelope in a wake-up. Fields of later releases are ignored."""
-        return cls(**{name: fields[name] for name in cls._fields})
+        return cls(**{name: fields[name] for name in cls._fields if name in fields})
+
+    @property
+    def task(self) -> str:
+        """The name of the task, as the topic has it."""
+        return self.topic.removeprefix(f"{DURABLE_TASKS}.")
 
     @property
     def message(self) -> Message:

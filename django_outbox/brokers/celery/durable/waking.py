@@ -75,7 +75,9 @@ def offer_retry(
 
 def _envelope(key: str, row: Any, payload: Mapping[str, Any], due_at: datetime | None) -> Envelope:
     lane, eta = (payload["queue_name"], niceness_of(payload)), due_at.timestamp() if due_at else 0.0
-    return Envelope(key, row.topic, *lane, payload, dict(row.headers), eta=eta)
+    return Envelope(
+        key, row.topic, *lane, payload, dict(row.headers), eta=eta, task_id=row.correlation_id
+    )
 
 
 def _has_quorum_queues() -> bool:
