@@ -247,6 +247,15 @@ groups:
           description: >-
             Add the key to the consumer's keyring, or restore access to its key provider.
 
+      - alert: OutboxCallsMissing
+        expr: max by (job) (django_outbox_problems{code="calls_missing"}) > 0
+        labels: { severity: ticket }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#calls-are-missing
+          summary: Calls of durable tasks did not run, because they were not in the database.
+          description: >-
+            Search the workers' logs for call_missing.
+
       - alert: OutboxUnknownToWorkers
         expr: max by (job, subject) (django_outbox_problems{code="unknown_to_workers"}) > 0
         for: 15m

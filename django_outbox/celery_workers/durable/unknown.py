@@ -8,6 +8,7 @@ The keepers that know of it renew it, and end it when a worker with the task app
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Hashable
 from datetime import timedelta
 from functools import partial
 from itertools import islice
@@ -16,6 +17,8 @@ from uuid import UUID
 
 from django.db.models import Min, QuerySet
 
+from django_outbox import tenants
+from django_outbox.background.agenda import AgendaJob
 from django_outbox.brokers.celery.durable.consumer import checksum_of
 from django_outbox.brokers.celery.durable.envelopes import Envelope
 from django_outbox.brokers.celery.log import logger
@@ -63,10 +66,17 @@ class UnknownTasks:
     ) -> None:
         self._alias, self._store = outbox.database, store_for(outbox.database)
         self._recovery, self._missing = recovery, missing
-        self._later = partial(keeper.do, outbox)
+        self._keeper, self._outbox = keeper, outbox
         self._rows = Delivery.objects.using(self._alias).filter(destination__name=DURABLE_CONSUMER)
         self._received = defaultdict[_QueuedTask, dict[UUID, tuple[Offer, Envelope]]](dict)
         self._held: set[_QueuedTask] = set()
+
+    def _later(self, job: AgendaJob, after: float, key: Hashable = None) -> None:
+        def in_own_tables() -> float | None:
+            with tenants.claiming():
+                return job()
+
+        self._keeper.do(self._outbox, in_own_tables, after, key)
 
     # Calls that arrive.
 
@@ -79,7 +89,7 @@ class UnknownTasks:
     def _postpone_batch(self, task: _QueuedTask) -> float | None:
         received = self._received[task]
         ids = list(islice(received, _BATCH))
-        rows = self._rows.filter(message_id__in=ids)
+        rows = self._rows.filter(message_id__in=ids, queue=task.queue)
         published = set(rows.values_list("message_id", flat=True))
         for key in ids:
             if key not in published:
@@ -156,8 +166,8 @@ class UnknownTasks:
 
     def _release(self, waiting: QuerySet[Delivery]) -> None:
         for ids in chunks(self._store.end_wait_for_code(waiting)):
-            names = self._rows.filter(id=ids[0]).values_list("destination_id", "destination__name")
-            self._recovery.watch(self._store.lanes_of(ids, dict(names)))
+            released = self._rows.filter(id__in=ids).values_list("message_id", flat=True)
+            self._recovery.follow(list(released))
 
     def _may_be_known(self, task: _QueuedTask) -> bool:
         """Return whether a live worker of the queue has the task, or is too old to report its tasks."""

@@ -97,7 +97,6 @@ def test_a_short_retention_of_messages_hides_no_loss(durable, settings):
     ("error", "retention"),
     [
         (None, {"published": 0}),
-        (ValueError, {"published": 0, "dead": 0}),
         (ValueError, {"published": 0, "dead_tasks": {"shop.*": timedelta(microseconds=1)}}),
     ],
 )

@@ -42,7 +42,7 @@ def works_off(durable, amounts):
         return len(booked()) >= len(amounts)
 
     wait_until(is_done, "the calls have run")
-    return booked() == amounts
+    assert booked() == amounts
 
 
 @on_every_database
@@ -57,7 +57,7 @@ def test_calls_wait_without_envelopes_until_a_worker_has_the_task(durable, caplo
     assert (held(), sent(durable)) == (1 if kind == "ordered" else 3, [])
     assert caplog.text.count("has the task shop.pay") == 1
     heartbeat(durable)
-    assert works_off(durable, [1, 2, 3])
+    works_off(durable, [1, 2, 3])
     assert set(Delivery.objects.values_list("attempts", flat=True)) == {1}
 
 
@@ -82,7 +82,8 @@ def test_only_a_live_worker_of_the_queue_prevents_a_hold(durable, other, is_held
     durable.worker.receive(envelope)
     durable.app.tasks.register(pay)
     assert held() == is_held
-    assert is_held or works_off(durable, [1])
+    if not is_held:
+        works_off(durable, [1])
 
 
 def test_the_next_worker_renews_and_ends_the_hold_of_one_that_has_stopped(durable):
@@ -94,7 +95,7 @@ def test_the_next_worker_renews_and_ends_the_hold_of_one_that_has_stopped(durabl
     durable.worker.search()
     assert held() == 1
     heartbeat(durable)
-    assert works_off(durable, [1])
+    works_off(durable, [1])
 
 
 def test_the_end_of_a_hold_does_not_shorten_a_countdown(durable):
@@ -106,7 +107,7 @@ def test_the_end_of_a_hold_does_not_shorten_a_countdown(durable):
         durable.worker.receive(each)
     durable.app.tasks.register(pay)
     heartbeat(durable)
-    assert works_off(durable, [1])
+    works_off(durable, [1])
     assert Delivery.objects.get(available_at__gt=in_seconds(300)).offered_at is None
 
 
