@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 from time import monotonic, sleep
 from typing import Any, Final
 
-from celery.exceptions import Ignore, Reject, Retry
+from celery.exceptions import Ignore, InvalidTaskError, Reject, Retry
 from django.db import Error as DatabaseError
 from kombu.exceptions import EncodeError
 
@@ -38,6 +38,7 @@ from django_outbox.celery_workers.durable.atomic import (
     encoded_result,
     ending_transactions,
 )
+from django_outbox.celery_workers.durable.deduplication import prepare_repeat
 from django_outbox.celery_workers.durable.outcomes import Ending, Facts, RunOutcome, outcome_of
 from django_outbox.celery_workers.durable.settling import (
     Ended,
@@ -249,7 +250,11 @@ class DurableAttempt(Attempt):
                 restoring_state(self.consumer, [self.message]) as call,
             ):
                 call.allow(None)  # Celery applies the time limits.
+                may_skip = self._runs > 1 and prepare_repeat(run, trusts_result=self._trusts_result)
                 self.traced = call.invoke(compat.trace, run.task.app, *arguments)
+                if compat.has_skipped(self.traced) and not (run.has_begun or may_skip):
+                    self.traced = None  # Celery would report it as a success.
+                    raise InvalidTaskError("Celery has not called the task. See the worker's log.")
         except Exception as error:
             if isinstance(error, HandlerStopped) and not run.has_returned:
                 run.error = error
@@ -265,6 +270,9 @@ class DurableAttempt(Attempt):
         if self._transaction.is_committed:
             returned = stored_call(self.message).returned or []
             return rows.returned_value(returned, run.task.app.conf.accept_content)
+        if run.has_earlier_result:
+            return run.returned
+        run.request["delivery_info"]["redelivered"] = self._runs > 1
         try:
             return self._transaction.call(run, function) if is_atomic(run.task) else function()
         except Exception as error:
@@ -390,6 +398,12 @@ class DurableAttempt(Attempt):
     def _runs(self) -> int:
         """The number of attempts since the task last asked for a retry, including this one."""
         return max(self.number - int(self.message.payload.get(rows.RETRIED_AT, 0)), 1)
+
+    @property
+    def _trusts_result(self) -> bool:
+        """Whether a stored success proves that the function is done. It may be older than a requeue."""
+        is_uncommitted = is_atomic(self.task) and not self._transaction.is_committed
+        return not (is_uncommitted or self.lease.delivery.requeues)
 
     @property
     def _has_attempts(self) -> bool:

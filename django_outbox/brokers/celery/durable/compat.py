@@ -40,14 +40,16 @@ def renew_tracer(task: Any, hostname: str) -> None:
         _has_new_tracer.add(task)
 
 
-def request_for(task: Any, message: Any) -> Any:
-    """Return the task's ``Request`` for a message, without a worker."""
+def request_for(task: Any, message: Any, eventer: Any = None) -> Any:
+    """Return the task's ``Request`` for a message that no broker has delivered."""
     __traceback_hide__ = True
     parts = {}
     if isinstance(message.payload, dict):
         names = "body", "headers", "decoded", "utc"
         parts = dict(zip(names, _strategy.hybrid_to_proto2(message, message.payload), strict=True))
-    request = symbol_by_name(task.Request)(message, app=task.app, task=task, **parts)
+    request = symbol_by_name(task.Request)(
+        message, app=task.app, task=task, eventer=eventer, **parts
+    )
     request._context  # noqa: B018 - it adds the chain and the callbacks to request_dict
     return request
 
@@ -64,6 +66,12 @@ def trace(app: Any, *arguments: Any) -> Any:
     accepted = serialization.prepare_accept_content(app.conf.accept_content)
     worker = app.tasks, accepted, arguments[2]["hostname"]
     return _trace.fast_trace_task(*arguments, _loc=worker)
+
+
+def has_skipped(traced: Any) -> bool:
+    """Return whether ``trace()`` has reported neither a failure nor the running time of a success."""
+    has_failed, _, seconds = traced
+    return not has_failed and seconds is None
 
 
 def call_errbacks(backend: Any, request: Any, error: BaseException, traceback: Any) -> None:

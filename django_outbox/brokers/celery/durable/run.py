@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from django_outbox.brokers.celery.calls.storing import Captured, NewCall
     from django_outbox.databases.outboxes import OutboxTable
 
+_is_durable: Final = on_use("brokers.celery.durable.matching.is_durable")
+
 
 class NextCall(NamedTuple):
     """A retry or a next step, which is stored together with the outcome of the call that made it."""
@@ -56,6 +58,8 @@ class Run:
     """Where the held calls will be stored."""
     revoked_steps: set[str] = field(default_factory=set)
     """The ids of the later steps that the application has withdrawn."""
+    has_earlier_result: bool = False
+    """Whether ``returned`` is from the result backend. The run that stored it has sent the steps that are not durable."""
     has_begun: bool = False
     has_returned: bool = False
     returned: Any = field(default=None, repr=False)
@@ -188,7 +192,9 @@ def sending(name: str, message: Any, send: Callable[[], Any]) -> Any:
         sent, held = None, len(run.held)
         if run.is_making_steps and name in run.earlier_steps:
             run.earlier_steps.remove(name)
-        else:
+        elif not (run.is_making_steps and run.has_earlier_result) or _is_durable(
+            run.task.app, name
+        ):
             sent = send()
     if run.is_making_steps and len(run.held) == held:
         run.steps.append(name)
@@ -281,8 +287,7 @@ class _Surrounded:
             # Like the tracer, skip Celery's own __call__, which would hide the request.
             own = function if self.outbox_has_own_call else partial(self.run, *args, **kwargs)
             return run.call(own)
-        is_durable = on_use("brokers.celery.durable.matching.is_durable")
-        if is_atomic(self) and is_durable(self.app, self.name):
+        if is_atomic(self) and _is_durable(self.app, self.name):
             return in_transaction(_atomic(), function)
         return function()
 
