@@ -187,9 +187,10 @@ class MainProcess:
 
     @cached_property
     def _turn(self) -> str:
-        """The name of the search. A worker searches only for the consumers that its code has."""
+        """The name of the search. A worker can act only for the consumers and tasks that its code has."""
+        names = [*(each.name for each in all_consumers()), *self._worker.app.tasks]
         # The search of 0.7.0 takes no events from dead workers, so it must not have the same name.
-        return f"search 2 {crc32(' '.join(sorted(each.name for each in all_consumers())).encode())}"
+        return f"search 2 {crc32(' '.join(sorted(names)).encode())}"
 
     def _outboxes(self) -> dict[str, list[OutboxTable]]:
         with shared_connection(main_alias()) if configured() else nullcontext():

@@ -9,7 +9,7 @@ from __future__ import annotations
 from datetime import timedelta
 from time import monotonic
 
-from django.db.models import Q
+from django.db.models import Q, QuerySet
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.base import ROWS_PER_STATEMENT
@@ -25,7 +25,7 @@ class EndedLeases:
     """The running deliveries of a lane whose leases have ended when this object is created."""
 
     def __init__(self, store: DeliveryStore, lane: Lane) -> None:
-        self._store, self._lane = store, lane
+        self._store, self.lane = store, lane
         due = store.pending_in(lane).filter(available_at__lte=DatabaseNow())
         due = due.exclude(lease_expires_at__gt=DatabaseNow())
         # Calls start in any order. Events are claimed in order, so their backlog need not be read.
@@ -41,13 +41,18 @@ class EndedLeases:
         after_outage = max(outbox_settings().lease.total_seconds() / 3, GRACE)
         return max(self._grace_ends, failed_at + after_outage) - monotonic()
 
+    def unrenewed(self) -> QuerySet[Delivery]:
+        """Return those that nobody has renewed, settled or taken over."""
+        return self._ended().filter(id__in=self.found, is_running=True)
+
     def take_over(self) -> bool:
         """Mark those that nobody has renewed as interrupted, and return whether there were any."""
-        time = as_parameter(self._seen_at + timedelta(seconds=1), self._store.database.connection)
         keys = {*self.found.values()} - {None}
-        in_same_batch = Q(
-            self._lane.condition, ordering_key__in=keys, status=DeliveryStatus.BLOCKED
-        )
-        ended = Delivery.objects.exclude(lease_expires_at__gt=time)
-        self._store.take_over(ended.filter(in_same_batch))
-        return self._store.take_over(ended.filter(id__in=self.found)) > 0
+        in_same_batch = Q(self.lane.condition, ordering_key__in=keys, status=DeliveryStatus.BLOCKED)
+        self._store.take_over(self._ended().filter(in_same_batch))
+        return self._store.take_over(self.unrenewed()) > 0
+
+    def _ended(self) -> QuerySet[Delivery]:
+        database = self._store.database
+        time = as_parameter(self._seen_at + timedelta(seconds=1), database.connection)
+        return Delivery.objects.using(database.alias).exclude(lease_expires_at__gt=time)

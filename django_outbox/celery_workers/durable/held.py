@@ -188,6 +188,11 @@ class HeldCall:
             self._is_acknowledged = True  # The broker's connection is closed.
             self._lose(failures.INTERRUPTED)
 
+    def on_worker_lost(self) -> None:
+        """Settle a call that the keeper has taken from a dead worker, unless another has been quicker."""
+        self.offer = self.offer._replace(digest="")
+        self._end_in_keeper(lambda it: it.review() if it.lease.delivery.was_interrupted else None)
+
     def _lose(self, why: Failed) -> None:
         why = failures.REVOKED if self._is_terminated else why
         self.offer = self.offer._replace(digest="")  # The run may have changed the row.

@@ -1,7 +1,7 @@
 """The keeper's search for due work, which one worker of a project makes at every tick.
 
 The search runs in the worker's main process, so it needs neither beat, nor a queue, nor a free process.
-It runs no code of the project. Schedules, other publishers and pruning are sent to the pool when they are due.
+It runs no handler or task. Schedules, other publishers and pruning are sent to the pool when they are due.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from django.db import connections
 
 from django_outbox.brokers.celery.wakeups.jobs import NO_HINTS, SCHEDULES, Hints, Job, Work
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
+from django_outbox.celery_workers.durable.orphans import Orphans
 from django_outbox.celery_workers.durable.reception import Reception
 from django_outbox.celery_workers.passes.answering import Passes
 from django_outbox.celery_workers.passes.publishing import Published
@@ -47,6 +48,7 @@ class DueWorkSearch(Passes):
         job = Job(Work.RELAY, *outbox)
         super().__init__(job, Waker(job, lambda lanes: reception.recovery(outbox).watch(lanes)))
         self._reception, self._outbox, self.recorder = reception, outbox, recorder
+        self._orphans = Orphans(reception, outbox)
         self._heartbeat = TaskHeartbeat(self._database, "", EVERY_TOPIC)
         settings = without_mail(with_durable_route(outbox_settings()))
         own = {
@@ -120,7 +122,9 @@ class DueWorkSearch(Passes):
         def take_over() -> float | None:
             if (seconds := ended.grace_left(keeper.failed_at[alias])) > 0:
                 return seconds
-            if ended.take_over():
+            if lane.is_durable:
+                self._orphans.settle(ended)
+            elif ended.take_over():
                 self.waker.wake([lane._replace(due_in=0.0)])
             return None
 

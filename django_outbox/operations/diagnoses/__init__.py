@@ -47,6 +47,7 @@ CONDITIONS: tuple[Condition, ...] = (
     publishing.missing_key,
     outages.service_down,
     deliveries.worker_killed,
+    deliveries.call_interrupted,
     consuming.consumer_failing,
     deliveries.handler_hangs,
     deliveries.consumer_blocked,

@@ -147,6 +147,24 @@ def worker_killed(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             yield _problem("worker_killed", Level.ERROR, tallies, cohort, summary, advice)
 
 
+def call_interrupted(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each durable task with a call whose worker has died, and that no keeper has settled."""
+    for tallies in _handlers(stats):
+        found = [it for it in tallies.cohorts if it.state is State.DUE and it.was_interrupted]
+        if tallies.is_durable and (cohort := _first_tried(found)):
+            count = _count(tallies, found)
+            summary = ngettext(
+                "%(number)s call of '%(name)s' has lost its worker while it was running.",
+                "%(number)s calls of '%(name)s' have lost their worker while they were running.",
+                count.number,
+            ) % {"name": tallies.name, "number": count}
+            advice = _(
+                "Another worker usually repeats such a call or makes it a dead letter within seconds."
+                " If that does not happen, start a worker that has the task and its keys."
+            )
+            yield _problem("call_interrupted", Level.WARNING, tallies, cohort, summary, advice)
+
+
 def _has_failed(cohort: Cohort) -> bool:
     """Return whether the last attempt of these unfinished deliveries has failed."""
     is_waiting = cohort.cause in (Cause.HANDLER_POSTPONED, Cause.SERVICE_DOWN)

@@ -229,20 +229,24 @@ def test_a_busy_worker_reports_its_envelope_only_once_the_call_counts_as_offered
 # Leases that have ended.
 
 
-def test_workers_get_time_to_renew_their_leases_after_an_outage(durable, worker, waiting):
-    [row] = waiting(**running() | {"lease_expires_at": in_seconds(-1)})
+def test_workers_get_time_to_renew_their_leases_after_an_outage(durable, worker):
+    paying(durable, SystemExit).delay()
+    worker.take().run()
+    row = Delivery.objects.all()
+    row.update(lease_expires_at=in_seconds(-1))
     worker.search()
     worker.keeper.failed_at["default"] = monotonic() - 1
     worker.run_jobs(within=GRACE)
     assert row.get().is_running
     worker.keeper.failed_at["default"] -= 3600
     worker.run_jobs(within=3600)
-    assert (row.get().was_interrupted, sent(durable)) == (True, [ENVELOPE])
+    assert (row.get().status, sent(durable)) == ("dead", [])
 
 
 def test_a_lease_that_was_renewed_and_has_ended_again_gets_a_new_grace(
-    worker, waiting, monkeypatch
+    durable, worker, waiting, monkeypatch
 ):
+    durable.task("shop.mail")(lambda: None)
     [row] = waiting(**running() | {"lease_expires_at": in_seconds(-120)})
     monkeypatch.setattr(grace, "read_clock", lambda alias: read_clock(alias) - timedelta(minutes=1))
     worker.search()
