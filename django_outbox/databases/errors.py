@@ -53,10 +53,10 @@ _MONGODB_GONE_CODES = frozenset(
 #: (WriteConflict), or holds a lock (LockTimeout).
 _MONGODB_CONFLICT_CODES = frozenset({112, 24})
 
-#: How PostgreSQL, MySQL and SQLite report that a table or a column does not exist.
+#: How PostgreSQL, MySQL and SQLite report that a table, a column or a forced index does not exist.
 _UNKNOWN_STATES = frozenset({"42P01", "42703"})
-_UNKNOWN_NUMBERS = frozenset({1146, 1054})
-_UNKNOWN_TEXTS = ("no such table", "no such column", "has no column named")
+_UNKNOWN_NUMBERS = frozenset({1146, 1054, 1176})
+_UNKNOWN_TEXTS = ("no such table", "no such column", "no such index", "has no column named")
 
 
 class ReadOnlyServer(OperationalError):

@@ -7,7 +7,7 @@ Workers, relays and webhook senders do this before they handle a delivery. A pau
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from time import monotonic
 from typing import Final
 
@@ -119,22 +119,23 @@ class DeliveryGate:
                 self._unreleased = {each.id: each for each in unreleased} | self._unreleased
         return len(unreleased) < len(wanted)
 
-    def catch_up(self) -> bool:
+    def catch_up(self, lanes: Collection[Lane] | None = None) -> bool:
         """Release what was given up, and restore some deliveries whose pause has ended.
 
         Call this before looking for work. Return whether any delivery was restored, in which case
-        another call may restore more.
+        another call may restore more. With ``lanes``, the search for deliveries whose pause is gone
+        reads one row of each of these lanes instead of the whole backlog.
         """
         self.release()
         paused, now = self._watch.paused, monotonic()
         if now < self._searches_at and paused.ended in ((), self._restored_after):
             return False
-        moved = self._restore()
+        moved = self._restore(None if paused.ended else lanes)
         self._restored_after = paused.ended
         self._searches_at = now + _SEARCH_INTERVAL if moved.is_complete else 0.0
         return moved.rows > 0
 
-    def _restore(self) -> Moved:
+    def _restore(self, lanes: Collection[Lane] | None) -> Moved:
         store, database = self._store, self._store.database
 
         def restore() -> Moved:
@@ -143,6 +144,9 @@ class DeliveryGate:
                 return store.restore(paused.topics)
 
         def is_any_parked() -> bool:
+            if lanes is not None:
+                topics = filter(None, map(store.first_parked_topic, lanes))
+                return any(each not in self._watch.paused.topics for each in topics)
             with database.transaction() as cursor:
                 database.walk_indexes(cursor)
                 return store.parked(except_for=self._watch.paused.topics).exists()

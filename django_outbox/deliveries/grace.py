@@ -12,8 +12,7 @@ from time import monotonic
 from django.db.models import Q, QuerySet
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases.base import ROWS_PER_STATEMENT
-from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
+from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.models import Delivery, DeliveryStatus
 
@@ -26,14 +25,8 @@ class EndedLeases:
 
     def __init__(self, store: DeliveryStore, lane: Lane) -> None:
         self._store, self.lane = store, lane
-        due = store.pending_in(lane).filter(available_at__lte=DatabaseNow())
-        due = due.exclude(lease_expires_at__gt=DatabaseNow())
-        # Calls start in any order. Events are claimed in order, so their backlog need not be read.
-        due = due.filter(is_running=True) if lane.is_durable else due
-        with store.claiming():
-            self._seen_at = read_clock(store.database.alias)
-            first = due.values_list("id", "ordering_key", "is_running")[:ROWS_PER_STATEMENT]
-            self.found = {pk: key for pk, key, is_running in first if is_running}
+        self._seen_at = read_clock(store.database.alias)
+        self.found = store.ended_leases(lane, self._seen_at)
         self._grace_ends = monotonic() + GRACE
 
     def grace_left(self, failed_at: float) -> float:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import lru_cache
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 from uuid import UUID
@@ -19,9 +19,11 @@ from uuid import UUID
 from django.db.backends.utils import CursorWrapper
 from django.db.models import Q, QuerySet
 
+from django_outbox.databases.base import ROWS_PER_STATEMENT
 from django_outbox.databases.claims import Lease, claimed_rows
 from django_outbox.databases.clock import as_aware, as_microseconds, as_moment, as_parameter
 from django_outbox.databases.lifecycle import PUBLISHED_WITHOUT_RELAY
+from django_outbox.databases.parking import PARKED_FROM, PARKED_UNTIL
 from django_outbox.deliveries.lifecycle import ClaimedDelivery, Lifecycle
 from django_outbox.deliveries.table import FREE
 from django_outbox.messages.batches import first_within
@@ -180,6 +182,20 @@ SELECT id, started_at IS NULL AND stop_requested_at IS NULL AND niceness BETWEEN
         AND (lease_token = %s OR available_at <= {{now}} AND {FREE} AND NOT is_running) AS is_free
 FROM {{table}} WHERE message_id = %s {{skip_locked}}
 """
+_IN_LANE: Final = """
+status = 'pending' AND destination_id = %s AND queue = %s AND niceness = %s AND available_at BETWEEN %s AND %s
+"""
+# These two read the front of a lane. Their ``wanted`` must be true for nearly all of a backlog, or they read it all.
+_FRONT: Final = f"""
+SELECT {{columns}} FROM {{table}} {{due_index}} WHERE {_IN_LANE} AND {{wanted}} ORDER BY available_at, id LIMIT %s
+"""
+_UNOFFERED_FRONT: Final = f"""
+SELECT {{columns}} FROM {{table}} {{offer_index}}
+WHERE {_IN_LANE} AND offered_at IS NULL AND {{is_call}} AND {{wanted}}
+ORDER BY {{offer_order}} LIMIT %s
+"""
+#: The number of calls at the front of a lane that a search inspects.
+FRONT_CALLS: Final = 400
 #: The maximum number of SELECT statements in one UNION. SQLite allows 500.
 _UNION_PARTS: Final = 200
 
@@ -236,10 +252,72 @@ class DeliveryStore(Lifecycle):
     def pending_in(self, lane: Lane) -> QuerySet[Delivery]:
         """Return the lane's pending deliveries from its ``due_since`` on, in their order."""
         rows = self._rows.filter(lane.condition, status=DeliveryStatus.PENDING)
-        if lane.due_since:  # SQLite compares times as text, so an equal one may seem earlier.
-            since = as_parameter(as_aware(lane.due_since - 1000), self.database.connection)
+        if lane.due_since:
+            since = as_parameter(_start_of(lane), self.database.connection)
             rows = rows.filter(available_at__gte=since)
         return rows.order_by("available_at", "id")
+
+    def unoffered_calls(
+        self, lane: Lane, until: datetime, rows: int
+    ) -> list[tuple[int, datetime, str]]:
+        """Return the id, due time and topic of the lane's first calls that need an envelope by this time."""
+        sql = self._sql(
+            _UNOFFERED_FRONT, columns="id, available_at, topic", wanted="NOT is_running"
+        )
+        found, connection = self._read_lane(sql, lane, until, rows), self.database.connection
+        return [(pk, as_moment(due_at, connection), topic) for pk, due_at, topic in found]
+
+    def offers_in_front(self, lane: Lane, before: datetime) -> list[datetime]:
+        """Return since when the lane's first unclaimed calls have been both due and offered, if before this time.
+
+        This inspects ``FRONT_CALLS`` calls, including those that are still waiting for an envelope.
+        """
+        wanted = (
+            f"{self._sql(FREE)} AND NOT is_running AND (offered_at IS NULL OR offered_at <= %s)"
+        )
+        sql = self._sql(_FRONT, columns="available_at, offered_at", wanted=wanted)
+        found = self._read_lane(sql, lane, before, self._adapted(before), FRONT_CALLS)
+        connection = self.database.connection
+        return [
+            as_moment(max(due_at, offered_at), connection)
+            for due_at, offered_at in found
+            if offered_at
+        ]
+
+    def ended_leases(self, lane: Lane, now: datetime) -> dict[int, int | None]:
+        """Return the ordering keys, by id, of the lane's first running deliveries whose leases have ended."""
+
+        def among(front: str, rows: int) -> dict[int, int | None]:
+            sql = self._sql(front, columns="id, ordering_key, is_running", wanted=self._sql(FREE))
+            return {
+                pk: key
+                for pk, key, is_running in self._read_lane(sql, lane, now, rows)
+                if is_running
+            }
+
+        if not lane.is_durable:  # Events are claimed in order.
+            return among(_FRONT, ROWS_PER_STATEMENT)
+        # Calls start in any order, and their claim clears ``offered_at``. Release 0.6 claims them like events.
+        return among(_UNOFFERED_FRONT, ROWS_PER_STATEMENT) | among(_FRONT, FRONT_CALLS)
+
+    def first_parked_topic(self, lane: Lane) -> str | None:
+        """Return the topic of the lane's first parked delivery, or None if it has none."""
+        parked = lane._replace(due_since=as_microseconds(PARKED_FROM))
+        found = self._read_lane(
+            self._sql(_FRONT, columns="topic", wanted="TRUE"), parked, PARKED_UNTIL, 1
+        )
+        return found[0][0] if found else None
+
+    def _read_lane(self, sql: str, lane: Lane, until: datetime, *params: Any) -> list[Any]:
+        """Run a query whose first parameters are those of ``_IN_LANE``."""
+        times = self._adapted(_start_of(lane)), self._adapted(until)
+        with self._transaction() as cursor:
+            cursor.execute(sql, [*lane.key, *times, *params])
+            return list(cursor.fetchall())
+
+    def _adapted(self, time: datetime) -> Any:
+        connection = self.database.connection
+        return connection.ops.adapt_datetimefield_value(as_parameter(time, connection))
 
     def lanes_of(self, ids: Collection[int], names: Mapping[int, str]) -> list[Lane]:
         """Return a lane for each of these deliveries, which begins at its due time.
@@ -403,6 +481,11 @@ class DeliveryStore(Lifecycle):
             return []
         self._take(cursor, ids, lease)
         return claimed_deliveries(self._on(cursor, _READ, ids).fetchall(), lease.token)
+
+
+def _start_of(lane: Lane) -> datetime:
+    """Return a time just before ``due_since``. SQLite compares times as text, so an equal one may seem earlier."""
+    return as_aware(max(lane.due_since - 1000, 0))
 
 
 @lru_cache(maxsize=16)

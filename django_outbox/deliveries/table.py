@@ -17,6 +17,7 @@ from django.db.backends.utils import CursorWrapper
 from django_outbox.databases import Database
 from django_outbox.databases.base import WorkListener
 from django_outbox.databases.claims import MESSAGE_COLUMNS
+from django_outbox.messages.routing import DURABLE_TASKS
 from django_outbox.models import Delivery, Destination, Quota
 from django_outbox.orm.inserting import on_conflict
 
@@ -157,6 +158,9 @@ class DeliveryTable(ABC):
             "flagged_order": "id",
             "lane_order": "queue, niceness, available_at",
             "first_by": "id",
+            "is_call": f"topic LIKE '{DURABLE_TASKS}.%%'",
+            "offer_order": "available_at, id",
+            "offer_index": "",
             "may_unblock": "may_unblock",
             **dict.fromkeys(("primary", "due_index", "order_index", "unblock_index"), ""),
             **dict.fromkeys(("for_update", "skip_locked", "no_merge"), ""),

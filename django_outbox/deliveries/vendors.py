@@ -53,6 +53,7 @@ from django_outbox.deliveries.store import (
 )
 from django_outbox.deliveries.table import FREE, NewDelivery, Statement
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.messages.routing import DURABLE_TASKS
 
 #: The condition of the index on ordering keys. A query has to repeat it for the index to be usable.
 _IN_ORDER_INDEX: Final = "(status = 'pending' OR status = 'blocked' OR status = 'dead')"
@@ -102,6 +103,8 @@ class SQLiteStore(DeliveryStore):
             "due_index": "INDEXED BY django_outbox_delivery_due",
             "order_index": "INDEXED BY django_outbox_delivery_order",
             "unblock_index": "INDEXED BY django_outbox_delivery_unblock",
+            "offer_index": "INDEXED BY django_outbox_delivery_offer",
+            "is_call": f"topic LIKE '{DURABLE_TASKS}.%%' ESCAPE '\\'",
             # The index has one of these two conditions, depending on the Django that created it.
             "may_unblock": "may_unblock AND may_unblock = 1",
         }
@@ -137,6 +140,7 @@ class MySQLStore(DeliveryStore):
             "due_index": "FORCE INDEX (django_outbox_delivery_due)",
             "order_index": "FORCE INDEX (django_outbox_delivery_order)",
             "unblock_index": "FORCE INDEX (django_outbox_delivery_unblock)",
+            "offer_index": "FORCE INDEX (django_outbox_delivery_offer)",
         }
 
     def _lock_from(
@@ -610,6 +614,7 @@ class PostgreSQLStore(DeliveryStore):
             "starts": "(SELECT count(*) > 1 AND NOT bool_or(is_suspect) FROM taken)",
             "no_merge": "OFFSET 0",
             "first_by": "status, id",
+            "offer_order": "available_at, id, offered_at",
             "still_blocked": "status || '' = 'blocked'",
             "flagged_from": "destination_id = ANY(ARRAY[%s::bigint]) AND id >= %s",
             "flagged_order": "destination_id, id",

@@ -10,7 +10,7 @@ from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.columns import ExactCharField, UnicodeTextField
 from django_outbox.databases.indexes import VendorIndex
-from django_outbox.messages.routing import TASK_CONSUMERS
+from django_outbox.messages.routing import DURABLE_TASKS, TASK_CONSUMERS
 from django_outbox.models.features import DATABASE_FEATURES
 
 
@@ -213,6 +213,22 @@ class Delivery(models.Model):
                 fields=["destination", "queue", "niceness", "available_at", "id"],
                 where=Q(status="pending"),
                 mysql_fields=["status", "destination", "queue", "niceness", "available_at", "id"],
+            ),
+            # The durable calls that need an envelope or are running. ``offered_at`` is a field too, so that
+            # a query can ask PostgreSQL for an order that only this index has.
+            VendorIndex(
+                name="django_outbox_delivery_offer",
+                fields=["destination", "queue", "niceness", "available_at", "id", "offered_at"],
+                where=Q(status="pending", offered_at=None, topic__startswith=f"{DURABLE_TASKS}."),
+                mysql_fields=[
+                    "offered_at",
+                    "status",
+                    "destination",
+                    "queue",
+                    "niceness",
+                    "available_at",
+                    "id",
+                ],
             ),
             # The deliveries of one aggregate. SQLite would not use the index if the condition had IN.
             VendorIndex(

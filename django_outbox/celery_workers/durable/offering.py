@@ -61,15 +61,8 @@ class Offering:
             return lane._replace(due_in=_SOON)
         if offset_of(lane):  # Earlier calls may still be waiting for the limit.
             lane = lane._replace(due_since=0)
-        rows = self._store.pending_in(lane).filter(offered_at=None, is_running=False)
-        columns = ("id", "available_at", "topic")
-        with self._store.claiming():
-            now = read_clock(self._outbox.database)
-            soon = rows.filter(available_at__lte=self.stored(now + tick * 1.5))
-            found = [
-                (pk, self.moment(at), topic)
-                for pk, at, topic in soon.values_list(*columns)[:_BATCH]
-            ]
+        now = read_clock(self._outbox.database)
+        found = self._store.unoffered_calls(lane, now + tick * 1.5, _BATCH)
         if any(at <= now and topic in paused.topics for _, at, topic in found) and self._store.park(
             lane.condition
         ):

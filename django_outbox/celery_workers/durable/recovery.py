@@ -27,7 +27,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_aware, as_microseconds, read_clock
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.limits import offset_of
-from django_outbox.deliveries.store import Lane, LaneKey
+from django_outbox.deliveries.store import FRONT_CALLS, Lane, LaneKey
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import Delivery
@@ -94,14 +94,12 @@ class Recovery:
         self._pauses.forget()
         self.watch(lanes)
         for lane in lanes:
-            with self._store.claiming():
-                now = read_clock(self._outbox.database)
-                oldest = self._offered(lane, now).values_list("offered_at", "available_at").first()
-            if oldest:
-                age = now - self._offering.moment(max(filter(None, oldest)))
-                self._later(partial(self._suspect, lane, now, age), 0, ("suspect", lane.key))
+            now = read_clock(self._outbox.database)
+            if offers := self._store.offers_in_front(lane, now):
+                job = partial(self._suspect, lane, now, now - offers[0], len(offers))
+                self._later(job, 0, ("suspect", lane.key))
 
-    def _suspect(self, lane: Lane, now: datetime, age: timedelta) -> None:
+    def _suspect(self, lane: Lane, now: datetime, age: timedelta, offers: int) -> None:
         tick, length = outbox_settings().celery.tick, _length_of(lane.queue)
         if length == 0:
             # If the same call is lost again and again, something swallows the envelopes.
@@ -109,11 +107,10 @@ class Recovery:
             pause = min(tick * 2**repeats, max(_LONGEST_PAUSE, tick)).total_seconds()
             self._later(partial(self._recover_if_empty, lane, now), pause, ("empty", lane.key))
         elif age > tick * 0.9:
-            is_short = length is not None and self._offered(lane, now)[length : length + 1].exists()
-            self._mark(lane, now, min(age / 4, _LONGEST_PAUSE) if is_short else age / 2)
+            self._mark(lane, now, _marker_pause(age, offers, length))
 
     def _recover_if_empty(self, lane: Lane, before: datetime) -> None:
-        if not self._offered(lane, before).exists():
+        if not self._store.offers_in_front(lane, before):
             self._losses.pop(lane.key, None)
         elif _length_of(lane.queue) == 0:
             self._recover(lane, before)
@@ -135,6 +132,8 @@ class Recovery:
         destination, queue, niceness, since, sent_at, is_second = fields[:6]
         lane = Lane(destination, DURABLE_CONSUMER, queue, niceness, 0.0, since)
         before = as_aware(sent_at)
+        if not self._store.offers_in_front(lane, before):
+            return
         missing = most = self._offered(lane, before).count()
         if missing > _DOUBTFUL and not is_second:
             most = max(missing - (_length_of(queue) or 0), _DOUBTFUL)
@@ -160,10 +159,22 @@ class Recovery:
         self._later(partial(self._recover, lane, before, most - len(lost)), 0)
 
     def _offered(self, lane: Lane, before: datetime) -> QuerySet[Delivery]:
-        """Return the unclaimed calls that were both due and offered before this time."""
+        """Return the unclaimed calls that were both due and offered before this time.
+
+        This can read the whole lane, so use it only once an envelope is missing.
+        """
         time = self._offering.stored(before)
         rows = self._store.pending_in(lane)
         return rows.filter(MAY_START, offered_at__lte=time, available_at__lte=time)
+
+
+def _marker_pause(age: timedelta, offers: int, length: int | None) -> timedelta:
+    """Return the time between two markers, which is shorter if the queue is too short for the offers."""
+    if length is None:
+        return age / 2
+    if length >= FRONT_CALLS:  # The offers are not counted that far, so it may be too short.
+        return min(age / 2, _LONGEST_PAUSE * length / FRONT_CALLS)
+    return min(age / 4, _LONGEST_PAUSE) if length < offers else age / 2
 
 
 def _length_of(queue: str) -> int | None:

@@ -184,11 +184,11 @@ class Waker:
 
     def search(self) -> list[Lane]:
         """Wake the consumers and the mail relay for all due work, and return the lanes that have any."""
-        if self._has_deliveries:
-            with claiming():
-                self.pauses.current()
-                self._gate.catch_up()
         lanes = self.wake_consumers()
+        with claiming():
+            has_restored = self._has_deliveries and self._gate.catch_up(lanes)
+        if has_restored:
+            lanes = self.wake_consumers()
         if outbox_settings().routes.of_kind(Kind.MAIL).routes:
             mail = OutboxMessage.objects.using(self._relay.database).due().filter(kind=Kind.MAIL)
             if mail.exists():

@@ -1,0 +1,154 @@
+"""A tick reads the same amount whatever the size of the backlog, and still finds the work at its end."""
+
+from contextlib import nullcontext
+
+import pytest
+from django.db import connection
+
+from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.durable.envelopes import ENVELOPE
+from django_outbox.celery_workers import keeper
+from django_outbox.databases.clock import read_clock
+from django_outbox.databases.parking import SHIFT
+from django_outbox.deliveries import gate
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.models import Delivery, OutboxMessage
+from tests.support.bulk_rows import fill
+from tests.support.databases import on_every_database
+from tests.support.durable_shop import book
+from tests.support.durable_steps import ORDERED, in_seconds, sent
+from tests.support.stored_calls import HOUR, delivered, run, running
+
+pytestmark = pytest.mark.slow
+
+TICK = 5
+SMALL, LARGE = 1100, 5000
+
+
+def execute(sql, *params):
+    with connection.cursor() as cursor:
+        cursor.execute(sql, params or None)
+        return cursor.fetchall() if cursor.description else None
+
+
+def read_so_far():
+    if connection.vendor == "mysql":
+        counters = execute(
+            "SHOW SESSION STATUS WHERE Variable_name RLIKE '^Handler_(read|icp_attempts)'"
+        )
+        return sum(int(value) for _, value in counters)
+    if connection.pg_version < 150000:
+        pytest.skip("it cannot flush its statistics")
+    execute("SELECT pg_stat_force_next_flush()")
+    pages = "SELECT sum(pg_stat_get_blocks_fetched(oid)) FROM pg_class WHERE relname LIKE 'django_outbox%'"
+    return int(execute(pages)[0][0])
+
+
+def cost_of(work):
+    """Return the pages that PostgreSQL reads, the rows that MySQL reads, or SQLite's steps in hundreds."""
+    if connection.vendor == "sqlite":
+        steps = []
+        connection.connection.set_progress_handler(lambda: steps.append(1), 100)
+        work()
+        connection.connection.set_progress_handler(None, 0)
+        return len(steps)
+    before = read_so_far()
+    work()
+    return read_so_far() - before
+
+
+def copy_last_call(number):
+    last = OutboxMessage.objects.latest("id")
+    fill(
+        number,
+        topic=f"'{last.topic}'",
+        kind="'durable_task'",
+        status="'published'",
+        published_at="CURRENT_TIMESTAMP",
+        payload="'{}'",
+    )
+    columns = [
+        "destination_id",
+        "topic",
+        "queue",
+        "niceness",
+        "status",
+        "ordering_key",
+        "available_at",
+        "offered_at",
+    ]
+    execute(
+        f"INSERT INTO django_outbox_delivery (message_id, {', '.join(columns)})"
+        f" SELECT m.message_id, {', '.join(f'd.{each}' for each in columns)}"
+        " FROM django_outbox_outboxmessage AS m, django_outbox_delivery AS d WHERE m.id > %s AND d.id = %s",
+        last.id,
+        Delivery.objects.latest("id").id,
+    )
+
+
+def analyze():
+    if connection.vendor == "sqlite":  # It never collects statistics by itself.
+        return
+    for model in (OutboxMessage, Delivery):
+        execute(f"ANALYZE {'TABLE' if connection.vendor == 'mysql' else ''} {model._meta.db_table}")
+
+
+@on_every_database
+@pytest.mark.parametrize("backlog", ["offered", "limited", "ordered", "later", "paused"])
+def test_a_larger_backlog_costs_no_more(durable, worker, monkeypatch, backlog):
+    def tick():
+        worker.search()
+        worker.run_jobs(within=TICK)
+
+    # The counters belong to the test's connection.
+    monkeypatch.setattr(keeper, "shared_connection", lambda *args, **kwargs: nullcontext())
+    monkeypatch.setattr(gate, "_SEARCH_INTERVAL", 0)
+    monkeypatch.setattr("django_outbox.pauses.state.INTERVAL", 0)
+    monkeypatch.setattr(compat, "queue_length", lambda *args: LARGE)
+    task = durable.task("shop.pay", **{"max_rate": "1/h"} if backlog == "limited" else {})(book)
+    for amount in range(3):
+        task.apply_async([amount], headers=ORDERED if backlog == "ordered" else {})
+    tick()
+    Delivery.objects.update(available_at=in_seconds(600 if backlog == "later" else -60))
+    Delivery.objects.exclude(offered_at=None).update(offered_at=in_seconds(-60))
+    if backlog in ("limited", "paused"):
+        Delivery.objects.update(offered_at=None)
+    if backlog == "paused":
+        run("outbox_pause", "--topic", "durable-task.shop.pay", "--reason", "maintenance")
+    tick()
+    analyze()
+    copy_last_call(SMALL)
+    small = cost_of(tick)
+    copy_last_call(LARGE - SMALL)
+    with_stale_statistics = cost_of(tick)
+    analyze()
+    assert 0 < max(with_stale_statistics, cost_of(tick)) < small * 1.2 + 20
+
+
+@on_every_database
+def test_a_call_without_an_envelope_is_found_behind_a_backlog(durable, worker):
+    delivered(queue=durable.shop.queue, offered_at=in_seconds(0))
+    copy_last_call(SMALL)
+    delivered(queue=durable.shop.queue)
+    worker.search()
+    assert sent(durable).count(ENVELOPE) == 1
+
+
+@on_every_database
+def test_ended_leases_are_found_at_both_ends_of_a_backlog(database):
+    ended = running() | {"lease_expires_at": in_seconds(-1), "available_at": in_seconds(-60)}
+    delivered(**ended, offered_at=in_seconds(-60))  # The claim of release 0.6 keeps the offer.
+    copy_last_call(SMALL)
+    delivered(**ended)
+    delivered(**running())
+    [lane] = store_for().survey("consumer", ["celery-tasks"]).lanes
+    found = store_for().ended_leases(lane, read_clock("default"))
+    assert set(found) == {each.id for each in Delivery.objects.not_leased().filter(is_running=True)}
+
+
+@on_every_database
+def test_a_parked_call_whose_pause_is_gone_is_found_behind_a_backlog(durable, worker):
+    delivered(queue=durable.shop.queue, offered_at=in_seconds(0))
+    delivered(queue=durable.shop.queue, available_at=read_clock("default") + SHIFT - HOUR)
+    worker.search()
+    assert sent(durable).count(ENVELOPE) == 1
