@@ -228,6 +228,14 @@ def queue_length(connection: Any, queue: str) -> int:
         return int(channel.queue_declare(queue, passive=True).message_count)
 
 
+def pushes_to_workers(connection: Any, queue: str) -> bool:
+    """Return whether the broker sends this queue's messages to a worker that has not asked for each."""
+    if connection.transport.driver_type != "amqp":
+        return False
+    with connection.channel() as channel:
+        return bool(channel.queue_declare(queue, passive=True).consumer_count)
+
+
 @needs(QUEUE_LENGTHS)
 def messages_ahead(connection: Any, queue: str, priority: int | None) -> int:
     """Return how many waiting messages a worker is known to take before a new one of this priority."""

@@ -3,14 +3,17 @@
 The claim stops duplicates, so a good guess is enough. An envelope counts as lost if its call is still
 unclaimed although its queue has been empty for a tick, or although a *marker* has arrived that was sent
 after it. Workers move ``Delivery.offered_at`` forward for the envelopes that they have prefetched.
+
+A worker with a full gevent, eventlet or solo pool does not read its socket, so it cannot know what RabbitMQ
+has sent to it. While such a queue has any worker, only a marker therefore shows a loss.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from uuid import UUID
 
 from django.db.models import Q, QuerySet
@@ -41,6 +44,8 @@ _DOUBTFUL: Final = 100
 #: The longest pause between two tries for the same call, and between two markers in a queue that is too short.
 _LONGEST_PAUSE: Final = timedelta(minutes=2)
 _TIMEOUT: Final = 4.0
+
+_T = TypeVar("_T")
 
 
 class Recovery:
@@ -112,7 +117,7 @@ class Recovery:
     def _recover_if_empty(self, lane: Lane, before: datetime) -> None:
         if not self._store.offers_in_front(lane, before):
             self._losses.pop(lane.key, None)
-        elif _length_of(lane.queue) == 0:
+        elif _ask_broker(_is_drained, lane.queue):
             self._recover(lane, before)
         else:
             self._mark(lane, before, timedelta(0))
@@ -177,10 +182,21 @@ def _marker_pause(age: timedelta, offers: int, length: int | None) -> timedelta:
     return min(age / 4, _LONGEST_PAUSE) if length < offers else age / 2
 
 
+def _is_drained(connection: Any, queue: str) -> bool:
+    """Return whether no message can be waiting in the queue, or in the socket of a busy worker."""
+    return not (
+        compat.queue_length(connection, queue) or compat.pushes_to_workers(connection, queue)
+    )
+
+
 def _length_of(queue: str) -> int | None:
-    """Return the number of messages in the broker's queue, or None if that is unknown."""
+    return _ask_broker(compat.queue_length, queue)
+
+
+def _ask_broker(question: Callable[[Any, str], _T], queue: str) -> _T | None:
+    """Return the answer to a question about the broker's queue, or None if there is none."""
     try:
         with connected(project_app(), _TIMEOUT) as connection:
-            return compat.queue_length(connection, queue)
+            return question(connection, queue)
     except Exception:  # The broker is down, the queue is missing, or the user lacks the permission.
         return None
