@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from importlib import import_module
+from importlib.util import find_spec
 from typing import Any
 
 from django.apps import AppConfig, apps
@@ -19,6 +20,7 @@ from django_outbox.conf import (
     derive_routes,
     excluded_modules,
     has_durable_setting,
+    has_receive_setting,
     task_backends,
 )
 from django_outbox.encryption.query_caches import exclude_from_query_caches
@@ -68,6 +70,8 @@ class OutboxConfig(AppConfig):
             publish_on_commit()
         _wake_on_commit()
         _autodiscover()
+        if has_receive_setting() and find_spec("celery"):
+            on_use("brokers.celery.events.queues.add_received_queues")()
         if "celery.app.base" in sys.modules:  # The project has created a Celery app.
             on_use("brokers.celery.early_calls.watch_calls")()
         _install_durable_tasks()

@@ -36,12 +36,14 @@ from django_outbox.messages.routing import (
     Ordering,
     Route,
     Routes,
+    covers,
     form_problem,
     pattern_regex,
 )
 
 LOCAL_PUBLISHER = "django_outbox.publishers.local.LocalPublisher"
 DATABASE_PUBLISHER = "django_outbox.publishers.database.DatabasePublisher"
+CELERY_PUBLISHER = "django_outbox.publishers.celery.CeleryPublisher"
 
 T = TypeVar("T")
 Problem: TypeAlias = tuple[str, str]
@@ -216,6 +218,11 @@ def celery_app_path() -> str:
 def has_durable_setting() -> bool:
     """Return whether ``OUTBOX["CELERY"]`` has both ``APP`` and ``DURABLE``, even if it is invalid."""
     return bool(celery_app_path()) and django_settings.OUTBOX["CELERY"].get("DURABLE") is not None
+
+
+def has_receive_setting() -> bool:
+    """Return whether ``OUTBOX["CELERY"]`` has both ``APP`` and ``RECEIVE_FROM``, even if it is invalid."""
+    return bool(celery_app_path() and django_settings.OUTBOX["CELERY"].get("RECEIVE_FROM"))
 
 
 def task_backends() -> dict[str, Mapping[str, Any]]:
@@ -556,19 +563,24 @@ def _parsed(reader: SettingsReader) -> OutboxSettings:
     celery = _celery(reader.section("CELERY", '{"APP": "shop.celery:app"}'))
     if celery.app:
         defaults = replace(defaults, publishers={"default": PublisherConfig(DATABASE_PUBLISHER)})
+    publishers = _publishers(reader) or dict(defaults.publishers)
+    routes = _routes(reader, defaults.routes)
+    if celery.app and "ROUTES" in reader.options and "default" in routes.publishers:
+        publishers.setdefault("default", defaults.publishers["default"])
     parsed = OutboxSettings(
         **plain,
         max_call_bytes=plain.get("max_message_bytes", defaults.max_call_bytes),
         source=reader.read("SOURCE", _source, "") or _default_source(),
         publishers={
-            **(_publishers(reader) or defaults.publishers),
+            **publishers,
+            **_queue_publishers(reader, celery, publishers),
             **{route.publisher: publisher for route, publisher in added.items()},
         },
-        routes=Routes((*added, *_routes(reader, defaults.routes).routes)),
+        routes=Routes((*added, *_queue_routes(reader, celery, routes), *routes.routes)),
         retry=retry,
         retention=_retention(reader.section("RETENTION", '{"published": timedelta(days=7)}')),
         archive=reader.read("ARCHIVE", _archive, None),
-        consumers=_consumers(reader.section("CONSUMERS", '{"MAX_ATTEMPTS": 10}')),
+        consumers=_consumers(reader.section("CONSUMERS", '{"MAX_ATTEMPTS": 10}'), celery),
         celery=celery,
         mail=_mail(reader, retry),
     )
@@ -640,6 +652,48 @@ def _routes(reader: SettingsReader, default: Routes) -> Routes:
     return Routes(tuple(routes))
 
 
+def _queue_publishers(
+    reader: SettingsReader, celery: CelerySettings, aliases: Collection[str]
+) -> dict[str, PublisherConfig]:
+    """Return a publisher for each queue in ``SEND_TO``, whose alias is the queue's name."""
+    publishers = {}
+    for queue, tasks in celery.send_to.items():
+        if queue in aliases:
+            reader.add(
+                f"OUTBOX['CELERY']['SEND_TO'] adds the publisher {queue!r}, which already exists.",
+                "Choose another name for the queue, or remove the entry in OUTBOX['PUBLISHERS'].",
+            )
+        options = {"APP": celery.app, "QUEUE": queue, "TASKS": tasks}
+        publishers[queue] = PublisherConfig(CELERY_PUBLISHER, options)
+    return publishers
+
+
+def _queue_routes(reader: SettingsReader, celery: CelerySettings, given: Routes) -> list[Route]:
+    """Return a route for each pattern in ``SEND_TO`` that ``ROUTES`` does not send to its queue.
+
+    These routes come first, so record a problem for each route that they would hide.
+    """
+    written = given.routes if "ROUTES" in reader.options else ()
+    routed = {(route.pattern, alias) for route in written for alias in route.publishers}
+    implied = [
+        Route(pattern, queue)
+        for queue, tasks in celery.send_to.items()
+        for pattern in tasks
+        if (pattern, queue) not in routed
+    ]
+    for position, route in enumerate(implied):
+        for later in (*implied[position + 1 :], *written):
+            if covers([route.pattern], later.pattern):
+                reader.add(
+                    f"OUTBOX['CELERY']['SEND_TO'] sends {route.pattern!r} to {route.publisher!r},"
+                    f" so the route of {later.pattern!r} to {later.publisher!r} is never used.",
+                    "Only the first match is used. Put narrower patterns first in SEND_TO, or write"
+                    f" ({route.pattern!r}, {{'publisher': [{route.publisher!r}]}}) in OUTBOX['ROUTES'],"
+                    " where you can choose its position and add publishers and options.",
+                )
+    return implied
+
+
 def _aliases(value: Any) -> list[str]:
     aliases = list(value) if isinstance(value, list | tuple) else [value]
     if not aliases or not all(isinstance(each, str) and each for each in aliases):
@@ -704,7 +758,7 @@ def _archive(value: Any) -> ArchiveConfig | None:
     return ArchiveConfig(backend, {key: each for key, each in options.items() if key != "BACKEND"})
 
 
-def _consumers(reader: SettingsReader) -> ConsumerSettings:
+def _consumers(reader: SettingsReader, celery: CelerySettings) -> ConsumerSettings:
     retry = _retry(reader, ConsumerSettings().retry)
     cache_hint = (
         "With 'cache', message ids are stored in the cache that CACHE names, and expire"
@@ -718,6 +772,8 @@ def _consumers(reader: SettingsReader) -> ConsumerSettings:
         TIMEOUT=_kept_for,
     )
     reader.find_unknown()
+    if celery.receive_from:
+        given.setdefault("dead_letters_in", "table")
     return ConsumerSettings(retry=retry, **given)
 
 
@@ -736,6 +792,52 @@ def _tick(value: Any) -> timedelta:
     return tick
 
 
+def amqp_name(value: Any) -> str:
+    """Return a valid name for a queue or an exchange, or else raise ``WrongValue``."""
+    name = text(value)
+    if len(name.encode()) > 200 or name.startswith("amq."):
+        raise WrongValue("must be at most 200 bytes long and must not begin with 'amq.'.")
+    return name
+
+
+TASKS_HINT = (
+    'For example: {"invoice.*": "ledger.tasks.book_invoice"}. The first matching pattern is used.'
+)
+
+
+def tasks_by_pattern(value: Any) -> Mapping[str, str]:
+    """Return a setting's dict of topic patterns and task names, or else raise ``WrongValue``."""
+    if not isinstance(value, Mapping) or not value:
+        raise WrongValue("must be a dict that maps topic patterns to task names.", TASKS_HINT)
+    for pattern, task in value.items():
+        if not isinstance(task, str) or not task:
+            raise WrongValue("contains a task name that is empty or is not a string.", TASKS_HINT)
+        topic_pattern(pattern)
+    return dict(value)
+
+
+def _queue_names(value: Any) -> tuple[str, ...]:
+    if not isinstance(value, list | tuple):
+        raise WrongValue('must be a list of queue names: ["invoices"].')
+    try:
+        return tuple(map(amqp_name, value))
+    except WrongValue as wrong:
+        raise WrongValue(f"has an invalid queue name. A name {wrong.what}") from None
+
+
+def _tasks_by_queue(value: Any) -> dict[str, Mapping[str, str]]:
+    hint = 'For example: {"invoices": {"invoice.*": "ledger.book_invoice"}}.'
+    if not isinstance(value, Mapping):
+        raise WrongValue("must be a dict with an entry for each queue.", hint)
+    tasks = {}
+    for queue in _queue_names(list(value)):
+        try:
+            tasks[queue] = tasks_by_pattern(value[queue])
+        except WrongValue as wrong:
+            raise WrongValue(f"has the queue {queue!r}, whose value {wrong.what}", hint) from None
+    return tasks
+
+
 def _celery(reader: SettingsReader) -> CelerySettings:
     outside = _one_of(("send", "enqueue", "error"))
     given = reader.given(
@@ -746,6 +848,8 @@ def _celery(reader: SettingsReader) -> CelerySettings:
         APP=_app_path,
         TICK=_tick,
         KEEP_CONNECTIONS=flag,
+        SEND_TO=_tasks_by_queue,
+        RECEIVE_FROM=_queue_names,
     )
     reader.find_unknown()
     return CelerySettings(**given)
@@ -792,6 +896,11 @@ def _find_contradictions(reader: SettingsReader, parsed: OutboxSettings) -> None
     if parsed.celery.durable is not None and not parsed.celery.app:
         reader.add(
             "OUTBOX['CELERY']['DURABLE'] needs OUTBOX['CELERY']['APP'], whose workers run the tasks.",
+            'Add the import path of your Celery app, as in "APP": "shop.celery:app".',
+        )
+    if (parsed.celery.send_to or parsed.celery.receive_from) and not parsed.celery.app:
+        reader.add(
+            "SEND_TO and RECEIVE_FROM need OUTBOX['CELERY']['APP'], whose broker has the queues.",
             'Add the import path of your Celery app, as in "APP": "shop.celery:app".',
         )
     for route in parsed.routes.routes:

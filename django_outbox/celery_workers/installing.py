@@ -30,7 +30,7 @@ from django_outbox.conf import celery_app_path, has_durable_setting, outbox_sett
 from django_outbox.libraries.missing import log_features, require
 from django_outbox.libraries.names import CELERY, DJANGO, DURABLE_CALLS
 from django_outbox.startup.lazy import on_use
-from django_outbox.startup.parts import has_celery_publisher
+from django_outbox.startup.parts import has_events_in_celery
 
 
 def note_command(instance: Any, options: Mapping[str, Any], **kwargs: Any) -> None:
@@ -110,7 +110,7 @@ def has_messages_in_broker(app: Any) -> bool:
         not celery_app_path()
         or uses_outbox(app)
         or outbox_settings().consumers.dead_letters_in == "table"
-        or has_celery_publisher()
+        or has_events_in_celery()
     )
 
 

@@ -33,6 +33,7 @@ from django_outbox.conf import (
     OutboxSettings,
     celery_app_path,
     has_durable_setting,
+    has_receive_setting,
     outbox_settings,
     settings_problems,
 )
@@ -57,6 +58,8 @@ def add_periodic_tasks(app: Celery, *, ticks: bool = True) -> None:
     if not ticks:
         state.apps_without_ticks.add(app)
         signals.beat_init.connect(_start_without_ticks)
+    if apps.models_ready and has_receive_setting():  # The app's module may have set Django up.
+        on_use("brokers.celery.events.queues.add_received_queues")()
     if apps.models_ready and has_durable_setting():
         on_use("brokers.celery.durable.installing.follow_setting")()
     add = partial(_add_entries, app)

@@ -29,6 +29,6 @@ def check_sealing(**kwargs: Any) -> Iterator[CheckMessage]:
         yield Error(
             f"OUTBOX[{name!r}] is on, but encryption is not set up.",
             hint="Add 'django_outbox.encryption' to INSTALLED_APPS, set"
-            " OUTBOX_ENCRYPTION['KEYRINGS']['default'], and run migrate.",
+            " OUTBOX_ENCRYPTION['KEYRINGS_FROM_ENV'] to True, set OUTBOX_KEYRING, and run migrate.",
             id="django_outbox_encryption.E063",
         )

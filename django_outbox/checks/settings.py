@@ -40,6 +40,7 @@ from django_outbox.publishers.registry import (
     make_publisher,
     publisher_class,
 )
+from django_outbox.startup.parts import uses_topology
 
 # Checks of ``settings.OUTBOX``, including its publishers, routes and archive.
 
@@ -259,7 +260,7 @@ def check_topology(**kwargs: Any) -> Iterator[CheckMessage]:
     """Check that the broker topology is valid and that its queues match the consumers."""
     settings = outbox_settings()
     in_publishers = any("QUEUES" in each.options for each in settings.publishers.values())
-    if not (settings.topology or in_publishers) or registry_problems():
+    if not (uses_topology() or in_publishers) or registry_problems():
         return  # Return early, so that no broker's client library is imported.
     from django_outbox.operations.monitoring.topics import Gap, all_bindings, dead_ends
 
@@ -369,7 +370,8 @@ def no_keyring(ring: str, topics: Sequence[str]) -> Error:
     return Error(
         f"{_named(topics)} have personal fields and need the keyring {ring!r}, which is not "
         "in OUTBOX_ENCRYPTION['KEYRINGS'].",
-        hint="Create a key with manage.py outbox_keys generate. If another service sends these "
+        hint="Set OUTBOX_ENCRYPTION['KEYRINGS_FROM_ENV'] to True, and create a key with "
+        "manage.py outbox_keys generate. If another service sends these "
         "events, put the key that it exports into OUTBOX_ENCRYPTION['TOPIC_KEYS']. If this "
         "project does not need to decrypt them, silence this check.",
         id="django_outbox.E009",

@@ -96,8 +96,9 @@ def check_keyrings(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]
         if name not in settings.providers and any(isinstance(each, kind) for each in columns):
             text = f'OUTBOX_ENCRYPTION["KEYRINGS"]["{name}"] is not set, but models need it.'
             hint = (
-                f"{_GENERATE}. Without this keyring, values cannot be encrypted, decrypted or"
-                " looked up."
+                f"{_GENERATE}. Put it into the variable {conf.VARIABLES[name]}, and set"
+                ' OUTBOX_ENCRYPTION["KEYRINGS_FROM_ENV"] to True. Without this keyring, values'
+                " cannot be encrypted, decrypted or looked up."
             )
             found.append(finding("W001", text, hint))
     for context in sorted(settings.allow_plaintext):

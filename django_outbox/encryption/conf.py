@@ -29,6 +29,7 @@ from django_outbox.encryption.keys.keyrings import (
 from django_outbox.encryption.keys.reloading import LoadedKeys
 from django_outbox.encryption.kms import KeyService, WrappedKeys
 from django_outbox.encryption.providers import (
+    EnvironmentKeys,
     KeyProvider,
     SettingsKeys,
     TopicKeyProvider,
@@ -43,8 +44,11 @@ DEFAULT, INDEX = "default", "index"
 #: The name of the keyring that encrypts the per-person keys.
 SUBJECTS = "subjects"
 RINGS = (DEFAULT, INDEX, SUBJECTS)
+#: The environment variables that ``KEYRINGS_FROM_ENV`` reads, by keyring.
+VARIABLES = {DEFAULT: "OUTBOX_KEYRING", INDEX: "OUTBOX_INDEX_KEYRING"}
 _KEYS = (
     "KEYRINGS",
+    "KEYRINGS_FROM_ENV",
     "TOPIC_KEYS",
     "ON_ERROR",
     "ERASURE_JOURNAL",
@@ -321,7 +325,7 @@ def _read() -> tuple[EncryptionSettings, tuple[tuple[str, str], ...]]:
     raw = getattr(django_settings, "OUTBOX_ENCRYPTION", {})
     if not isinstance(raw, Mapping):
         problem = f"OUTBOX_ENCRYPTION must be a dict, not {type(raw).__name__}."
-        return EncryptionSettings(), ((problem, 'OUTBOX_ENCRYPTION = {"KEYRINGS": {…}}'),)
+        return EncryptionSettings(), ((problem, 'OUTBOX_ENCRYPTION = {"KEYRINGS_FROM_ENV": True}'),)
     problems = [_unknown("OUTBOX_ENCRYPTION", key, _KEYS) for key in raw if key not in _KEYS]
     on_error = raw.get("ON_ERROR", "raise")
     if on_error not in ("raise", "sentinel"):
@@ -336,7 +340,7 @@ def _read() -> tuple[EncryptionSettings, tuple[tuple[str, str], ...]]:
     if journal is not None and journal not in list(django_settings.STORAGES):
         problem = 'OUTBOX_ENCRYPTION["ERASURE_JOURNAL"] must be an alias in STORAGES.'
         problems.append((problem, "Add a storage that is not restored with the database."))
-    providers = _providers(raw, "KEYRINGS", problems)
+    providers = _from_environment(raw, problems) | _providers(raw, "KEYRINGS", problems)
     parsed = EncryptionSettings(
         providers=providers,
         key_services=_key_services(raw, providers, problems),
@@ -375,6 +379,23 @@ def _contexts(
         problems.append((problem, 'For example ["crm.customer.tax_id"].'))
         return frozenset()
     return frozenset(str(context).lower() for context in contexts)
+
+
+def _from_environment(
+    settings: Mapping[str, Any], problems: list[tuple[str, str]]
+) -> dict[str, KeyProvider]:
+    """Return the key providers that ``KEYRINGS_FROM_ENV`` stands for, by keyring name.
+
+    A keyring gets its provider even if its variable is missing, because a project without a keyring
+    stores the arguments of tasks in plaintext.
+    """
+    is_on = settings.get("KEYRINGS_FROM_ENV", False)
+    if not isinstance(is_on, bool):
+        problem = 'OUTBOX_ENCRYPTION["KEYRINGS_FROM_ENV"] must be True or False.'
+        problems.append((problem, f"True reads the variables {' and '.join(VARIABLES.values())}."))
+    if not is_on:
+        return {}
+    return {name: EnvironmentKeys(variable) for name, variable in VARIABLES.items()}
 
 
 def _providers(

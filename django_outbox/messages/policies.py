@@ -111,6 +111,10 @@ class CelerySettings:
     """The time between beat's calls of the relay task, which finds work for which nobody was woken."""
     keep_connections: bool = True
     """Whether a worker's process keeps its database connection from one wake-up to the next."""
+    send_to: Mapping[str, Mapping[str, str]] = field(default_factory=dict, hash=False)
+    """For each queue of the app's broker that gets events, the task names by topic pattern."""
+    receive_from: tuple[str, ...] = ()
+    """The queues of the app's broker from which its workers take events."""
 
 
 @dataclass(frozen=True, slots=True)

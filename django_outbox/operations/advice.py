@@ -15,7 +15,8 @@ _ADVICE: dict[str, Promise] = {
     ),
     Cause.RETURNED: _(
         "The broker could not route the message, because no queue is bound to its topic. Bind a queue"
-        " (outbox_topology creates the bindings in your settings). Pending messages are then sent"
+        " (outbox_topology creates the bindings in your settings). If another service receives the"
+        " topic, run that command there. Pending messages are then sent"
         " automatically. Dead messages must be requeued."
     ),
     Cause.NO_DESTINATION: _(

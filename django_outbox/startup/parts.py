@@ -62,6 +62,11 @@ def has_celery_publisher() -> bool:
     return any("TASKS" in each.options for each in outbox_settings().publishers.values())
 
 
+def has_events_in_celery() -> bool:
+    """Return whether this project sends or receives events through Celery's broker."""
+    return has_celery_publisher() or bool(outbox_settings().celery.receive_from)
+
+
 def uses_celery() -> bool:
     """Return whether the project has loaded Celery, or means to send events or calls to it."""
     is_configured = bool(getattr(settings, "OUTBOX", {}).get("CELERY"))
@@ -97,8 +102,8 @@ def uses_kafka() -> bool:
 
 
 def uses_topology() -> bool:
-    """Return whether ``OUTBOX["TOPOLOGY"]`` describes RabbitMQ's exchanges and queues."""
-    return bool(outbox_settings().topology)
+    """Return whether ``TOPOLOGY`` or ``RECEIVE_FROM`` may describe queues of RabbitMQ."""
+    return bool(outbox_settings().topology or outbox_settings().celery.receive_from)
 
 
 def uses_schedules() -> bool:

@@ -140,23 +140,13 @@ def connect(database_url: str):
     )
 
 
-class CeleryProject:
-    def __init__(self, directory: Path, database_url: str, broker_url: str) -> None:
+class Terminals:
+    """A reader's directory, with the processes that run in it."""
+
+    def __init__(self, directory: Path, env: dict[str, str]) -> None:
         self.directory = directory
-        self.reader = Reader(directory, {"DATABASE_URL": database_url, "BROKER_URL": broker_url})
-        self.is_on_rabbitmq = urlsplit(broker_url).scheme == "amqp"
-        self._database = connect(database_url)
+        self.reader = Reader(directory, env)
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        self.run("python -m django startproject shop .")
-        self.reader.env["DJANGO_SETTINGS_MODULE"] = "shop.settings"
-        for folder in ("reports", "results"):
-            (directory / folder).mkdir()
-        self.append("shop/settings.py", SETTINGS)
-        self.append("shop/celery.py", CELERY)
-        self.append("shop/__init__.py", "from shop.celery import app as celery_app\n")
-        self.append("reports/__init__.py", "")
-        self.append("reports/tasks.py", TASKS)
-        self.append("notes", "")
 
     def append(self, path: str, text: str) -> None:
         with (self.directory / path).open("a") as file:
@@ -164,14 +154,6 @@ class CeleryProject:
 
     def run(self, line: str, *, fails: bool = False) -> str:
         return self.reader.run(["bash", "-c", line], fails=fails)
-
-    def python(self, code: str) -> str:
-        return self.reader.run(["python", "manage.py", "shell", "-v", "0", "-c", code])
-
-    def query(self, sql: str) -> list:
-        cursor = self._database.cursor()
-        cursor.execute(sql)
-        return [row[0] for row in cursor] if cursor.description else []
 
     def start(self, name: str, line: str, **env: str) -> None:
         with (self.directory / f"{name}.log").open("w") as log:
@@ -213,6 +195,34 @@ class CeleryProject:
             error.add_note("\n".join(self.log(name)[-3000:] for name in self._processes))
             raise
 
+    def close(self) -> None:
+        self.kill(*self._processes)
+
+
+class CeleryProject(Terminals):
+    def __init__(self, directory: Path, database_url: str, broker_url: str) -> None:
+        super().__init__(directory, {"DATABASE_URL": database_url, "BROKER_URL": broker_url})
+        self.is_on_rabbitmq = urlsplit(broker_url).scheme == "amqp"
+        self._database = connect(database_url)
+        self.run("python -m django startproject shop .")
+        self.reader.env["DJANGO_SETTINGS_MODULE"] = "shop.settings"
+        for folder in ("reports", "results"):
+            (directory / folder).mkdir()
+        self.append("shop/settings.py", SETTINGS)
+        self.append("shop/celery.py", CELERY)
+        self.append("shop/__init__.py", "from shop.celery import app as celery_app\n")
+        self.append("reports/__init__.py", "")
+        self.append("reports/tasks.py", TASKS)
+        self.append("notes", "")
+
+    def python(self, code: str) -> str:
+        return self.reader.run(["python", "manage.py", "shell", "-v", "0", "-c", code])
+
+    def query(self, sql: str) -> list:
+        cursor = self._database.cursor()
+        cursor.execute(sql)
+        return [row[0] for row in cursor] if cursor.description else []
+
     def notes(self, batch: str) -> Counter:
         """Return how often each task of the batch has run, with its worker, route and result."""
         lines = map(json.loads, (self.directory / "notes").read_text().splitlines())
@@ -224,5 +234,5 @@ class CeleryProject:
         return self.notes(batch)
 
     def close(self) -> None:
-        self.kill(*self._processes)
+        super().close()
         self._database.close()

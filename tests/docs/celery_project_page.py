@@ -17,7 +17,12 @@ INSTALLATION = '$ python -m pip install "path/to/clone[celery]"\n'
 WORKER, BEAT = re.findall(r"^\$ (celery .*)", PAGE, re.MULTILINE)
 
 SUFFIXES = ("", ".dead", *(f".retry.{seconds}s" for seconds in (1, 10, 60, 300)))
-QUEUES = ("celery", "mail", *(name + each for name in ("ledger", "invoices") for each in SUFFIXES))
+QUEUES = (
+    "celery",
+    "mail",
+    "billing",
+    *(name + each for name in ("ledger", "invoices") for each in SUFFIXES),
+)
 ENTRIES = "SELECT number FROM ledger_entry"
 
 

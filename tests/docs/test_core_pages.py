@@ -72,17 +72,17 @@ def test_the_checks_name_only_a_task_that_the_recipe_does_not_reach(project):
     renamed = 'consumer_name="ledger.book", topics='
     follow_the_page(project, lambda text: text.replace("topics=", renamed))
     project.reader.do(RECIPE)
-    project.append("shop/settings.py", 'fallback = OUTBOX["ROUTES"].pop()\n')
+    project.append("shop/settings.py", 'OUTBOX["ROUTES"] = []\n')
     assert "no issues" in project.run(CHECK)
 
-    project.append("shop/settings.py", 'OUTBOX["ROUTES"].append(fallback)\n')
+    project.append("shop/settings.py", 'OUTBOX["ROUTES"].append(("#", {}))\n')
     project.append(
         "ledger/tasks.py", re.findall(r"```python\n(.*?)```", opening("retries.md"), re.S)[0]
     )
     [warning] = re.findall(r"W018.*", project.run(CHECK))
     assert "'tax_office.report'" in warning
 
-    names = 'OUTBOX["PUBLISHERS"]["invoices"]["TASKS"]'
+    names = 'OUTBOX["CELERY"]["SEND_TO"]["invoices"]'
     project.append(
         "shop/settings.py", f'{names} = {{"invoice.issued": "tax_office.report"}} | {names}\n'
     )
@@ -91,7 +91,8 @@ def test_the_checks_name_only_a_task_that_the_recipe_does_not_reach(project):
     project.append("shop/settings.py", f'del {names}["invoice.issued"]\n')
 
     project.append(
-        "shop/settings.py", 'OUTBOX["ROUTES"][0][1]["publisher"] = ["default", "invoices"]\n'
+        "shop/settings.py",
+        'OUTBOX["ROUTES"].insert(0, ("invoice.*", {"publisher": ["default", "invoices"]}))\n',
     )
     [warning] = re.findall(r"W323.*", project.run(CHECK))
     assert "'ledger.book_invoice'" in warning

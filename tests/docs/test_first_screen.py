@@ -17,7 +17,7 @@ SCREEN = 45
 #: The words of the README's link, and code that its page must show.
 RECIPES = {
     "Run the relay from Celery beat": ["shop worker", "shop beat"],
-    "Send the event through RabbitMQ": ["CeleryPublisher", "outbox_topology", "outbox_relay"],
+    "Send the event through RabbitMQ": ["SEND_TO", "outbox_topology", "outbox_relay"],
     "Handle events with Celery tasks": ["ConsumerTask", "topics=", "shop worker"],
     "Encrypt a field and search it": ["BlindIndexField(", "objects.get("],
     "Set up the keys": ["KEYRINGS", "outbox_keys generate"],

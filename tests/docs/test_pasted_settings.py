@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from django_outbox.conf import outbox_settings, settings_problems
+from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings, settings_problems
 from tests.support.offenders import check_each
 from tests.support.pages import DOCS, set_up, set_up_keys
 
@@ -12,9 +12,7 @@ BLOCK = re.compile(r"^```(?:\{code-block\} )?python\n(?::caption:.*?\n\n)?(.*?)^
 CHANGES = re.compile(r"^ *(OUTBOX\w*(?: =|\[|\.)|INSTALLED_APPS \+=)", re.M)
 ASSIGNS = re.compile(r"^ *OUTBOX(_ENCRYPTION)? =", re.M)
 #: These pages create new projects.
-OTHER_PROJECTS = {"share-events", "tutorial"}
-#: The values that a page exists to replace.
-REPLACED = {"kms": [f"/OUTBOX_ENCRYPTION/KEYRINGS/{ring}" for ring in ("default", "index")]}
+OTHER_PROJECTS = {"share-events", "tutorial", "two-services"}
 
 
 def settings_in(page):
@@ -66,7 +64,7 @@ def test_only_the_set_up_assigns_the_settings_and_the_readme_repeats_it():
 def test_a_page_only_adds_to_the_readme_and_to_any_other_page(paste):
     def check(page):
         for earlier in PAGES.keys() - {page}:
-            assert undone(paste(earlier), paste(earlier, page)) == REPLACED.get(page, []), earlier
+            assert undone(paste(earlier), paste(earlier, page)) == [], earlier
 
     check_each(check, PAGES)
 
@@ -77,7 +75,8 @@ def test_the_settings_are_valid_and_the_readme_still_gets_its_event(paste, setti
         settings.OUTBOX = paste(*pages)["OUTBOX"]
         assert settings_problems() == []
         [alias] = outbox_settings().routes.route_for("invoice.issued").publishers
-        tasks = settings.OUTBOX["PUBLISHERS"][alias].get("TASKS")
+        tasks = outbox_settings().publishers[alias].options.get("TASKS")
+        assert outbox_settings().publishers["default"].backend == DATABASE_PUBLISHER
         assert alias == "default" or tasks == {"invoice.*": "ledger.book_invoice"}
 
     check_each(check, sorted(PAGES.keys() - {"several-databases"}))

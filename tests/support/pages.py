@@ -170,8 +170,8 @@ def opening(page: str) -> str:
 
 def set_up(*, celery: bool = False) -> str:
     """Return the settings to which every guide adds, as a reader with or without Celery writes them."""
-    code = next(_blocks(section("start.md", "Set up the outbox"))).text
-    return code if celery else re.sub(r' *"CELERY": .*\n', "", code)
+    with_celery, _, without = _blocks(section("start.md", "Set up the outbox"))
+    return with_celery.text if celery else without.text
 
 
 def set_up_keys() -> str:

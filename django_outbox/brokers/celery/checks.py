@@ -179,7 +179,8 @@ def _queues_of_tasks(app: Any) -> Iterator[tuple[str, str, Mapping[str, Any]]]:
 
     The values come from the app's configuration, so the actual queue on the broker
     may differ. If a publisher sends events to the task, its ``QUEUE`` takes the place of the task's
-    route. A task is skipped if its queue is unknown, or carries only wake-ups for it.
+    route. A task is skipped if its queue is unknown, or carries only wake-ups for it, or if
+    its events may come from a queue in ``RECEIVE_FROM``.
     """
     from celery.exceptions import QueueNotFound
 
@@ -194,7 +195,8 @@ def _queues_of_tasks(app: Any) -> Iterator[tuple[str, str, Mapping[str, Any]]]:
     for name, task in sorted(app.tasks.items()):
         if not isinstance(task, ConsumerMixin):
             continue
-        if task.topics and celery_app_path() and name not in published:
+        has_other_source = task.topics or outbox_settings().celery.receive_from
+        if has_other_source and celery_app_path() and name not in published:
             continue
         given = {each: getattr(task, each, None) for each in ("queue", "exchange", "routing_key")}
         options = {each: value for each, value in given.items() if value}

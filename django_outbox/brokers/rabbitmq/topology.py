@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
+from importlib.util import find_spec
 from typing import Any, Final, Literal, TypeAlias, assert_never
 from urllib.parse import urlsplit
 
@@ -38,6 +39,7 @@ from django_outbox.conf import (
     Problem,
     SettingsReader,
     WrongValue,
+    amqp_name,
     outbox_settings,
     text,
     valid,
@@ -46,6 +48,7 @@ from django_outbox.conf import (
 from django_outbox.messages.amqp import BUCKETS
 from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
 from django_outbox.publishers.registry import is_own_transport
+from django_outbox.startup.lazy import on_use
 from django_outbox.transports.queues import ConsumedQueue, queues_by_name, read_queue
 
 #: The header that contains the aggregate id. RabbitMQ hashes it to choose the partition if a
@@ -311,6 +314,35 @@ def _wait_arguments(queue: WorkQueue, delay: int) -> dict[str, Any]:
 WHERE: Final = "OUTBOX['TOPOLOGY']"
 
 
+def topology_setting() -> Any:
+    """Return the unparsed ``OUTBOX["TOPOLOGY"]``, with the defaults that ``RECEIVE_FROM`` implies.
+
+    These are the connection of the Celery app, and a classic queue for each name, because only that
+    type can share a worker with other tasks. Nothing is implied if the app's broker is not RabbitMQ.
+    """
+    settings = outbox_settings()
+    written, names = settings.topology, settings.celery.receive_from
+    # The system checks report a value that is not a dict, and that Celery is missing.
+    if not (names and isinstance(written, Mapping) and find_spec("celery")):
+        return written
+    connection = on_use("brokers.celery.events.publisher.project_connection")()
+    if not (connection and isinstance(written.get("QUEUES", {}), Mapping)):
+        return written
+    queues = dict(written.get("QUEUES", {}))
+    for name in names:
+        if isinstance(options := queues.get(name, {}), Mapping):
+            queues[name] = {"TYPE": "classic", **options}
+    if "URL" in written or _default_has_url():
+        connection = {}
+    return {**connection, **written, "QUEUES": queues}
+
+
+def _default_has_url() -> bool:
+    """Return whether the publisher ``default`` has a URL that ``TOPOLOGY`` can use."""
+    default = outbox_settings().publishers.get("default")
+    return default is not None and "URL" in default.options and not is_own_transport("default")
+
+
 def topology(publisher: str = "") -> Topology:
     """Return the topology that ``OUTBOX["TOPOLOGY"]`` describes.
 
@@ -318,12 +350,12 @@ def topology(publisher: str = "") -> Topology:
         empty, the publisher ``default`` is used.
     :raises ImproperlyConfiguredOutbox: If the setting is invalid.
     """
-    return valid(*read_topology(outbox_settings().topology, _published_to(publisher)))
+    return valid(*read_topology(topology_setting(), _published_to(publisher)))
 
 
 def topology_without_consumers() -> Topology:
     """Return the topology without the queues' option ``CONSUMERS``, which needs Django's apps to be loaded."""
-    raw = outbox_settings().topology
+    raw = topology_setting()
     if isinstance(raw, Mapping) and isinstance(queues := raw.get("QUEUES"), Mapping):
         plain = {
             name: {key: value for key, value in options.items() if key != "CONSUMERS"}
@@ -346,11 +378,9 @@ def connection_settings(publisher: str = "") -> tuple[Mapping[str, Any], str]:
     if publisher:
         options = settings.publishers[publisher].options
         return _connecting(options), f"OUTBOX['PUBLISHERS'][{publisher!r}]"
-    raw = settings.topology
-    if not (isinstance(raw, Mapping) and "URL" in raw) and "default" in settings.publishers:
-        options = settings.publishers["default"].options
-        if "URL" in options and not is_own_transport("default"):
-            return _connecting(options), "OUTBOX['PUBLISHERS']['default']"
+    raw = topology_setting()
+    if not (isinstance(raw, Mapping) and "URL" in raw) and _default_has_url():
+        return connection_settings("default")
     return _connecting(raw if isinstance(raw, Mapping) else {}), WHERE
 
 
@@ -375,10 +405,10 @@ def read_topology(
     if not isinstance(raw, Mapping):
         return Topology(), [(f"{WHERE} must be a dict.", 'Write {"QUEUES": {"ledger": {…}}}.')]
     reader = SettingsReader(raw, WHERE)
-    exchange = reader.read("EXCHANGE", _name, published_to)
-    dead = reader.read("DEAD_LETTER_EXCHANGE", _name, f"{exchange}.dead")
+    exchange = reader.read("EXCHANGE", amqp_name, published_to)
+    dead = reader.read("DEAD_LETTER_EXCHANGE", amqp_name, f"{exchange}.dead")
     none: Mapping[str, Mapping[str, Any]] = {}
-    named = reader.read("QUEUES", queues_by_name(_name), none)
+    named = reader.read("QUEUES", queues_by_name(amqp_name), none)
     nothing: tuple[str, ...] = ()
     other_dead = reader.read("DEAD_LETTER_QUEUES", _names, nothing)
     management_url = reader.read("MANAGEMENT_URL", _http_url, "")
@@ -398,7 +428,7 @@ def _published_to(publisher: str) -> str:
     """Return the publisher's ``EXCHANGE`` option, or ``DEFAULT_EXCHANGE`` without a valid one."""
     config = outbox_settings().publishers.get(publisher or "default")
     try:
-        return _name(config.options["EXCHANGE"]) if config else DEFAULT_EXCHANGE
+        return amqp_name(config.options["EXCHANGE"]) if config else DEFAULT_EXCHANGE
     except (KeyError, WrongValue):
         return DEFAULT_EXCHANGE
 
@@ -414,13 +444,6 @@ def _read_queue(name: str, options: Mapping[str, Any], problems: list[Problem]) 
     given = reader.given(DELIVERY_LIMIT=whole(1), PARTITIONS=whole(0), ARGUMENTS=_arguments)
     reader.find_unknown()
     return WorkQueue(**common, kind=kind, **given)
-
-
-def _name(value: Any) -> str:
-    name = text(value)
-    if len(name.encode()) > 200 or name.startswith("amq."):
-        raise WrongValue("must be at most 200 bytes long and must not begin with 'amq.'.")
-    return name
 
 
 def _names(value: Any) -> tuple[str, ...]:

@@ -20,6 +20,7 @@ from django_outbox.operations.monitoring.subscriptions import record_bindings
 from django_outbox.operations.monitoring.topics import all_bindings, dead_ends
 from django_outbox.publishers.broker import Broker, Finding, State
 from django_outbox.publishers.registry import broker_of, configured_brokers
+from django_outbox.startup.parts import has_events_in_celery
 
 #: The words for the states that are not printed as their name in lower case.
 _WORDS = {State.UNKNOWN: "to bind", State.CONFLICT: "CONFLICT", State.REFUSED: "REFUSED"}
@@ -28,6 +29,11 @@ _NO_EVENT_TYPES = (
 )
 _NOTHING_TO_CREATE = (
     "Nothing to create: OUTBOX has no TOPOLOGY, and no publisher for RabbitMQ or Kafka."
+)
+_NO_OWN_QUEUE = (
+    "Nothing to create: this project's settings define no RabbitMQ queue. If Celery's broker is"
+    " RabbitMQ, run this command in the project that receives the events, with their queue in"
+    " OUTBOX['CELERY']['RECEIVE_FROM']. Until the queue exists, the events stay in the outbox."
 )
 
 
@@ -61,7 +67,7 @@ class Command(OutboxCommand):
         if options["compare"]:
             self._compare()
         elif not _uses_a_broker():
-            self.stdout.write(_NOTHING_TO_CREATE)
+            self.stdout.write(_NO_OWN_QUEUE if has_events_in_celery() else _NOTHING_TO_CREATE)
         else:
             with _recorded() as findings:
                 for broker in configured_brokers():

@@ -209,7 +209,9 @@ def _name_of(broker: Broker) -> str:
     It is the alias of its publisher. The broker of ``OUTBOX["TOPOLOGY"]`` is called ``TOPOLOGY`` if
     that setting has its own URL, and ``default`` otherwise.
     """
-    topology = outbox_settings().topology
+    from django_outbox.brokers.rabbitmq.topology import topology_setting  # It imports pika.
+
+    topology = topology_setting()
     has_url = isinstance(topology, Mapping) and "URL" in topology
     return broker.alias or ("TOPOLOGY" if has_url else "default")
 

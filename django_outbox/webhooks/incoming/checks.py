@@ -56,7 +56,7 @@ def _check_storage() -> Iterator[checks.CheckMessage]:
     if DEFAULT not in encryption_settings().providers:
         yield checks.Error(
             "Incoming webhooks are stored encrypted, but no keyring is configured.",
-            hint="Set OUTBOX_ENCRYPTION['KEYRINGS']['default'].",
+            hint="Set OUTBOX_ENCRYPTION['KEYRINGS_FROM_ENV'] to True, and set OUTBOX_KEYRING.",
             id="django_outbox_webhooks.E021",
         )
     alias = outbox_alias()

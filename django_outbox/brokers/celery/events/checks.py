@@ -27,7 +27,7 @@ from django_outbox.startup.parts import has_celery_publisher
 
 _CURE: Final = (
     "set OUTBOX['CELERY']['APP'], call add_periodic_tasks(app), give each consumer task its topics,"
-    " and remove the CeleryPublisher. See docs/howto/celery-publisher.md."
+    " and remove the CeleryPublisher or SEND_TO. See docs/howto/celery-publisher.md."
 )
 
 
@@ -291,9 +291,16 @@ def _apps() -> list[Any]:
     return distinct
 
 
+def _tasks_setting(alias: str) -> str:
+    """Return the name of the setting in which the project has written a publisher's tasks."""
+    if alias in outbox_settings().celery.send_to:
+        return f"OUTBOX['CELERY']['SEND_TO'][{alias!r}]"
+    return f"TASKS of the publisher {alias!r}"
+
+
 def pattern_never_used(alias: str, pattern: str, task: str, earlier: str) -> checks.Warning:
     return checks.Warning(
-        f"The pattern {pattern!r} in TASKS of the publisher {alias!r} never sends an event to {task!r},"
+        f"The pattern {pattern!r} in {_tasks_setting(alias)} never sends an event to {task!r},"
         f" because only the first matching pattern is used, and {earlier!r} comes before it.",
         hint=f"If only {task!r} should get these events, move its pattern up. If both tasks should, {_CURE}",
         id="django_outbox.W191",
@@ -303,7 +310,7 @@ def pattern_never_used(alias: str, pattern: str, task: str, earlier: str) -> che
 def unknown_task(alias: str, task: str, guesses: list[str]) -> checks.Warning:
     guess = f"Did you mean {guesses[0]!r}? " if guesses else ""
     return checks.Warning(
-        f"TASKS of the publisher {alias!r} names {task!r}, but this project has no such task, so its"
+        f"{_tasks_setting(alias)} names {task!r}, but this project has no such task, so its"
         " workers would reject the events.",
         hint=f"{guess}Correct the name, or make Celery import the task's module. If another project's"
         " workers run the task, silence this warning.",
@@ -419,10 +426,12 @@ def json_refused(alias: str) -> checks.Warning:
 
 
 def events_unread(alias: str, queue: str) -> checks.Warning:
+    fix = f"Call add_consumer_queue(app, {queue!r}) at the end of celery.py."
+    if queue in outbox_settings().celery.send_to:
+        fix = f"Add {queue!r} to OUTBOX['CELERY']['RECEIVE_FROM']."
     return checks.Warning(
         f"The publisher {alias!r} sends events to the queue {queue!r}, which Celery workers that are"
         " started without -Q do not read.",
-        hint=f"Call add_consumer_queue(app, {queue!r}) at the end of celery.py. If another project's"
-        " workers read the queue, silence this warning.",
+        hint=f"{fix} If another project's workers read the queue, silence this warning.",
         id="django_outbox.W183",
     )

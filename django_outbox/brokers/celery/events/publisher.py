@@ -17,17 +17,20 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import cached_property
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar
 from urllib.parse import quote
 
 from celery import Celery
 from celery.app.utils import find_app
+from kombu import Exchange, Queue
 from kombu.utils.url import parse_url
 
 from django_outbox.brokers.celery.calls.storing import encoded
 from django_outbox.brokers.celery.events.format import task_for, to_celery
+from django_outbox.brokers.celery.events.queues import is_on_rabbitmq
 from django_outbox.brokers.celery.kombu_sender import KombuTaskSender
 from django_outbox.brokers.celery.outgoing import TaskCall, TaskRoute
+from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.rabbitmq.frames import Outgoing, utf8
 from django_outbox.brokers.rabbitmq.options import (
     CONNECTION_KEYS,
@@ -42,14 +45,14 @@ from django_outbox.brokers.rabbitmq.publisher import (
 )
 from django_outbox.causes import Cause
 from django_outbox.conf import (
+    TASKS_HINT,
     Problem,
     SettingsReader,
-    WrongValue,
     flag,
     outbox_settings,
     seconds,
+    tasks_by_pattern,
     text,
-    topic_pattern,
     valid,
 )
 from django_outbox.exceptions import UnsendableMessage
@@ -59,10 +62,6 @@ from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
 from django_outbox.publishers.registry import publisher_class
 
 # Parsing and validating the options of the Celery publisher.
-
-_TASKS_HINT: Final = (
-    'For example: {"invoice.*": "ledger.tasks.book_invoice"}. The first matching pattern is used.'
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +91,7 @@ def read_options(alias: str, options: Mapping[str, Any]) -> tuple[CeleryOptions,
     reader = SettingsReader(options, where)
     nothing: Mapping[str, str] = {}
     read = CeleryOptions(
-        tasks=reader.read("TASKS", _tasks, nothing, required=_TASKS_HINT),
+        tasks=reader.read("TASKS", tasks_by_pattern, nothing, required=TASKS_HINT),
         connection={key: value for key, value in options.items() if key in CONNECTION_KEYS},
         **reader.given(APP=text, QUEUE=text, EXCHANGE=text, ROUTING_KEY=text),
         **reader.given(MANDATORY=flag, CONFIRM_TIMEOUT=seconds),
@@ -122,16 +121,6 @@ def _find_contradictions(reader: SettingsReader, read: CeleryOptions) -> None:
         )
 
 
-def _tasks(value: Any) -> Mapping[str, str]:
-    if not isinstance(value, Mapping) or not value:
-        raise WrongValue("must be a dict that maps topic patterns to task names.", _TASKS_HINT)
-    for pattern, task in value.items():
-        if not isinstance(task, str) or not task:
-            raise WrongValue("contains a task name that is empty or is not a string.", _TASKS_HINT)
-        topic_pattern(pattern)
-    return dict(value)
-
-
 # Routing task messages, by the publisher's options or else by the Celery app's routes.
 
 
@@ -146,7 +135,11 @@ def address_of(options: CeleryOptions, app: Celery | None, task: str, topic: str
         return TaskRoute(options.exchange, options.routing_key or topic)
     if app is None:
         return TaskRoute("", options.queue)
-    route = app.amqp.router.route({"queue": options.queue} if options.queue else {}, task)
+    if options.queue in outbox_settings().celery.send_to:
+        # The task may be another service's, so this app's routes and queues say nothing about it.
+        direct = Queue(options.queue, Exchange(options.queue), routing_key=options.queue)
+        return TaskRoute("", options.queue, (direct,))
+    route = _router_of(app).route({"queue": options.queue} if options.queue else {}, task)
     # The rest follows Celery's send_task_message().
     queue: Any = route.get("queue")
     exchange: Any = route.get("exchange")
@@ -167,6 +160,15 @@ def address_of(options: CeleryOptions, app: Celery | None, task: str, topic: str
     )
 
 
+def _router_of(app: Any) -> Any:
+    """Return a router with a copy of the app's queues.
+
+    The app's own router adds an unknown queue to the app. A worker of Celery 5.5 reads that queue after
+    it has reconnected, and would take another service's events.
+    """
+    return app.amqp.Router(app.amqp.Queues(dict(app.amqp.queues)))
+
+
 def connection_options(app: Celery) -> dict[str, Any]:
     """Convert the app's RabbitMQ connection settings to the format of ``OUTBOX["PUBLISHERS"]``."""
     connection = app.connection_for_write()
@@ -181,6 +183,12 @@ def connection_options(app: Celery) -> dict[str, Any]:
         options["TLS"] = {name: value for name, value in given.items() if value}
         options["TLS"]["verify"] = connection.ssl.get("cert_reqs") != ssl.CERT_NONE
     return options
+
+
+def project_connection() -> dict[str, Any]:
+    """Return the ``connection_options`` of the project's app, or {} if its broker is not RabbitMQ."""
+    app = project_app()
+    return connection_options(app) if is_on_rabbitmq(app) else {}
 
 
 def _url(parts: Mapping[str, Any], *, tls: bool) -> str:

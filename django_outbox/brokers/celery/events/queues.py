@@ -26,6 +26,8 @@ from celery.app.amqp import AMQP
 from kombu import Exchange, Queue
 
 from django_outbox.brokers.celery.log import logger
+from django_outbox.brokers.celery.project import project_app
+from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs.pika import quiet_own_connections
 
@@ -98,6 +100,13 @@ def add_consumer_queue(app: Celery, name: str) -> None:
 
     _when_configured(app, add)
     added[app].has_consumer_queue = True
+
+
+def add_received_queues() -> None:
+    """Add the queues in ``OUTBOX["CELERY"]["RECEIVE_FROM"]`` to the project's app."""
+    with suppress(ImproperlyConfiguredOutbox):  # The system checks report it.
+        for name in outbox_settings().celery.receive_from:
+            add_consumer_queue(project_app(), name)
 
 
 def use_topology_queues(app: Celery, *, default: str = "") -> None:

@@ -12,12 +12,12 @@ from django.core.checks import CheckMessage
 
 from django_outbox.brokers.celery.ignored_options import check_task
 from django_outbox.brokers.celery.names import RELAY_TASK
-from django_outbox.conf import DATABASE_PUBLISHER, celery_app_path
+from django_outbox.conf import DATABASE_PUBLISHER, celery_app_path, outbox_settings
 from django_outbox.consumers.registry import registry_problems
 from django_outbox.deliveries.destinations import routed_consumers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.startup.lazy import on_use
-from django_outbox.startup.parts import has_celery_publisher
+from django_outbox.startup.parts import has_celery_publisher, has_events_in_celery
 
 
 def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -40,6 +40,9 @@ def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
     if app not in periodic_apps:
         yield no_periodic_tasks()
     yield from check_ticks(app)
+    celery = outbox_settings().celery
+    if app.conf.task_default_queue in (*celery.send_to, *celery.receive_from):
+        yield events_in_default_queue(app.conf.task_default_queue)
     yield from map(tasks_not_loaded, found.problems)
     yield from map(invalid_task, found.invalid)
     tasks = dict(sorted(app.tasks.items()))
@@ -50,12 +53,16 @@ def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
             yield no_events(
                 name, "names topics, but is not a consumer task", "Add base=ConsumerTask."
             )
-    if has_celery_publisher():
-        return  # It may send events to the other tasks.
+    if has_events_in_celery():
+        return  # The broker may bring events to the other tasks.
     routed = set() if registry_problems() else {each.name for each in routed_consumers()}
     for name, task in tasks.items():
         if isinstance(task, ConsumerMixin) and not task.topics:
-            yield no_events(name, "names no topics", 'Add them, as in topics=["invoice.*"].')
+            hint = (
+                'Add them, as in topics=["invoice.*"]. If another service sends the events, list'
+                " their queue in OUTBOX['CELERY']['RECEIVE_FROM'] instead."
+            )
+            yield no_events(name, "names no topics", hint)
     for name, task in () if registry_problems() else found.by_consumer.items():
         if name not in routed:
             hint = f"Route them to a publisher with the backend {DATABASE_PUBLISHER!r}."
@@ -93,6 +100,16 @@ def check_ticks(app: Any) -> Iterator[CheckMessage]:
 
 def no_app(problem: str, hint: str) -> checks.Error:
     return checks.Error(problem, hint=hint, id="django_outbox.E210")
+
+
+def events_in_default_queue(queue: str) -> checks.Error:
+    return checks.Error(
+        f"SEND_TO or RECEIVE_FROM in OUTBOX['CELERY'] names {queue!r}, which is the Celery app's"
+        " default queue.",
+        hint='Events need a queue of their own. Choose another name, such as "invoices", in the'
+        " sending and the receiving service.",
+        id="django_outbox.E216",
+    )
 
 
 def no_periodic_tasks() -> checks.Warning:

@@ -1,0 +1,101 @@
+"""The page about two services, followed on RabbitMQ."""
+
+import re
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from tests.docs.celery_project import Terminals
+from tests.docs.celery_project_page import INSTALLATION, delete_queues
+from tests.support.pages import opening, section
+
+pytestmark = [pytest.mark.thorough, pytest.mark.timeout(600)]
+
+PAGE = "two-services.md"
+
+
+def commands(text):
+    return re.findall(r"^\$ (.+)", text, re.MULTILINE)
+
+
+RUNNING, BOOKED = section(PAGE, "Run both services").split("A moment later")
+RELAY, WORKER, ISSUE = commands(RUNNING)
+[BILLING_WORKER] = re.findall(r"`(celery .*?)`", BOOKED)
+
+
+@pytest.fixture
+def terminals(tmp_path, rabbitmq, monkeypatch):
+    for variable in ("OUTBOX_KEYRING", "OUTBOX_INDEX_KEYRING"):
+        monkeypatch.delenv(variable, raising=False)
+    with closing(Terminals(tmp_path, {"BROKER_URL": rabbitmq.url})) as terminals:
+        yield terminals
+    delete_queues(rabbitmq)
+
+
+def wait_for_rows(terminals, service, rows, number):
+    with closing(sqlite3.connect(terminals.directory / service / "db.sqlite3")) as database:
+        sql = f"SELECT count(*) FROM {rows}"
+        terminals.wait_until(lambda: database.execute(sql).fetchall() == [(number,)], sql)
+
+
+def edit_variable(terminals, service, name, change):
+    path = terminals.directory / service / ".env"
+    [value] = re.findall(rf"^{name}=(.*)", path.read_text(), re.MULTILINE)
+    path.write_text(path.read_text().replace(value, change(value)))
+
+
+def swap_states(keyring):
+    return keyring.replace("6a:primary", "6a:retired").replace("7a:retired", "7a:primary")
+
+
+def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_changes(terminals):
+    do, run = terminals.reader.do, terminals.run
+    do(opening(PAGE).replace(INSTALLATION, "") + section(PAGE, "Billing sends the event"))
+    terminals.start("relay", RELAY)
+    run(ISSUE)
+    messages = "django_outbox_outboxmessage WHERE"
+    wait_for_rows(terminals, "billing", f"{messages} status = 'pending' AND last_error <> ''", 1)
+
+    do(section(PAGE, "The ledger handles it"))
+    terminals.start("worker", f"{WORKER} -c 1")
+    wait_for_rows(terminals, "ledger", "ledger_entry", 1)
+    do(BOOKED)
+    for service in ("billing", "ledger"):
+        checked = run(f"python {service}/manage.py check --deploy --tag django_outbox")
+        assert "no issues" in checked
+        assert "Problems" not in run(f"python {service}/manage.py outbox_stats")
+    terminals.stop("worker")
+
+    steps = section(PAGE, "Rotate the key while events wait").split("\n### ")
+    waiting, adding, exporting, switching, removing = steps
+    do(waiting)
+    wait_for_rows(terminals, "billing", f"{messages} status = 'published'", 2)
+    terminals.stop("relay")
+    [generate] = commands(adding)
+    key = run(f"{generate} 2>/dev/null").strip()
+    edit_variable(terminals, "billing", "OUTBOX_KEYRING", lambda old: f"{old} {key}")
+    migrate, export = commands(exporting)
+    run(migrate)
+    exported = run(export).strip()
+    edit_variable(terminals, "ledger", "INVOICE_KEYS", lambda old: f"{old} {exported}")
+    edit_variable(terminals, "billing", "OUTBOX_KEYRING", swap_states)
+    terminals.start("billing", f"{BILLING_WORKER} -c 1")  # It runs a relay too.
+    issuing, booked = switching.split("Start the ledger's worker")
+    do(issuing)
+    terminals.start("worker", f"{WORKER} -c 1")
+    wait_for_rows(terminals, "ledger", "ledger_entry", 3)
+    do(booked + removing)
+    terminals.stop("worker")
+
+    # In the wrong order, the ledger lacks the new key. It keeps the event until it has that key.
+    edit_variable(terminals, "ledger", "INVOICE_KEYS", lambda both: both.replace(exported, ""))
+    terminals.append("ledger/ledger/settings.py", 'OUTBOX["CONSUMERS"] = {"MAX_ATTEMPTS": 2}\n')
+    terminals.start("worker", f"{WORKER} -c 1")
+    run(ISSUE.replace("A-1", "A-4"))
+    wait_for_rows(terminals, "ledger", "django_outbox_storeddeadletter", 1)
+    terminals.stop("worker")
+    edit_variable(terminals, "ledger", "INVOICE_KEYS", lambda old: exported)
+    run("python ledger/manage.py outbox_dead_letters --requeue --all")
+    terminals.start("worker", f"{WORKER} -c 1")
+    wait_for_rows(terminals, "ledger", "ledger_entry", 4)

@@ -1,0 +1,153 @@
+"""What ``SEND_TO``, ``RECEIVE_FROM`` and ``KEYRINGS_FROM_ENV`` imply, and what they refuse."""
+
+import sys
+from io import StringIO
+
+import pytest
+from celery import Celery
+from django.core.management import call_command
+
+from django_outbox import conf
+from django_outbox.brokers.celery.events.publisher import CeleryOptions, address_of
+from django_outbox.brokers.celery.events.queues import add_received_queues
+from django_outbox.brokers.celery.wakeups.checks import check_set_up
+from django_outbox.brokers.rabbitmq.topology import configured_connection, topology
+from django_outbox.encryption import conf as encryption
+from django_outbox.encryption.exceptions import KeyringError
+
+APP = f"{__name__}:shop"
+SEND_TO = {"invoices": {"invoice.*": "ledger.book"}}
+LOCAL = {"BACKEND": conf.LOCAL_PUBLISHER}
+KEY = "q1Zb0mUu3kq8gJm2yV7xR5cTnH4eWfLd9sAoP6iKjXE="
+
+
+@pytest.fixture
+def app(monkeypatch):
+    app = Celery("shop", broker="amqp://127.0.0.1:1/shop", set_as_current=False, fixups=[])
+    monkeypatch.setattr(sys.modules[__name__], "shop", app, raising=False)
+    return app
+
+
+@pytest.fixture
+def configure(settings, app):
+    def configure(celery, **others):
+        settings.OUTBOX = {"CELERY": {"APP": APP, **celery}, **others}
+
+    return configure
+
+
+def publishers_of(topic):
+    return list(conf.outbox_settings().routes.route_for(topic).publishers)
+
+
+def test_a_sender_routes_only_its_topics_and_owns_no_queue(configure):
+    configure({"SEND_TO": SEND_TO})
+    assert publishers_of("invoice.issued") == ["invoices"]
+    assert publishers_of("order.placed") == ["default"]
+    assert conf.outbox_settings().consumers.dead_letters_in == "broker"
+    call_command("outbox_topology", stdout=(output := StringIO()))
+    assert "in the project that receives" in output.getvalue()
+
+
+def test_a_written_route_replaces_the_implied_ones(configure):
+    both = ["invoices", "archive"]
+    routes = [("invoice.drafted", {}), ("invoice.*", {"publisher": both})]
+    configure({"SEND_TO": dict.fromkeys(both, SEND_TO["invoices"])}, ROUTES=routes)
+    assert publishers_of("invoice.issued") == both
+    assert publishers_of("invoice.drafted") == ["default"]
+
+
+def test_the_default_publisher_is_added_only_for_a_written_route(configure):
+    configure({}, PUBLISHERS={"other": LOCAL}, ROUTES=[("#", {"publisher": "other"})])
+    assert "default" not in conf.outbox_settings().publishers
+    configure({}, PUBLISHERS={"other": LOCAL}, ROUTES=[("#", {})])
+    assert conf.outbox_settings().publishers["default"].backend == conf.DATABASE_PUBLISHER
+
+
+@pytest.mark.parametrize(
+    ("celery", "others", "words"),
+    [
+        ({"SEND_TO": ["invoices"]}, {}, "an entry for each queue"),
+        ({"SEND_TO": {"invoice.*": "ledger.book"}}, {}, "whose value must be a dict"),
+        ({"SEND_TO": {"invoices": {"invoice.*": None}}}, {}, "task name"),
+        ({"SEND_TO": {"": {"#": "book"}}}, {}, "invalid queue name"),
+        ({"SEND_TO": {"default": {"#": "book"}}}, {}, "already exists"),
+        ({"SEND_TO": SEND_TO | {"archive": {"invoice.paid": "keep"}}}, {}, "never used"),
+        ({"SEND_TO": SEND_TO}, {"ROUTES": [("invoice.*", {"on_dead": "block"})]}, "never used"),
+        ({"SEND_TO": SEND_TO, "APP": ""}, {}, "need OUTBOX['CELERY']['APP']"),
+        ({"RECEIVE_FROM": "invoices"}, {}, "list of queue names"),
+        ({"RECEIVE_FROM": ["amq.x"]}, {}, "invalid queue name"),
+        ({}, {"PUBLISHERS": {"other": LOCAL}}, "not in OUTBOX['PUBLISHERS']"),
+    ],
+)
+def test_a_mistake_is_named(configure, celery, others, words):
+    configure(celery, **others)
+    [(problem, _)] = conf.settings_problems()
+    assert words in problem
+
+
+@pytest.mark.parametrize("celery", [{"SEND_TO": SEND_TO}, {"RECEIVE_FROM": ["invoices"]}])
+def test_the_default_queue_is_refused_for_events(configure, app, celery):
+    app.conf.task_default_queue = "invoices"
+    configure(celery)
+    assert "django_outbox.E216" in [each.id for each in check_set_up()]
+
+
+def test_publishing_does_not_add_the_queue_to_the_sending_app(app):
+    address = address_of(CeleryOptions({}, queue="invoices"), app, "ledger.book", "invoice.paid")
+    assert address.routing_key == "invoices"
+    assert list(app.amqp.queues) == ["celery"]
+
+
+def test_the_senders_own_routing_does_not_divert_an_event(configure, app):
+    app.conf.task_create_missing_queues = False
+    app.conf.task_routes = {"*": {"exchange": "tasks", "routing_key": "all"}}
+    configure({"SEND_TO": SEND_TO})
+    address = address_of(CeleryOptions({}, queue="invoices"), app, "ledger.book", "invoice.paid")
+    assert (address.exchange, address.routing_key) == ("", "invoices")
+
+
+@pytest.mark.parametrize(
+    ("broker", "kinds"), [("amqp://127.0.0.1:1/shop", ["classic"]), ("memory://", [])]
+)
+def test_a_receiver_reads_its_queue_and_keeps_the_dead_letters(configure, app, broker, kinds):
+    app.conf.broker_url = broker
+    configure({"RECEIVE_FROM": ["invoices"]})
+    add_received_queues()
+    assert list(app.amqp.queues) == ["celery", "invoices"]
+    assert [queue.kind for queue in topology().queues] == kinds
+    assert conf.outbox_settings().consumers.dead_letters_in == "table"
+
+
+def test_written_settings_override_those_that_a_receiver_implies(configure):
+    configure(
+        {"RECEIVE_FROM": ["invoices"]},
+        TOPOLOGY={"URL": "amqp://127.0.0.1:2/", "QUEUES": {"invoices": {"TYPE": "quorum"}}},
+        CONSUMERS={"DEAD_LETTERS_IN": "broker"},
+    )
+    assert topology().queue_of("invoices").kind == "quorum"
+    assert configured_connection().addresses[0].port == 2
+    assert conf.outbox_settings().consumers.dead_letters_in == "broker"
+
+
+@pytest.mark.parametrize("keyrings", [{}, {"default": None}])
+def test_a_missing_variable_is_an_empty_keyring(settings, monkeypatch, keyrings):
+    monkeypatch.delenv("OUTBOX_KEYRING", raising=False)
+    settings.OUTBOX_ENCRYPTION = {"KEYRINGS_FROM_ENV": True, "KEYRINGS": keyrings}
+    with pytest.raises(KeyringError, match="OUTBOX_KEYRING is not set") as raised:
+        encryption.keyring_if_configured()
+    assert raised.value.cause == "empty"
+
+
+def test_a_variable_is_read_only_on_request_and_for_an_unlisted_keyring(settings, monkeypatch):
+    monkeypatch.setenv("OUTBOX_KEYRING", f"variable:primary:{KEY}")
+    settings.OUTBOX_ENCRYPTION = {}
+    assert encryption.keyring_if_configured() is None
+    settings.OUTBOX_ENCRYPTION = {"KEYRINGS_FROM_ENV": True}
+    assert list(encryption.keyring().keys) == ["variable"]
+    listed = {"default": f"listed:primary:{KEY}"}
+    settings.OUTBOX_ENCRYPTION = {"KEYRINGS_FROM_ENV": True, "KEYRINGS": listed}
+    assert list(encryption.keyring().keys) == ["listed"]
+    settings.OUTBOX_ENCRYPTION = {"KEYRINGS_FROM_ENV": "MY_KEYS"}
+    [(problem, _)] = encryption.settings_problems()
+    assert "True or False" in problem
