@@ -399,7 +399,13 @@ tests:
         values: 1x70
       - series: 'django_outbox_problems{job="billing", code="webhook_sender_missing", level="warning", subject="ledger"}'
         values: 1x70
+      - series: 'django_outbox_problems{job="billing", code="calls_missing", level="warning", subject="celery-tasks"}'
+        values: 1x70
     promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxCallsMissing", alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
       - expr: count by (job) (ALERTS{alertname="OutboxQueueMissing", alertstate="firing"})
         eval_time: 6m
         exp_samples:

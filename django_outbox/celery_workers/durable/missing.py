@@ -1,4 +1,4 @@
-"""Report the calls whose envelopes arrive although the database does not have them.
+"""Report the calls that reach a worker although the database does not have them.
 
 Such a call must not run, because the changes that it belongs to are missing too.
 """
@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Final
 from uuid import UUID
 
 from django_outbox.brokers.celery.calls.storing import stored_call
 from django_outbox.brokers.celery.durable.envelopes import Envelope
 from django_outbox.brokers.celery.log import logger
+from django_outbox.brokers.celery.wakeups.jobs import NamedCall
 from django_outbox.celery_workers.durable.settling import is_recorded
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.conf import outbox_settings
@@ -38,6 +41,16 @@ class MissingCalls:
     def __init__(self, keeper: Keeper, outbox: OutboxTable) -> None:
         self._keeper, self._outbox = keeper, outbox
         self._unwritten = Counter[str]()
+
+    def look_for(self, calls: Sequence[NamedCall]) -> None:
+        """Report those of a wake-up's calls that are missing."""
+        rows = OutboxMessage.objects.using(self._outbox.database)
+        rows = rows.filter(message_id__in=[each.id for each in calls])
+        found = set(rows.values_list("message_id", flat=True))
+        for each in calls:
+            if UUID(each.id) not in found:
+                envelope = Envelope(niceness=0, payload=None, headers={}, **each._asdict())
+                self._keeper.do(self._outbox, partial(self.report, envelope))
 
     def report(self, envelope: Envelope) -> None:
         """Log the call and count it for the status, unless pruning explains why it is gone."""

@@ -47,6 +47,8 @@ _SHORTEST_WAIT: Final = timedelta(seconds=0.1)
 _LONGEST_WAIT: Final = timedelta(seconds=5)
 #: The most calls that one job postpones, so that the keeper's other jobs get their turn.
 _BATCH: Final = 50
+#: The seconds for which the calls of a held task are collected, because a batch costs little more than one call.
+_COLLECT_FOR: Final = 0.5
 
 
 class _QueuedTask(NamedTuple):
@@ -84,7 +86,8 @@ class UnknownTasks:
         """Postpone the call, together with the others of its task that have just arrived."""
         task = _QueuedTask(envelope.queue, envelope.topic)
         self._received[task][offer.message_id] = offer, envelope
-        self._later(partial(self._postpone_batch, task), 0, ("unknown", task))
+        after = _COLLECT_FOR if task in self._held else 0.0
+        self._later(partial(self._postpone_batch, task), after, ("unknown", task))
 
     def _postpone_batch(self, task: _QueuedTask) -> float | None:
         received = self._received[task]
@@ -104,7 +107,9 @@ class UnknownTasks:
         self._recovery.follow(ids)
         for key in ids:
             del received[key]
-        return 0.0 if received else None
+        if len(received) >= _BATCH:
+            return 0.0
+        return _COLLECT_FOR if received else None
 
     def _publish(self, offer: Offer, envelope: Envelope) -> None:
         """Give the call its delivery, which a claim does."""

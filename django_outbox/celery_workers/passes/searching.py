@@ -93,6 +93,7 @@ class DueWorkSearch(Passes):
         recovery.watch(each for each in lanes_in(hints) if each.is_durable)
         if hints.searches:
             self.waker.wake_consumers()
+        self._reception.missing(self._outbox).look_for(hints.calls)
 
     def _publish_and_wake(self, hints: Hints = NO_HINTS) -> None:
         self.waker.wake_if_due(self._catch_up(hints, _SLICE, False).lanes)

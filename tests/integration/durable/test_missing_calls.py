@@ -5,7 +5,10 @@ from datetime import timedelta
 import pytest
 from django.db.models import F
 
+from django_outbox import Replace, Unique
 from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, LARGEST_COPY
+from django_outbox.brokers.celery.wakeups import sender
+from django_outbox.contrib.celery import cancel_task, send_with_key
 from django_outbox.models import Delivery, HistoryInterval, OutboxMessage, ProcessedMessage
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
@@ -32,8 +35,9 @@ def reported():
     return [each.details for each in diagnose(collect_status()) if each.code == "calls_missing"]
 
 
-@pytest.mark.parametrize("kind", ["plain", "large", "expired", "unknown"])
-def test_a_missing_call_does_not_run_and_is_named(durable, caplog, kind):
+@pytest.mark.parametrize("kind", ["plain", "large", "expired", "unknown", "limited", "ordered"])
+def test_a_missing_call_does_not_run_and_is_named(durable, caplog, monkeypatch, kind):
+    monkeypatch.setattr(sender, "_CALLS_PER_WAKE_UP", 1)
     pay = paying(durable, max_concurrency=1 if kind == "limited" else None)
     options = {"expired": {"expires": -1}, "ordered": {"headers": ORDERED}}.get(kind, {})
     note = "a secret" + "x" * (LARGEST_COPY if kind == "large" else 0)
@@ -59,11 +63,11 @@ def test_the_status_reports_a_missing_call_for_a_day(durable):
     assert reported() == []
 
 
-@pytest.mark.parametrize("sender", ["release 0.7.0", "a project with another alias"])
-def test_the_call_of_another_sender_is_named(durable, worker, caplog, sender):
+@pytest.mark.parametrize("origin", ["release 0.7.0", "a project with another alias"])
+def test_the_call_of_another_sender_is_named(durable, worker, caplog, origin):
     result = paying(durable).delay()
     [kwargs] = [each.decode()[1] for each in durable.shop.take()]
-    if sender == "release 0.7.0":
+    if origin == "release 0.7.0":
         del kwargs[ENVELOPE]["task_id"]
     else:
         kwargs["database"] = "theirs"
@@ -114,5 +118,15 @@ def test_the_duplicate_of_a_pruned_call_is_quiet(durable, settings, caplog, erro
 def test_a_discarded_call_is_quiet(durable, worker, caplog):
     paying(durable).delay()
     run("outbox_discard", "--status", "pending", "--task", "shop.pay", "--reason", "a mistake")
+    durable.work()
+    assert (booked(), logged(caplog), reported()) == ([], [], [])
+
+
+@pytest.mark.parametrize("key", [Replace("pay"), Unique("pay")])
+def test_replaced_dropped_and_cancelled_calls_are_quiet(durable, caplog, key):
+    pay = paying(durable)
+    for amount in (1, 2):
+        result, _ = send_with_key(pay.s(amount), key)
+    cancel_task(result.id)
     durable.work()
     assert (booked(), logged(caplog), reported()) == ([], [], [])

@@ -122,7 +122,9 @@ def test_a_queue_without_a_worker_is_named(durable, pay, has_setting):
     assert "'reports', and 1 call is waiting" in problem.summary
     assert f"celery -A {celery_app_path()} worker -Q reports" in problem.advice
     start_worker(durable, "mail", "reports")
-    assert [each.code for each in problems()] == ["consumer_behind"]
+    [problem] = problems()
+    assert problem.code == "consumer_behind"
+    assert problem.advice.startswith("If a project with another database also reads the queue")
 
 
 def test_a_task_that_no_worker_knows_is_named(durable, pay):

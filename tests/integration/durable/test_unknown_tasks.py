@@ -23,6 +23,7 @@ def heartbeat(durable, report=(), **columns):
 def work_without(durable, task):
     durable.app.tasks.unregister(task.name)
     durable.work()
+    durable.worker.run_jobs(within=0.5)
     durable.app.tasks.register(task)
 
 
@@ -35,14 +36,14 @@ def held():
     return Delivery.objects.filter(available_at__gt=in_seconds(40)).count()
 
 
-def works_off(durable, amounts):
+def works_off(durable, number):
     def is_done():
         review(durable)
         durable.work()
-        return len(booked()) >= len(amounts)
+        return len(booked()) >= number
 
     wait_until(is_done, "the calls have run")
-    assert booked() == amounts
+    return booked()
 
 
 @on_every_database
@@ -57,7 +58,8 @@ def test_calls_wait_without_envelopes_until_a_worker_has_the_task(durable, caplo
     assert (held(), sent(durable)) == (1 if kind == "ordered" else 3, [])
     assert caplog.text.count("has the task shop.pay") == 1
     heartbeat(durable)
-    works_off(durable, [1, 2, 3])
+    amounts = works_off(durable, 3)
+    assert (sorted(amounts) if kind == "limited" else amounts) == [1, 2, 3]
     assert set(Delivery.objects.values_list("attempts", flat=True)) == {1}
 
 
@@ -83,7 +85,7 @@ def test_only_a_live_worker_of_the_queue_prevents_a_hold(durable, other, is_held
     durable.app.tasks.register(pay)
     assert held() == is_held
     if not is_held:
-        works_off(durable, [1])
+        assert works_off(durable, 1) == [1]
 
 
 def test_the_next_worker_renews_and_ends_the_hold_of_one_that_has_stopped(durable):
@@ -95,7 +97,7 @@ def test_the_next_worker_renews_and_ends_the_hold_of_one_that_has_stopped(durabl
     durable.worker.search()
     assert held() == 1
     heartbeat(durable)
-    works_off(durable, [1])
+    assert works_off(durable, 1) == [1]
 
 
 def test_the_end_of_a_hold_does_not_shorten_a_countdown(durable):
@@ -107,7 +109,7 @@ def test_the_end_of_a_hold_does_not_shorten_a_countdown(durable):
         durable.worker.receive(each)
     durable.app.tasks.register(pay)
     heartbeat(durable)
-    works_off(durable, [1])
+    assert works_off(durable, 1) == [1]
     assert Delivery.objects.get(available_at__gt=in_seconds(300)).offered_at is None
 
 

@@ -18,7 +18,7 @@ from django_outbox.brokers.celery.durable.consumer import options_of_task
 from django_outbox.brokers.celery.durable.envelopes import Envelope, outbox_in, send_envelope
 from django_outbox.brokers.celery.durable.rows import RETRIED_AT
 from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.wakeups.jobs import Hints, Job
+from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, NamedCall
 from django_outbox.brokers.celery.wakeups.sender import wake_for_commit, wake_in_background
 from django_outbox.deliveries.fan_out import OFFERED
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
@@ -55,6 +55,8 @@ def wake_for_call(job: Job, row: OutboxMessage, hints: Hints, due_at: datetime |
         return
     priority = abs(payload["priority"])
     job = replace(job, name=DURABLE_CONSUMER, queue=payload["queue_name"], priority=priority)
+    call = NamedCall(row.message_id.hex, row.topic, job.queue, row.correlation_id)
+    hints = replace(hints, calls=[call])
     if due_at is None:
         wake_for_commit(job, hints)
         return

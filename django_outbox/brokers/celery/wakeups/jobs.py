@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum, auto
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from django.conf import settings
 
@@ -100,6 +100,19 @@ class Job:
         return RELAY_TASK
 
 
+class NamedCall(NamedTuple):
+    """What a wake-up says about a durable call. The fields are those of its envelope."""
+
+    id: str
+    topic: str
+    queue: str
+    task_id: str
+
+
+#: The most calls that a job's unsent wake-up remembers.
+_MOST_CALLS: Final = 10_000
+
+
 @dataclass(frozen=True, slots=True)
 class Hints:
     """What the sender of a wake-up knows about its work, so that the pass need not search for it.
@@ -122,6 +135,8 @@ class Hints:
     """Whether the pass must survey the whole route, because a sender did not know where the work is."""
     as_of: float = float("inf")
     """For the copy of a wake-up, the ``sent_at`` of the original. The copy is recognized by it."""
+    calls: Sequence[NamedCall] = ()
+    """The new durable calls that have no envelope yet, so that a worker can report those that are missing."""
 
     def merged(self, newer: Hints) -> Hints:
         """Return the hints of one wake-up that replaces two of the same job."""
@@ -133,6 +148,7 @@ class Hints:
             _lowest(self.unblock_from, newer.unblock_from),
             self.searches or newer.searches,
             max(self.as_of, newer.as_of),
+            [*self.calls, *newer.calls][-_MOST_CALLS:],
         )
 
     def for_job(self, job: Job) -> Hints:
@@ -179,6 +195,7 @@ class WakeUp:
             [tuple(each) for each in kwargs.get("lanes", ())],
             kwargs.get("unblock_from"),
             kwargs.get("searches", False),
+            calls=[NamedCall(*each[:4]) for each in kwargs.get("calls", ())],
         )
         route = tuple(kwargs.get("route", ()))
         return cls(job, kwargs["sent_at"], route, hints.for_job(job), kwargs["number"], call_id)

@@ -48,6 +48,8 @@ _EXIT_TIMEOUT: Final = 2.0
 _BUFFER, _OVERHEAD = 128_000_000, 1000
 #: A batch of parcels ends after this many, or after this many seconds.
 _BATCH, _BATCH_SECONDS = 100, 0.01
+#: A wake-up that names more calls is split, so that every broker accepts its size.
+_CALLS_PER_WAKE_UP: Final = 200
 _LANE: Final = Lane("sender")
 
 
@@ -74,7 +76,12 @@ def send_wake_up(
         fixed["eta"] = datetime.fromtimestamp(job.eta, UTC)
     kwargs = WakeUp(job, max(min(time(), hints.as_of), job.eta), route, hints).kwargs
     # Celery's own way to describe the arguments would take a fifth of the time of sending.
-    app.send_task(WAKE_UP_TASK, kwargs=kwargs, kwargsrepr=repr(kwargs), **options | fixed)
+    send = partial(app.send_task, WAKE_UP_TASK, kwargsrepr=repr(kwargs), **options | fixed)
+    if not hints.calls:
+        send(kwargs=kwargs)
+    for start in range(0, len(hints.calls), _CALLS_PER_WAKE_UP):
+        calls = hints.calls[start : start + _CALLS_PER_WAKE_UP]
+        send(kwargs=kwargs | {"calls": [list(each) for each in calls]})
 
 
 class Parcel(NamedTuple):
