@@ -34,6 +34,7 @@ monotonic: Final[Callable[[], float]] = partial(
     getattr(sys.modules.get("freezegun.api"), "real_monotonic", time.monotonic)
 )
 #: The most threads that wait for jobs, and the seconds for which they do so if none is planned.
+#: A waiting thread also checks the jobs this often, so it need not be woken for a later one.
 _SPARE, _LINGER = 2, 1.0
 #: For this many seconds, a fork lets the jobs go first that were due before it.
 _HEAD_START: Final = 0.1
@@ -100,7 +101,7 @@ class _Agenda:
             # In the other order, a time limit between these lines would block the key forever.
             heappush(self._queues.setdefault(lane, []), (due_at, next(self._numbers), key))
             self._jobs[lane, key] = due_at, job
-            if lane not in self._busy:
+            if lane not in self._busy and after < _LINGER:
                 self._planned.notify()
 
     def _first_due(self, lane: Lane) -> float:
@@ -155,7 +156,8 @@ class _Agenda:
         thread = threading.current_thread()
         try:
             while self._run_next(thread):
-                time.sleep(0)  # Under gevent, nothing else could run otherwise.
+                if "greenlet" in sys.modules:
+                    time.sleep(0)  # Under gevent or eventlet, nothing else could run otherwise.
         finally:
             with self._lock:
                 self._spare.discard(thread)
@@ -175,7 +177,8 @@ class _Agenda:
             self._spare.discard(thread)
             self._busy[lane] = True
             self._working[threading.get_ident()] = monotonic()
-            self._planned.notify()
+            if isinstance(following := self._next(), Lane) or following < _LINGER:
+                self._planned.notify()  # Another thread must wait for that job now.
         try:
             self._provide_thread()
             thread.name = f"outbox {lane.name}"

@@ -37,6 +37,21 @@ def test_a_lane_keeps_its_order_and_the_earliest_job_of_a_key(slow_job):
     assert ran == ["first", "second"]
 
 
+def test_a_thread_is_woken_only_for_a_job_that_is_due_soon(monkeypatch):
+    notifiers, notify = [], agenda._planned.notify
+
+    def note(*args):
+        notifiers.append(threading.get_ident())
+        notify(*args)
+
+    monkeypatch.setattr(agenda._planned, "notify", note)
+    for after, expected in (0.01, 1), (1, 0):
+        notifiers.clear()
+        agenda.plan((ran := threading.Event()).set, after, lane=Lane("test", ran))
+        assert ran.wait(PATIENCE)
+        assert notifiers.count(threading.get_ident()) == expected
+
+
 def test_only_urgent_jobs_start_while_a_fork_waits(slow_job, monkeypatch):
     monkeypatch.setattr("django_outbox.background.agenda._TURN", PATIENCE)
     renewed, searched = threading.Event(), threading.Event()
