@@ -289,9 +289,10 @@ class Database(ABC):
         """Return whether a transaction is open that can no longer commit. Only after an error is that a query."""
         if not self.is_in_transaction:
             return False
-        if self.connection.connection is None:
-            return compat.in_atomic_block(self.connection)
-        return self._is_undone or (compat.had_errors(self.connection) and not self._is_connected)
+        connection = self.connection
+        if connection.connection is None:
+            return compat.in_atomic_block(connection)
+        return self._is_undone or (compat.had_errors(connection) and not self._is_connected)
 
     def try_writing(self, write: Callable[[], object]) -> bool:
         """Call ``write`` in the open transaction. If that is read-only, return False and keep it usable."""

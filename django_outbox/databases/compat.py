@@ -12,6 +12,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import cache
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -73,6 +74,14 @@ def commit_callbacks(connection: BaseDatabaseWrapper) -> int:
 def functions_on_commit(connection: BaseDatabaseWrapper) -> list[Callable[[], object]]:
     """Return the ``on_commit`` callbacks of the open transaction."""
     return [entry[1] for entry in connection.run_on_commit]
+
+
+def first_commit_callback(connection: BaseDatabaseWrapper) -> object:
+    """Return the first ``on_commit`` callback, or None unless it has the savepoints that are open now."""
+    if not connection.run_on_commit:
+        return None
+    savepoints, callback = connection.run_on_commit[0][:2]
+    return callback if savepoints == set(connection.savepoint_ids) else None
 
 
 def latest_commit_callbacks(connection: BaseDatabaseWrapper) -> Iterator[tuple[int, object]]:
@@ -284,6 +293,7 @@ def collect_comment(schema_editor: Any, text: str) -> None:
 # PostgreSQL. The imports are local because projects on other databases have no psycopg.
 
 
+@cache
 def uses_psycopg3() -> bool:
     """Return whether Django has chosen psycopg 3 rather than psycopg2."""
     from django.db.backends.postgresql.psycopg_any import is_psycopg3

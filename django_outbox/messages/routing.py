@@ -108,6 +108,12 @@ def matches(pattern: str, topic: str) -> bool:
     return _compiled(pattern).match(topic) is not None
 
 
+@lru_cache(maxsize=4096)
+def matches_any(patterns: tuple[str, ...], topic: str) -> bool:
+    """Return whether the topic matches one of the patterns."""
+    return any(matches(each, topic) for each in patterns)
+
+
 @lru_cache(maxsize=16_384)  # The re module keeps only 512, and a project may have more consumers.
 def _compiled(pattern: str) -> re.Pattern[str]:
     return re.compile(pattern_regex(pattern))

@@ -35,9 +35,9 @@ def wake_on_commit(messages: Sequence[OutboxMessage], **kwargs: Any) -> None:
         hints = Hints(as_microseconds(as_moment(first.created_at, connections[alias])), ids)
         send = partial(wake_for_commit, job, hints)
         if first.kind == Kind.DURABLE_TASK:  # It is always enqueued alone.
-            due_at = as_moment(first.available_at, connections[alias])
             is_later = first.available_at > first.created_at
-            send = partial(wake_for_call, job, first, hints, due_at if is_later else None)
+            due_at = as_moment(first.available_at, connections[alias]) if is_later else None
+            send = partial(wake_for_call, job, first, hints, due_at)
         on_commit(partial(_wake, job, (first.pk, messages[-1].pk), send), using=alias)
 
 

@@ -78,6 +78,16 @@ def test_a_connection_knows_its_atomic_blocks(database):
         assert state() == (True, False, True), changed("needs_rollback")
 
 
+@on_sqlite
+def test_a_commit_callback_is_stored_with_its_savepoints(database):
+    with transaction.atomic():
+        assert compat.first_commit_callback(connection) is None
+        transaction.on_commit(list)
+        with transaction.atomic():
+            assert compat.first_commit_callback(connection) is None, changed("savepoint_ids")
+        assert compat.first_commit_callback(connection) is list, changed("run_on_commit")
+
+
 @on_postgresql
 def test_a_connection_knows_that_it_was_closed_in_a_transaction(database):
     with transaction.atomic():

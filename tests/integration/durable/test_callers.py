@@ -24,6 +24,7 @@ from django_outbox.brokers.celery.calls import side_connection
 from django_outbox.brokers.celery.durable import beat
 from django_outbox.contrib.celery import send_through_outbox, send_with_key
 from django_outbox.databases import connection_cache
+from django_outbox.databases.compat import commit_callbacks
 from django_outbox.databases.connecting import may_have_ended
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.encryption.keys import fingerprints
@@ -368,6 +369,31 @@ def test_a_task_whose_call_is_rolled_back_is_named_once(
     [line] = events(caplog, "task_rolled_back")
     assert "'shop.audit'" in line
     assert "EXCLUDE" in line
+
+
+def test_a_rolled_back_call_is_named_although_an_earlier_one_commits(
+    no_earlier_rollback, durable, task, measure, caplog
+):
+    with transaction.atomic():
+        task.delay(1)
+        with suppress(KeyError), transaction.atomic():
+            task.delay(2)
+            measure.delay("abc")
+            raise KeyError
+    assert len(events(caplog, "task_rolled_back")) == 2
+
+
+@on_postgresql
+def test_each_further_call_costs_one_query_and_two_callbacks(
+    no_earlier_rollback, durable, task, django_assert_num_queries
+):
+    with transaction.atomic():
+        task.delay(0)
+        before = commit_callbacks(connection)
+        with django_assert_num_queries(10):
+            for number in range(10):
+                task.delay(number)
+        assert commit_callbacks(connection) - before == 20
 
 
 # Async callers.

@@ -20,7 +20,7 @@ from django_outbox.brokers.celery.log import logger
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.exceptions import InvalidKey
-from django_outbox.messages.routing import CELERY_TASKS, fitting_topic, matches
+from django_outbox.messages.routing import CELERY_TASKS, fitting_topic, matches_any
 from django_outbox.producer.placement import database_to_write
 from django_outbox.producer.storing import require_transaction
 
@@ -104,7 +104,7 @@ def is_excluded(task: str) -> bool:
 
     This is true for this library's own tasks and those in ``OUTBOX["CELERY"]["EXCLUDE"]``.
     """
-    return any(matches(each, task) for each in (_OWN_TASKS, *outbox_settings().celery.exclude))
+    return matches_any((_OWN_TASKS, *outbox_settings().celery.exclude), task)
 
 
 def reason_to_bypass(
@@ -128,8 +128,8 @@ def reason_to_bypass(
             reason = "the task is listed in OUTBOX['CELERY']['EXCLUDE']. Remove it there, or omit the key."
             raise InvalidKey(fitting_topic(CELERY_TASKS, task), "key", reason)
         return Bypass.EXCLUDED
-    alias, outside = database_to_write().alias, outbox_settings().celery.outside_transaction
-    if not (database_for(alias).is_in_transaction or outside == "enqueue" or has_key):
+    database, outside = database_to_write(), outbox_settings().celery.outside_transaction
+    if not (database.is_in_transaction or outside == "enqueue" or has_key):
         is_in_task = app.current_worker_task is not None
         is_by_celery = not is_in_task and state.is_worker_or_beat()
         # A migration cannot always open a transaction, and old migrations are not edited.
@@ -139,7 +139,7 @@ def reason_to_bypass(
             return Bypass.SENT_BY_CELERY if is_by_celery else Bypass.OUTSIDE_TRANSACTION
     # If the database is down, storing the call fails too, and the caller handles that.
     with suppress(DatabaseError):
-        if lacks_tables(alias, is_durable=is_durable):
+        if lacks_tables(database.alias, is_durable=is_durable):
             return Bypass.NOT_MIGRATED
     return None
 

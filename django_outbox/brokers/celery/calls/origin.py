@@ -7,12 +7,16 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from django_outbox.conf import outbox_settings
+
 #: The header of a task message that has the alias of that outbox's database. It is stored.
 ORIGIN: Final = "outbox-database"
 
 
 def note_origin(task: str, headers: dict[str, Any], *, is_stored: bool) -> None:
     """Add the caller's outbox to the headers of a call, even if the call bypasses the outbox."""
+    if not outbox_settings().databases:
+        return
     from django_outbox.databases import current_outbox, is_secondary, outbox_alias
     from django_outbox.databases.outboxes import listed_aliases
 

@@ -25,7 +25,7 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries, store_destinations
 from django_outbox.libraries.guards import needs
 from django_outbox.libraries.names import DURABLE_RUNS
-from django_outbox.messages.routing import DURABLE_CONSUMER, matches
+from django_outbox.messages.routing import DURABLE_CONSUMER, matches_any
 from django_outbox.models import Destination
 from django_outbox.tenants import current_tenant
 
@@ -40,7 +40,7 @@ _stored: dict[tuple[str, str | None], tuple[frozenset[str], float]] = {}
 def is_selected(name: str) -> bool:
     """Return whether ``DURABLE`` matches the name, and it is neither excluded nor one of our own."""
     patterns = outbox_settings().celery.durable or ()
-    return any(matches(each, name) for each in patterns) and not is_excluded(name)
+    return matches_any(patterns, name) and not is_excluded(name)
 
 
 def is_ordinary(task: Any) -> bool:

@@ -33,7 +33,8 @@ def steps_in(fields: Any, keys: Collection[str] = _ON_SUCCESS) -> Iterator[tuple
     success starts by itself.
     """
     for key in keys if isinstance(fields, Mapping) else ():
-        yield from _steps_of(fields.get(key), keys)
+        if (value := fields.get(key)) is not None:
+            yield from _steps_of(value, keys)
 
 
 def _steps_of(value: Any, keys: Collection[str]) -> Iterator[tuple[str, str]]:

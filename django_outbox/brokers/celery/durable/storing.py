@@ -187,12 +187,12 @@ def _write(outgoing: Outgoing, new: NewCall) -> None:
     """Insert the row in the caller's transaction if that can take it, and otherwise in a new one."""
     __traceback_hide__ = True
     database = database_for(outbox_alias())
-    if outgoing.joins_handler(database, partial(new.write, database)):
-        return
+    write = partial(new.write, database)
     if not has_transaction(database):
-        transactions.name_if_called_late(outgoing.name)
-        _commit(outgoing, database, new)
-    elif not database.must_roll_back and database.try_writing(partial(write_call, database, new)):
+        if not outgoing.joins_handler(database, write):
+            transactions.name_if_called_late(outgoing.name)
+            _commit(outgoing, database, new)
+    elif not database.must_roll_back and database.try_writing(write):
         note_uncommitted(database, new.row.correlation_id)
         transactions.watch_for_rollback(outgoing.app, database, outgoing.name)
     elif not outgoing.needs_commit:

@@ -32,13 +32,17 @@ def needs_commit(app: Any) -> bool:
 
 def watch_for_rollback(app: Any, database: Database, task: str) -> None:
     """Name the task if the call that has just been stored is rolled back."""
+    connection = database.connection
+    watcher = compat.first_commit_callback(connection)
+    if isinstance(watcher, _UnlessCommitted) and watcher.task == task:
+        return  # No rollback can undo this call without the earlier one.
     if (
         is_for_commit.get()
         or was_logged("task_rolled_back", task)
         or is_in_test_case(database.alias)
     ):
         return
-    if compat.commits_at_block_end(database.connection):
+    if compat.commits_at_block_end(connection):
         # If an earlier callback raises, Django drops this one too. A handler has its own first one.
         register = on_commit if needs_commit(app) else on_commit_first
         register(_UnlessCommitted(task), database.alias)
@@ -48,6 +52,7 @@ class _UnlessCommitted:
     """An ``on_commit`` callback that notices if it is dropped, because Django has no hook for rollbacks."""
 
     def __init__(self, task: str) -> None:
+        self.task = task
         self._report = finalize(self, name_rolled_back, task)
         self._report.atexit = False
 
