@@ -294,6 +294,11 @@ last_attempted_at = CASE WHEN {{starts}} THEN {{now}} ELSE last_attempted_at END
 """
 #: The same for a delivery that starts alone, whose attempt is counted.
 TAKE_AND_COUNT: Final = f"{TAKE_AND_START}, attempts = attempts + ({{starts}})::integer"
+#: The columns and their values for a delivery that is leased and started for its first attempt.
+FIRST_START_COLUMNS: Final = (
+    "lease_token, lease_expires_at, leased_by, is_running, attempts, started_at, last_attempted_at"
+)
+FIRST_START: Final = "%s::uuid, {later}, %s, TRUE, 1, {now}, {now}"
 _LEASE: Final = f"UPDATE {{table}} {{primary}} SET {TAKE} WHERE {{ids}}"
 #: The UPDATE that marks deliveries as started, without its WHERE clause.
 START: Final = """

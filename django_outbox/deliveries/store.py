@@ -160,13 +160,13 @@ _BLOCKERS: Final = "SELECT anchor.ordering_key, {first_dead} FROM {keys}"
 _LOCK_FREE: Final = f"""
 SELECT id FROM {{table}} {{primary}} WHERE {{ids}} AND {{still_blocked}} AND {FREE} {{skip_locked}}
 """
-CALLS: Final = (
-    f"(SELECT id FROM {{destinations}} WHERE kind = 'consumer' AND name = '{DURABLE_CONSUMER}')"
-)
+RUNS_CALLS: Final = f"kind = 'consumer' AND name = '{DURABLE_CONSUMER}'"
+CALLS: Final = f"(SELECT id FROM {{destinations}} WHERE {RUNS_CALLS})"
+IS_UNORDERED_CALL: Final = f"aggregate_id = '' AND kind = '{Kind.DURABLE_TASK}'"
 #: The conditions are in the result, so that no database prefers another index to that of the message's id.
 UNPUBLISHED_CALL: Final = f"""
 SELECT id, {CALLS} AS destination_id, message_id, topic, size, available_at,
-    status = 'pending' AND aggregate_id = '' AND kind = '{Kind.DURABLE_TASK}' AS is_unpublished,
+    status = 'pending' AND {IS_UNORDERED_CALL} AS is_unpublished,
     lease_token IS NULL AS is_unleased
 FROM {{outbox}} WHERE message_id = %s
 """
@@ -175,9 +175,16 @@ _ADD_CALL: Final = (
     f"INSERT INTO {{table}} ({CALL_COLUMNS}) VALUES (%s, %s, %s, %s, %s, %s, %s) {{on_conflict}}"
 )
 _PUBLISH_CALL: Final = f"UPDATE {{outbox}} SET {PUBLISHED_WITHOUT_RELAY} WHERE id = %s"
+#: Whether no pause exists that could apply to a call. Only Python can match the patterns of topics.
+NOTHING_PAUSED: Final = f"""NOT EXISTS (
+    SELECT 1 FROM {{pauses}} WHERE (topics <> '' OR {RUNS_CALLS}) AND (ends_at IS NULL OR ends_at > {{now}})
+)"""
+IS_NEW_CALL: Final = (
+    "started_at IS NULL AND stop_requested_at IS NULL AND niceness BETWEEN -100 AND 100"
+)
 #: A call that is marked as running is never free, because only a keeper decides that its worker has died.
 OFFERED_CALL: Final = f"""
-SELECT id, started_at IS NULL AND stop_requested_at IS NULL AND niceness BETWEEN -100 AND 100 AS is_new,
+SELECT id, {IS_NEW_CALL} AND {NOTHING_PAUSED} AS may_start,
     destination_id = {CALLS} AND status = 'pending'
         AND (lease_token = %s OR available_at <= {{now}} AND {FREE} AND NOT is_running) AS is_free
 FROM {{table}} WHERE message_id = %s {{skip_locked}}
@@ -419,7 +426,9 @@ class DeliveryStore(Lifecycle):
         """Lease the delivery of a durable call, if it is due and free or already has this lease.
 
         A call that no relay has published yet gets its delivery here, in the given lane. With
-        ``starts``, a first attempt outside a limited lane is marked as started, as in ``claim_and_start()``.
+        ``starts``, a first attempt outside a limited lane is marked as started, as in ``claim_and_start()``,
+        unless the calls' consumer or any topic is paused.
+
         Return the delivery or None, and whether this method has published the call.
         """
 
@@ -427,10 +436,10 @@ class DeliveryStore(Lifecycle):
             with self._transaction() as cursor:
                 is_published = self._publish_call(cursor, message_id, queue, niceness)
                 cursor.execute(self._sql(OFFERED_CALL), [lease.token.hex, message_id.hex])
-                for pk, is_new, is_free in cursor.fetchall():
+                for pk, may_start, is_free in cursor.fetchall():
                     if is_free:
                         [claimed] = self._lease(cursor, [pk], lease)
-                        if starts and is_new:
+                        if starts and may_start:
                             self._start_taken(claimed)
                         return claimed, is_published
                 return None, is_published

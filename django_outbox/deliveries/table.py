@@ -18,7 +18,7 @@ from django_outbox.databases import Database
 from django_outbox.databases.base import WorkListener
 from django_outbox.databases.claims import MESSAGE_COLUMNS
 from django_outbox.messages.routing import DURABLE_TASKS
-from django_outbox.models import Delivery, Destination, Quota
+from django_outbox.models import Delivery, Destination, Pause, Quota
 from django_outbox.orm.inserting import on_conflict
 
 
@@ -143,6 +143,7 @@ class DeliveryTable(ABC):
             "table": quote(Delivery._meta.db_table),
             "destinations": quote(Destination._meta.db_table),
             "quotas": quote(Quota._meta.db_table),
+            "pauses": quote(Pause._meta.db_table),
             "outbox": self.database.table,
             "on_conflict": on_conflict(self.database.connection, Delivery),
             "new_columns": ", ".join([*NewDelivery._fields[:-1], "offered_at"]),

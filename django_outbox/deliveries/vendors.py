@@ -19,7 +19,7 @@ from django.db.backends.utils import CursorWrapper
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, compat, database_for, mysql, outbox_alias, sqlite
 from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT, WorkListener, processed_row
-from django_outbox.databases.claims import MESSAGE_COLUMNS, Lease
+from django_outbox.databases.claims import MESSAGE_COLUMNS, Lease, claimed_rows
 from django_outbox.databases.clock import MICROSECONDS
 from django_outbox.databases.errors import is_void_plan
 from django_outbox.databases.lifecycle import PUBLISHED_WITHOUT_RELAY
@@ -27,6 +27,8 @@ from django_outbox.databases.listening import PostgreSQLListener, channel_of
 from django_outbox.databases.round_trip import PreparedStatements, run_together
 from django_outbox.deliveries.lifecycle import (
     FINISH,
+    FIRST_START,
+    FIRST_START_COLUMNS,
     FLAGGED,
     LOCK_DESTINATIONS,
     NEXT,
@@ -43,7 +45,11 @@ from django_outbox.deliveries.store import (
     CALL_COLUMNS,
     CLAIMED,
     DUE,
+    IS_NEW_CALL,
+    IS_UNORDERED_CALL,
+    NOTHING_PAUSED,
     OFFERED_CALL,
+    RUNS_CALLS,
     UNPUBLISHED_CALL,
     DeliveryStore,
     Lane,
@@ -266,11 +272,43 @@ SELECT set_config('django_outbox.published', count(*)::text, TRUE) FROM publishe
 """
 _CLAIM_CALL: Final = f"""
 WITH offered AS MATERIALIZED ({OFFERED_CALL}), taken AS MATERIALIZED (
-    SELECT id, is_new AND %s::boolean AS starts FROM offered WHERE is_free
+    SELECT id, may_start AND %s::boolean AS starts FROM offered WHERE is_free
 ), anchor AS (
     UPDATE {{table}} SET {TAKE_AND_COUNT} WHERE id = (SELECT id FROM taken) RETURNING *
 )
 SELECT *, current_setting('django_outbox.published') FROM ({_READ_CLAIMED}) AS claimed
+"""
+_IS_DUE_AND_UNCLAIMED: Final = (
+    "status || '' = 'pending' AND available_at <= {now} AND lease_token IS NULL"
+)
+_STARTED: Final = "id, destination_id, ordering_key, blocks_when_dead, queue, niceness"
+# This does the work of the two statements above for a due call to which nothing has happened yet. It is
+# faster because it is smaller: PostgreSQL takes longer to set up the parts of these plans than to run them.
+_START_UNTOUCHED_CALL: Final = f"""
+WITH consumer AS MATERIALIZED (
+    SELECT id FROM {{destinations}} AS destination WHERE {RUNS_CALLS} AND {NOTHING_PAUSED}
+        AND NOT EXISTS (SELECT FROM {{quotas}} WHERE destination_id = destination.id AND held_until > {{now}})
+), published AS (
+    UPDATE {{outbox}} SET {PUBLISHED_WITHOUT_RELAY} WHERE id = (
+        SELECT id FROM {{outbox}}
+        WHERE message_id = %s AND {_IS_DUE_AND_UNCLAIMED} AND {IS_UNORDERED_CALL} AND EXISTS (TABLE consumer)
+        LIMIT 1 {{skip_locked}}
+    ) RETURNING message_id, topic, size, available_at
+), added AS (
+    INSERT INTO {{table}} ({CALL_COLUMNS}, {FIRST_START_COLUMNS})
+    SELECT (TABLE consumer), *, %s, %s::smallint, {FIRST_START} FROM published
+    {{on_conflict}} RETURNING {_STARTED}
+), taken AS (
+    UPDATE {{table}} SET offered_at = NULL, ({FIRST_START_COLUMNS}) = ({FIRST_START}) WHERE id = (
+        SELECT id FROM {{table}}
+        WHERE message_id = %s AND destination_id = (TABLE consumer) AND {_IS_DUE_AND_UNCLAIMED}
+            AND {IS_NEW_CALL} AND attempts = 0 AND NOT was_interrupted
+            AND requeues IS NULL AND unroutable_since IS NULL
+        {{skip_locked}}
+    ) RETURNING {_STARTED}
+)
+SELECT started.*, {{message_columns}}, EXISTS (TABLE published)
+FROM (TABLE added UNION ALL TABLE taken) AS started LEFT JOIN {{outbox}} AS message ON message_id = %s
 """
 _INSERT: Final = """
 INSERT INTO {table} ({new_columns}, status)
@@ -354,11 +392,14 @@ _FINISH_AND_START: Final = f""", started AS ({_THEN_START})
 SELECT (SELECT count(*) FROM finished) || ' ' || (SELECT count(*) FROM started),
     set_config('enable_seqscan', NULL, TRUE), set_config('plan_cache_mode', NULL, TRUE)
 """
-_RECORD: Final = """
-INSERT INTO {inbox} (consumer, message_id, topic, aggregate_type, aggregate_id, sequence)
-SELECT %s::text, %s::uuid, %s::text, %s::text, %s::text, %s::bigint
+_FINISH_AND_RECORD: Final = f"""
+WITH finished AS ({FINISH} RETURNING 1), recorded AS (
+    INSERT INTO {{inbox}} (consumer, message_id, topic, aggregate_type, aggregate_id, sequence)
+    SELECT %s::text, %s::uuid, %s::text, %s::text, %s::text, %s::bigint FROM finished
+    ON CONFLICT (consumer, message_id) DO NOTHING
+)
+TABLE finished
 """
-_UNLESS_RECORDED: Final = "ON CONFLICT (consumer, message_id) DO NOTHING"
 _MESSAGE_AS: Final = {
     "payload": "message.payload::text",
     "headers": "message.headers::text",
@@ -451,6 +492,8 @@ class PostgreSQLStore(DeliveryStore):
     def claim_call(
         self, message_id: UUID, queue: str, niceness: int, lease: Lease, *, starts: bool
     ) -> tuple[ClaimedDelivery | None, bool]:
+        if starts and (started := self._start_untouched_call(message_id, queue, niceness, lease)):
+            return started
         key, token = message_id.hex, lease.token.hex
         params = [key, queue, niceness, token, key, starts, token, lease.seconds, lease.leased_by]
         settings = _SETTINGS if starts else _REPEATABLE
@@ -462,6 +505,16 @@ class PostgreSQLStore(DeliveryStore):
     def _claiming_call(self) -> list[str]:
         words = {"starts": "(SELECT starts FROM taken)", "failures": _EARLIER_ATTEMPTS}
         return [self._sql(_PUBLISH_CALL), self._sql(_CLAIM_CALL, **words)]
+
+    def _start_untouched_call(
+        self, message_id: UUID, queue: str, niceness: int, lease: Lease
+    ) -> tuple[ClaimedDelivery, bool] | None:
+        key, new_lease = message_id.hex, (lease.token.hex, lease.seconds, lease.leased_by)
+        params = [key, queue, niceness, *new_lease, *new_lease, key, key]
+        statements = [self._sql(_START_UNTOUCHED_CALL)]
+        for row in self.database.retrying(lambda: self._run(statements, params)):
+            return _first_start(row[:-1], lease.token), row[-1]
+        return None
 
     def _claim(
         self, sql: str, lane: Lane, rows: int, size: int, lease: Lease, settings: str
@@ -504,9 +557,15 @@ class PostgreSQLStore(DeliveryStore):
     def finish_and_record(
         self, delivery: ClaimedDelivery, consumer: str, row: Mapping[str, object]
     ) -> bool:
-        insert = _RECORD.format(inbox=self.database.inbox_table)
-        result = Statement(insert, _UNLESS_RECORDED, [consumer, *processed_row(row)])
-        return self.finish([delivery], result=result)[0]
+        if compat.in_atomic_block(self.database.connection):  # A test may drain its calls in one.
+            return super().finish_and_record(delivery, consumer, row)
+        params = [attempt_of([delivery]), delivery.id, delivery.token.hex]
+        params += [consumer, *processed_row(row)]
+        return bool(self._run([self._finishing_and_recording], params))
+
+    @cached_property
+    def _finishing_and_recording(self) -> str:
+        return self._sql(_FINISH_AND_RECORD, ids="id = %s", inbox=self.database.inbox_table)
 
     def _finishing(self, is_one: bool, result: str) -> str:
         """Return the statement that finishes deliveries, stores ``result`` and starts another one."""
@@ -631,6 +690,27 @@ class PostgreSQLStore(DeliveryStore):
 
     def _seconds_until(self, column: str) -> str:
         return f"date_part('epoch', {column} - statement_timestamp())"
+
+
+def _first_start(row: Sequence[Any], token: UUID) -> ClaimedDelivery:
+    """Convert a row with the columns of ``_STARTED``, followed by ``MESSAGE_COLUMNS``."""
+    pk, destination_id, ordering_key, blocks_when_dead, queue, niceness, *message = row
+    return ClaimedDelivery(
+        id=pk,
+        token=token,
+        destination_id=destination_id,
+        failures=0,
+        ordering_key=ordering_key,
+        blocks_when_dead=blocks_when_dead,
+        was_interrupted=False,
+        was_attempted=False,
+        unroutable_for=None,
+        has_successor=False,  # It is not looked up, because a call is claimed alone.
+        message=claimed_rows([(pk, 1, 0, None, "", *message)])[0].message if message[0] else None,
+        is_started=True,
+        queue=queue,
+        niceness=niceness,
+    )
 
 
 def _array(ids: Collection[int]) -> str:

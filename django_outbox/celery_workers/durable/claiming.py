@@ -22,7 +22,6 @@ from django_outbox.celery_workers.durable.attempt import DurableAttempt
 from django_outbox.celery_workers.durable.outcomes import RunOutcome
 from django_outbox.celery_workers.durable.settling import DISCARDING, Ended
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.options import AttemptOptions
 from django_outbox.consumers.policy import Failed
 from django_outbox.databases.claims import LEASED_BY_LENGTH, Lease
 from django_outbox.databases.clock import DatabaseNow
@@ -135,13 +134,6 @@ def withdraw(offer: Offer) -> None:
     store_for(offer.outbox.database).update_unlocked(offered, Q(is_running=False), offered_at=None)
 
 
-def may_start_with_claim(offer: Offer, options: AttemptOptions) -> bool:
-    """Return whether nothing is known that could keep the call waiting, so that one commit is enough."""
-    paused = pauses_of(offer.outbox).current()
-    is_paused = DURABLE_CONSUMER in paused.consumers or not paused.topics.is_nothing
-    return not (is_paused or options.limits or options.outage_on)
-
-
 def start(offer: Offer, attempt: DurableAttempt) -> Refusal | None:
     """Start the claimed call and return None, or release it and return why it must wait."""
     leased, pauses, topic = attempt.lease, pauses_of(offer.outbox), attempt.message.topic
@@ -150,7 +142,7 @@ def start(offer: Offer, attempt: DurableAttempt) -> Refusal | None:
         return None
     if DURABLE_CONSUMER in pauses.paused.consumers or topic in pauses.paused.topics:
         pauses.forget()  # The keeper may have sent the envelope because the pause has just ended.
-        pauses.current()
+    pauses.current()
     gate, lane = DeliveryGate(store, pauses), _lane_of(delivery)
     own = [delivery]
     if DURABLE_CONSUMER in pauses.paused.consumers or not gate.admit(lane, own):

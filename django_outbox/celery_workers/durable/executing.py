@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -74,12 +74,12 @@ def run_offer(offer: Offer, *arguments: Any) -> PoolReport:
     An exception that ends the process is not caught. Only the main process knows its reason.
     """
     __traceback_hide__ = True
-    name = arguments[0]
+    name, _, fields = arguments[:3]
     if is_worker_or_beat():
         count_repeats()
     try:
         with untraced(), _without_soft_limit() as alarms:
-            attempt = _claim_patiently(offer, name)
+            attempt = _claim_patiently(offer, starts=_may_start_with_claim(name, fields))
     except Exception as error:
         log_error("claimed", name, error)
         return PoolReport(refusal=Refusal.DATABASE_DOWN)
@@ -115,7 +115,13 @@ def _keep_lease(offer: Offer) -> None:
     own_leases.keep(KeptLease(offer.outbox, offer.token, message_id=offer.message_id, on_stop=stop))
 
 
-def _claim_patiently(offer: Offer, name: str) -> DurableAttempt | Refusal | PoolReport:
+def _may_start_with_claim(name: str, fields: Mapping[str, Any]) -> bool:
+    """Return whether nothing is known that must be checked between the claim and the start."""
+    options = options_of_task(project_app().tasks.get(name))
+    return not (options.limits or options.outage_on or fields.get("retries"))
+
+
+def _claim_patiently(offer: Offer, *, starts: bool) -> DurableAttempt | Refusal | PoolReport:
     """Return the started attempt, or why there is none. The time limits are running, so wait only briefly."""
     began, is_in_doubt = monotonic(), False
     while True:
@@ -124,7 +130,7 @@ def _claim_patiently(offer: Offer, name: str) -> DurableAttempt | Refusal | Pool
             with offer.shared_connection():
                 if is_in_doubt:
                     store_for(offer.outbox.database).undo_claim(offer.message_id, offer.token)
-                claimed = _claim(offer, name)
+                claimed = _claim(offer, starts=starts)
             if is_last or claimed is not Refusal.NOT_YET:
                 return claimed
         except DatabaseError:
@@ -134,9 +140,8 @@ def _claim_patiently(offer: Offer, name: str) -> DurableAttempt | Refusal | Pool
         sleep(min(max(monotonic() - began, 0.01), 0.2))
 
 
-def _claim(offer: Offer, name: str) -> DurableAttempt | Refusal | PoolReport:
-    options = options_of_task(project_app().tasks.get(name))
-    attempt = claiming.claim(offer, starts=claiming.may_start_with_claim(offer, options))
+def _claim(offer: Offer, *, starts: bool) -> DurableAttempt | Refusal | PoolReport:
+    attempt = claiming.claim(offer, starts=starts)
     if isinstance(attempt, Refusal):
         return attempt
     if ended := attempt.review():
