@@ -50,6 +50,8 @@ logger = get_logger(__name__)
 _TICK: Final = 0.25
 #: The shortest wait before the server is asked, and the seconds until it is asked a second time.
 _SHORTEST: Final = 1.0
+#: The seconds until the first look at a statement, which cannot be overdue any sooner.
+_FIRST_LOOK: Final = _SHORTEST
 #: The shortest and the longest timeout for connecting, in seconds.
 _CONNECT_TIMEOUTS: Final = (3, 10)
 #: If connecting takes this many seconds and fails, the server counts as silent.
@@ -460,8 +462,8 @@ class _Watchdog:
         """The monotonic time until which a statement can rely on the look that is planned."""
 
     def start(self) -> None:
-        self.looks_until = monotonic() + _TICK / 2
-        agenda.plan(self._look, _TICK, self, Lane("watchdog", is_urgent=True))
+        self.looks_until = monotonic() + _FIRST_LOOK - _TICK
+        agenda.plan(self._look, _FIRST_LOOK, self, Lane("watchdog", is_urgent=True))
 
     def _look(self) -> float | None:
         self.looks_until = -inf

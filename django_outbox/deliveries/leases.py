@@ -71,7 +71,8 @@ class Leases:
         """Renew a lease until it is dropped."""
         self._kept[lease.token], outbox = lease, lease.outbox
         lane = Lane("leases", outbox.database, is_urgent=True)
-        agenda.plan(partial(self._tend, outbox), _at_most(_REVIEW_INTERVAL), (self, outbox), lane)
+        after = _at_most(_REVIEW_INTERVAL if lease.review else _QUERY_INTERVAL)
+        agenda.plan(partial(self._tend, outbox), after, (self, outbox), lane)
 
     def drop(self, token: UUID) -> None:
         """Stop renewing a lease."""
