@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 import selectors
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -12,6 +13,7 @@ from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_outbox.databases import compat
+from django_outbox.databases.event_loops import uses_greenlets
 from django_outbox.databases.sessions import SESSIONS
 from django_outbox.databases.watchdog import is_watched, session_of, watch
 
@@ -139,10 +141,19 @@ def leads_to_server(connection: BaseDatabaseWrapper) -> bool:
 
 def may_have_ended(driver: Any) -> bool:
     """Return whether the server or a pooler seems to have closed this idle connection, without a round trip."""
-    with suppress(Exception), selectors.DefaultSelector() as selector:  # It may have no socket.
-        selector.register(compat.socket_of(driver), selectors.EVENT_READ)
-        return bool(selector.select(0))
+    with suppress(Exception):  # It may have no socket.
+        return _is_readable(compat.socket_of(driver))
     return True
+
+
+def _is_readable(descriptor: int) -> bool:
+    if hasattr(select, "poll") and not uses_greenlets():  # A selector needs four system calls.
+        poll = select.poll()
+        poll.register(descriptor, select.POLLIN)
+        return bool(poll.poll(0))
+    with selectors.DefaultSelector() as selector:
+        selector.register(descriptor, selectors.EVENT_READ)
+        return bool(selector.select(0))
 
 
 def end_session(connection: BaseDatabaseWrapper) -> None:

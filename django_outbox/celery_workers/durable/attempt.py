@@ -19,7 +19,7 @@ from kombu.exceptions import EncodeError
 
 from django_outbox.brokers.celery.calls.storing import stored_call
 from django_outbox.brokers.celery.durable import compat, rows
-from django_outbox.brokers.celery.durable.consumer import task_named_in
+from django_outbox.brokers.celery.durable.consumer import options_of_task, task_named_in
 from django_outbox.brokers.celery.durable.envelopes import outbox_in
 from django_outbox.brokers.celery.durable.installing import intercept_calls
 from django_outbox.brokers.celery.durable.run import (
@@ -370,7 +370,7 @@ class DurableAttempt(Attempt):
         if isinstance(result, Failed) and result.holds_consumer and result.delay:
             self.lease.hold_consumer(self.message, result.delay)
         applies = store_outcome(self.lease, self.message, ended)
-        if result is Processed.HANDLED:
+        if result is Processed.HANDLED and options_of_task(self.task).outage_on:
             self.apply_outage_on(result)
         if applies and result not in (failures.REVOKED, failures.EXPIRED):
             self.record(result, ended.disposition)

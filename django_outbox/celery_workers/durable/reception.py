@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from datetime import timedelta
-from functools import partial
+from functools import cached_property, partial
 from time import monotonic, time
 from typing import Any
 from uuid import UUID
@@ -19,6 +19,7 @@ from django_outbox.brokers.celery.compat import connection_errors
 from django_outbox.brokers.celery.durable import compat
 from django_outbox.brokers.celery.durable.consumer import task_named_in
 from django_outbox.brokers.celery.durable.envelopes import Envelope
+from django_outbox.brokers.celery.project import project_app
 from django_outbox.celery_workers.durable.answers import Refusal, answer
 from django_outbox.celery_workers.durable.held import HeldCall
 from django_outbox.celery_workers.durable.missing import MissingCalls
@@ -97,9 +98,15 @@ class Reception:
         held.task = task_named_in(stored := envelope.message)
         if held.task is None:
             raise UnknownTask("the task is not in this worker's code")
-        message = CallMessage(held.task.app, stored, envelope.attempts, envelope.requeues)
+        message = CallMessage(
+            held.task.app, stored, envelope.attempts, envelope.requeues, self._accepted_content
+        )
         message.held = held
         return message
+
+    @cached_property
+    def _accepted_content(self) -> list[str]:
+        return list(project_app().conf.accept_content or ())
 
     def _load(self, held: HeldCall, callbacks: Any) -> None:
         """Read the call from its row, because its envelope has no usable copy."""

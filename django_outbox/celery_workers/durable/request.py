@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -28,8 +28,17 @@ class CallMessage(KombuMessage):
     held: Any = None
     """In a worker, what it knows about the call's envelope."""
 
-    def __init__(self, app: Any, message: Message, attempts: int, requeues: int) -> None:
+    def __init__(
+        self,
+        app: Any,
+        message: Message,
+        attempts: int,
+        requeues: int,
+        accepted: Collection[str] = (),
+    ) -> None:
         """Decrypt the call, and apply what its delivery says.
+
+        ``accepted`` is the app's ``accept_content``, if the caller has it. Reading that is slow.
 
         :raises EncryptionError: The call cannot be decrypted.
         """
@@ -53,7 +62,7 @@ class CallMessage(KombuMessage):
             delivery_info={"exchange": call.exchange, "routing_key": call.routing_key},
             properties=call.properties,
             headers=headers,
-            accept=prepare_accept_content(app.conf.accept_content),
+            accept=prepare_accept_content(accepted or app.conf.accept_content),
         )
 
 

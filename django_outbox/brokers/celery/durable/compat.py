@@ -13,7 +13,6 @@ from weakref import WeakSet
 from celery.app import trace as celery_trace
 from celery.worker import state, strategy
 from celery.worker.request import Request
-from kombu import serialization
 from kombu.utils.imports import symbol_by_name
 
 from django_outbox.libraries.guards import needs
@@ -63,8 +62,9 @@ def pool_arguments(request: Any) -> tuple[Any, ...]:
 def trace(app: Any, *arguments: Any) -> Any:
     """Call the function of Celery's pool, but for this app's task, and even without a worker."""
     __traceback_hide__ = True
-    accepted = serialization.prepare_accept_content(app.conf.accept_content)
-    worker = app.tasks, accepted, arguments[2]["hostname"]
+    _name, _id, fields, _body, content_type, _encoding = arguments
+    # The call's ``Request`` has already decoded the same body, and so has applied ``accept_content``.
+    worker = app.tasks, {content_type}, fields["hostname"]
     return _trace.fast_trace_task(*arguments, _loc=worker)
 
 

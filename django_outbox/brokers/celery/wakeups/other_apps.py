@@ -32,7 +32,13 @@ def warn_of_other_project(headers: Mapping[str, Any]) -> None:
 
 def _project_name() -> str:
     # Staging has the SOURCE of production, but on the same broker it needs another default queue.
-    return f"{outbox_settings().source} (default queue {project_app().conf.task_default_queue})"
+    return f"{outbox_settings().source} (default queue {_default_queue(project_app())})"
+
+
+@lru_cache(maxsize=1)
+def _default_queue(app: Any) -> str:
+    """Read the setting once, because Celery's configuration is too slow for every message."""
+    return str(app.conf.task_default_queue)
 
 
 @lru_cache(maxsize=32)
