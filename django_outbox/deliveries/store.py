@@ -292,7 +292,10 @@ class DeliveryStore(Lifecycle):
         ]
 
     def ended_leases(self, lane: Lane, now: datetime) -> dict[int, int | None]:
-        """Return the ordering keys, by id, of the lane's first running deliveries whose leases have ended."""
+        """Return the ordering keys, by id, of the lane's first running deliveries whose leases have ended.
+
+        In a limited lane, a call is not found while 1,000 earlier ones have no envelope. But those start first.
+        """
 
         def among(front: str, rows: int) -> dict[int, int | None]:
             sql = self._sql(front, columns="id, ordering_key, is_running", wanted=self._sql(FREE))
