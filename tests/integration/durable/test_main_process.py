@@ -114,7 +114,10 @@ def test_a_worker_that_refuses_a_call_does_not_hide_its_interruption(durable, wo
     if obstacle == "revoked":
         state.revoked.add(result.id)
     else:
-        durable.app.tasks.unregister("shop.pay")
+        pay = durable.app.tasks.pop("shop.pay")
+        durable.later()
+        assert outcomes() == [("pending", "unhandled")]  # Only the task's options can decide.
+        durable.app.tasks.register(pay)
     durable.later()
     assert outcomes() == [INTERRUPTED]
 

@@ -5,8 +5,8 @@ import pytest
 from django_outbox.brokers.celery.durable.consumer import task_checksums
 from django_outbox.models import ConsumerProcess, Delivery, WakeUpCount
 from tests.support.databases import on_every_database
-from tests.support.durable_shop import booked, outcomes
-from tests.support.durable_steps import INTERRUPTED, ORDERED, in_seconds, paying, sent
+from tests.support.durable_shop import booked
+from tests.support.durable_steps import ORDERED, in_seconds, paying, sent
 from tests.support.inline_worker import InlineWorker
 from tests.support.threads import wait_until
 
@@ -111,14 +111,3 @@ def test_the_end_of_a_hold_does_not_shorten_a_countdown(durable):
     heartbeat(durable)
     assert works_off(durable, 1) == [1]
     assert Delivery.objects.get(available_at__gt=in_seconds(300)).offered_at is None
-
-
-def test_an_interrupted_call_is_left_for_a_worker_that_knows_its_options(durable):
-    pay = paying(durable)
-    pay.delay()
-    durable.worker.search()
-    Delivery.objects.update(was_interrupted=True, attempts=1, started_at=in_seconds(-60))
-    work_without(durable, pay)
-    assert held() == 1
-    durable.later()
-    assert (booked(), outcomes()) == ([], [INTERRUPTED])
