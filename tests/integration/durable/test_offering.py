@@ -146,7 +146,9 @@ def test_the_keeper_does_not_load_a_call_that_is_too_large_for_its_envelope(
     _, large = waiting(2)
     OutboxMessage.objects.filter(message_id=large.get().message_id).update(size=LARGEST_COPY + 1)
     envelopes = []
-    monkeypatch.setattr(offering, "send_envelope", lambda _, each, size: envelopes.append(each))
+    monkeypatch.setattr(
+        offering, "send_envelope", lambda _, each, size, group: envelopes.append(each)
+    )
     worker.search()
     assert [each.payload is None for each in envelopes] == [False, True]
 
