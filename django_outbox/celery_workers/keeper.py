@@ -69,6 +69,23 @@ class Keeper:
         work = partial(self._serve, outbox, job, is_urgent=False)
         self.plan("keeper", outbox.database, work, after, key and (outbox, key))
 
+    def do_or(self, outbox: OutboxTable, job: AgendaJob, otherwise: Callable[[], object]) -> None:
+        """Do the same as ``do()``, and call ``otherwise`` in the main loop if the job has failed for good."""
+
+        def work() -> float | None:
+            try:
+                return self._serve(outbox, job, is_urgent=False)
+            except Exception as error:
+                if not _is_outage(error):
+                    self.in_main_loop(otherwise)
+                raise
+
+        self.plan("keeper", outbox.database, work, 0.0, None)
+
+    def after(self, seconds: float, job: AgendaJob, key: Hashable = None) -> None:
+        """Run a job that waits for no server, so that it is punctual during an outage."""
+        self.plan("timers", "", job, seconds, key)
+
     def tend(self, outbox: OutboxTable, job: AgendaJob, after: float, key: Hashable) -> None:
         """Do the same as ``do()`` for a quick job that must be punctual."""
         work = partial(self._serve, outbox, job, is_urgent=True)
@@ -93,7 +110,7 @@ class Keeper:
         except UnknownTenant:
             return None  # It has been deleted.
         except Exception as error:
-            if isinstance(error, DatabaseError) and (is_transient(error) or is_unmigrated(error)):
+            if _is_outage(error):
                 self.failed_at[alias] = now = monotonic()
                 if now > self._warned_at[alias] + _WARN_EVERY:
                     self._warned_at[alias] = now
@@ -127,8 +144,10 @@ class Keeper:
         if self._bell:
             with suppress(OSError):
                 self._bell[0].recv(65536)
-        while self._for_main_loop:
-            self._for_main_loop.popleft()()
+        # In the solo pool, a step can run a task. Steps that are added meanwhile wait for the broker's messages.
+        for _ in range(len(self._for_main_loop)):
+            if self._for_main_loop:
+                self._for_main_loop.popleft()()
 
     def stop(self, patience: float) -> None:
         """Finish the jobs that are due, and drop the others. Unsettled runs get ``patience`` seconds first."""
@@ -143,6 +162,10 @@ class Keeper:
         self._answer()
         for end in self._bell or ():
             end.close()
+
+
+def _is_outage(error: Exception) -> bool:
+    return isinstance(error, DatabaseError) and (is_transient(error) or is_unmigrated(error))
 
 
 def log_unavailable(alias: str, error: Exception) -> None:

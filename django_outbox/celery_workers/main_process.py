@@ -24,7 +24,7 @@ from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, MARKER, Env
 from django_outbox.brokers.celery.names import PRUNE_INTERVAL, PRUNE_TASK
 from django_outbox.brokers.celery.spawning import inherit
 from django_outbox.brokers.celery.state import periodic_apps
-from django_outbox.brokers.celery.wakeups.jobs import WakeUp, Work
+from django_outbox.brokers.celery.wakeups.jobs import Hints, WakeUp, Work
 from django_outbox.brokers.celery.wakeups.routes import destination_of
 from django_outbox.causes import Cause
 from django_outbox.celery_workers.durable.attempt import PATIENCE
@@ -34,7 +34,7 @@ from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.celery_workers.passes.pruning import send_prune_task
 from django_outbox.celery_workers.passes.searching import DueWorkSearch
 from django_outbox.celery_workers.turns import take_turn
-from django_outbox.conf import outbox_settings
+from django_outbox.conf import has_durable_setting, outbox_settings
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import main_alias
 from django_outbox.databases.connection_cache import share_connections, shared_connection
@@ -63,6 +63,10 @@ class KeepsWork(bootsteps.StartStopStep):
         main.history.start()
         worker.steps.insert(0, self)
         return True
+
+    def start(self, worker: Any) -> None:
+        if has_durable_setting():
+            worker.outbox_main.reception.stand_before_pool(worker)
 
     def stop(self, worker: Any) -> None:
         worker.outbox_main.stop(is_warm=True)
@@ -106,7 +110,9 @@ class MainProcess:
 
     # Messages.
 
-    def receive(self, kwargs: Mapping[str, Any], ack: Callable[[], Any], callbacks: Any) -> bool:
+    def receive(
+        self, kwargs: Mapping[str, Any], ack: Callable[[], Any], callbacks: Any, priority: int = 0
+    ) -> bool:
         """Take care of a wake-up and return True, or return False if it is for the pool."""
         __traceback_hide__ = True
         if kwargs.get("work") == Work.START:
@@ -119,7 +125,8 @@ class MainProcess:
             if ENVELOPE in kwargs:  # Another project has sent it.
                 log_missing(Envelope.read(kwargs[ENVELOPE]), outbox.database)
         elif ENVELOPE in kwargs:
-            self.reception.receive(outbox, Envelope.read(kwargs[ENVELOPE]), ack, callbacks)
+            envelope = Envelope.read(kwargs[ENVELOPE])
+            self.reception.receive(outbox, envelope, ack, callbacks, kwargs["sent_at"])
             return True
         elif marker := kwargs.get(MARKER):
             # Other workers first get the time to say what they hold.
@@ -128,10 +135,16 @@ class MainProcess:
                 outbox, lambda: self.reception.recovery(outbox).note_marker(marker), after
             )
         elif wake_up := WakeUp.read(kwargs):  # That of a countdown is dated to its end.
-            hints, after = wake_up.hints, max(wake_up.sent_at - time(), 0.0)
-            self.keeper.do(outbox, lambda: self._search_of(outbox).offer(hints), after)
+            offer = partial(self._offer, outbox, wake_up.hints)
+            if (after := wake_up.sent_at - time()) <= 0:
+                self.reception.receive_wake_up(wake_up, priority, offer, ack)
+                return True
+            self.keeper.do(outbox, offer, after)
         ack()
         return True
+
+    def _offer(self, outbox: OutboxTable, hints: Hints) -> None:
+        self._search_of(outbox).offer(hints)
 
     def keep_lease(self, call_id: str, outbox: Any, token: str, ids: list[int]) -> None:
         """Renew the lease of a consumer's claim while its wake-up runs, but not beyond ``CONSUMER_TIMEOUT``."""

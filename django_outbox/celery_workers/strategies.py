@@ -36,7 +36,8 @@ def wake_up_strategy(task: Any, app: Any, consumer: Any, **options: Any) -> Call
         __traceback_hide__ = True
         arguments, acknowledge = _kwargs_of(message), partial(ack, logger, errors)
         warn_of_other_project(message.headers)
-        if main and main.receive(arguments, acknowledge, *args):
+        priority = message.properties.get("priority") or 0
+        if main and main.receive(arguments, acknowledge, *args, priority=priority):
             return None
         # Under this name, Celery would log that the consumer's task has succeeded, even if it has failed.
         name = str(message.headers.pop("shadow", None))

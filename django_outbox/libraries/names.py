@@ -181,10 +181,15 @@ DURABLE_RUNS: Final = Feature(
         "celery.worker.request:Request": (
             "_context _eta _already_revoked _announce_revoked request_dict maybe_expire revoked"
         ),
-        "celery.worker.state": "revoked requests reserved_requests active_requests task_ready",
+        "celery.worker.state": (
+            "revoked requests reserved_requests active_requests task_ready should_stop should_terminate"
+        ),
+        "celery.worker.worker:WorkController": "semaphore use_eventloop pool_putlocks",
+        "celery.concurrency.base:BasePool": "on_apply active is_green num_processes _pool",
+        "celery.concurrency.thread:ApplyResult": "f",
         "celery.worker.strategy": "default hybrid_to_proto2",
         "kombu.serialization": "prepare_accept_content",
-        _CONSUMER: "pool hub timer disable_rate_limits event_dispatcher",
+        _CONSUMER: "pool hub timer disable_rate_limits event_dispatcher on_task_request task_consumer",
     },
     is_essential=True,
 )

@@ -19,6 +19,8 @@ class Refusal(Enum):
     """The row is locked or almost due, so another claim may soon succeed."""
     DATABASE_DOWN = auto()
     """The claim has failed or taken too long. It may have committed nevertheless."""
+    ERROR = auto()
+    """The claim has failed for a reason that waiting does not fix."""
     LIMITED = auto()
     """The call waits for its task's limit."""
     PAUSED = auto()
@@ -30,6 +32,9 @@ class RefusedCall(Protocol):
 
     def drop(self) -> None:
         """Forget the envelope. If the call is still waiting, a keeper offers it when it may start."""
+
+    def keep_place(self) -> None:
+        """Undo a claim that may have committed, and try again before the calls that have arrived later."""
 
     def give_back(self) -> None:
         """Undo a claim that may have committed, and let a keeper offer the call again."""
@@ -44,15 +49,15 @@ class RefusedCall(Protocol):
 def answer(refusal: Refusal, call: RefusedCall) -> None:
     """Deal with a call that has not started. Call this in the worker's main process."""
     match refusal:
-        case Refusal.DUPLICATE | Refusal.PAUSED:
+        case Refusal.DUPLICATE | Refusal.LIMITED | Refusal.PAUSED:
             call.drop()
         case Refusal.ROW_MISSING:
             call.report_missing()
         case Refusal.UNKNOWN_TASK:
             call.leave_to_others()
         case Refusal.NOT_YET | Refusal.DATABASE_DOWN:
+            call.keep_place()
+        case Refusal.ERROR:
             call.give_back()
-        case Refusal.LIMITED:
-            call.drop()
         case _:
             assert_never(refusal)

@@ -82,7 +82,7 @@ def run_offer(offer: Offer, *arguments: Any) -> PoolReport:
             attempt = _claim_patiently(offer, starts=_may_start_with_claim(name, fields))
     except Exception as error:
         log_error("claimed", name, error)
-        return PoolReport(refusal=Refusal.DATABASE_DOWN)
+        return PoolReport(refusal=_refusal_for(error))
     if isinstance(attempt, Refusal):
         return PoolReport(refusal=attempt)
     if isinstance(attempt, PoolReport):
@@ -96,10 +96,14 @@ def run_offer(offer: Offer, *arguments: Any) -> PoolReport:
         log_error("settled", name, error)
         if attempt.lease.delivery.must_not_repeat:
             return PoolReport(is_lost=True)
-        return PoolReport(refusal=Refusal.DATABASE_DOWN)
+        return PoolReport(refusal=_refusal_for(error))
     finally:
         forget_frames(*attempt.errors)
         own_leases.drop(offer.token)
+
+
+def _refusal_for(error: Exception) -> Refusal:
+    return Refusal.DATABASE_DOWN if may_pass(error) else Refusal.ERROR
 
 
 def _keep_lease(offer: Offer) -> None:

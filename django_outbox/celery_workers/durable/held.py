@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
+from math import inf
 from time import monotonic, time
 from typing import Any, Final, Protocol
 from uuid import UUID, uuid4
@@ -17,7 +18,7 @@ from billiard.einfo import ExceptionInfo
 from celery.exceptions import TimeLimitExceeded
 
 from django_outbox.brokers.celery.durable import compat
-from django_outbox.brokers.celery.durable.envelopes import Envelope, digest_of
+from django_outbox.brokers.celery.durable.envelopes import Envelope, digest_of, send_envelope
 from django_outbox.brokers.celery.durable.revoking import is_without_signal, revoke_call
 from django_outbox.brokers.celery.log import logger
 from django_outbox.causes import Cause
@@ -26,6 +27,7 @@ from django_outbox.celery_workers.durable.answers import Refusal, answer
 from django_outbox.celery_workers.durable.attempt import DurableAttempt
 from django_outbox.celery_workers.durable.claiming import Offer
 from django_outbox.celery_workers.durable.executing import PoolReport, log_error, run_offer
+from django_outbox.celery_workers.durable.line import Place
 from django_outbox.celery_workers.durable.missing import MissingCalls
 from django_outbox.celery_workers.durable.outcomes import RunOutcome
 from django_outbox.celery_workers.durable.recovery import Recovery
@@ -55,6 +57,10 @@ class Holder(Protocol):
 
     def remove(self, held: HeldCall) -> None: ...
 
+    def put_back(self, held: HeldCall) -> bool: ...
+
+    def offer_next(self, outbox: OutboxTable, offer: Callable[[], None]) -> None: ...
+
     def recovery(self, outbox: OutboxTable) -> Recovery: ...
 
     def missing(self, outbox: OutboxTable) -> MissingCalls: ...
@@ -68,7 +74,13 @@ class HeldCall:
     task: Any = None
     request: Any = None
     """It refers to this object, so it is removed at the call's end."""
-    is_in_pool = is_accepted = False
+    waits_since = inf
+    """The monotonic time since which it has waited for the database, if it does."""
+    is_ready = is_in_pool = is_accepted = False
+    is_in_broker = True
+    """Whether the broker has an envelope for it, which another worker gets if this one stops."""
+    tries = 0
+    """How often the pool could not claim it."""
     _is_acknowledged = _is_terminated = _has_ended = False
 
     def __init__(
@@ -80,6 +92,7 @@ class HeldCall:
         self.offer = Offer(outbox, UUID(envelope.id), *lane, digest, envelope.requeues, uuid4())
         self.due_since = monotonic() + max(envelope.eta - time(), 0.0)
         self.vouched_until = self.due_since + 0.1
+        self.place = Place(None, outbox.database, envelope.route, made_at=envelope.made_at)
         self._einfo: Any = None
         self._timeout: float | None = None
 
@@ -89,6 +102,18 @@ class HeldCall:
         self.offer = self.offer._replace(
             digest=digest_of(envelope.payload or {}), requeues=envelope.requeues
         )
+
+    def next_try(self) -> HeldCall:
+        """Return the same call with a new token, for a new request."""
+        envelope = self.envelope._replace(eta=0.0)
+        held = HeldCall(self._reception, self.offer.outbox, envelope, self.acknowledge)
+        held.place.is_ahead = self.place.is_ahead
+        held.is_in_broker, held.tries = self.is_in_broker, self.tries + 1
+        return held
+
+    def pass_on(self) -> None:
+        """Send an envelope for the call, so that another worker can run it."""
+        send_envelope(self.offer.outbox, self.envelope, len(str(self.envelope.payload)))
 
     def covers(self, other: Envelope) -> bool:
         """Return whether another envelope for the same call is a duplicate. A retry or a requeue is not."""
@@ -102,7 +127,7 @@ class HeldCall:
         Do this last. After a reconnect, Celery also restores its prefetch limit here, which can raise.
         """
         if not self._is_acknowledged:
-            self._is_acknowledged = True
+            self._is_acknowledged, self.is_in_broker = True, False
             self._ack()
 
     # What Celery's request reports.
@@ -210,6 +235,13 @@ class HeldCall:
         self._keeper.leases.drop(self.offer.token)
         self._report(self.request, PoolReport())
 
+    def keep_place(self) -> None:
+        """Undo a claim that may have committed, and try again before the calls that have arrived later."""
+        if not self._is_terminated and self._reception.put_back(self):
+            self._end(self.request)
+        else:
+            self.give_back()
+
     def give_back(self) -> None:
         """Undo a claim that may have committed, and let a keeper offer the call again."""
         self._end(self.request)
@@ -275,9 +307,13 @@ class HeldCall:
         self._do(self._follow)
         return None
 
-    def _give_back(self) -> None:
+    def undo_claim(self) -> None:
+        """Release the row if the pool's claim has committed. Call this in a job of the keeper."""
         self._keeper.leases.drop(self.offer.token)
         self._store.undo_claim(self.offer.message_id, self.offer.token)
+
+    def _give_back(self) -> None:
+        self.undo_claim()
         claiming.withdraw(self.offer)
         self._follow()
 
@@ -296,7 +332,9 @@ class HeldCall:
         task = self.envelope.task
         if report.outcome and cause not in (*DISCARDING, *UNKNOWN_CAUSES):
             self._keeper.count(self.offer.outbox, task, cause, report.reason, report.seconds)
-        if report.concerns_others:
+        if self.envelope.made_at:
+            self._reception.offer_next(self.offer.outbox, self._follow)
+        elif report.concerns_others:
             self._do(self._follow)
         self.acknowledge()
 

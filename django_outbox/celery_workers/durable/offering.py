@@ -1,4 +1,4 @@
-"""Send the envelopes of the calls that may start and have none.
+"""Offer the calls that may start and have no envelope: to this worker if it takes them, or else to their queue.
 
 These calls have waited for their order, a limit, a pause or a long countdown, or they were requeued, or
 their envelope was lost. ``Delivery.offered_at`` is NULL for them. A claim resets it to NULL.
@@ -6,9 +6,9 @@ their envelope was lost. ``Delivery.offered_at`` is NULL for them. A claim reset
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from django.db.models import Q
 
@@ -17,6 +17,7 @@ from django_outbox.brokers.celery.durable.consumer import options_of_task
 from django_outbox.brokers.celery.durable.envelopes import LARGEST_COPY, Envelope, send_envelope
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.sender import is_behind
+from django_outbox.celery_workers.durable.taking import Taking
 from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import (
@@ -42,17 +43,34 @@ _BATCH: Final = 200
 _SOON: Final = 0.1
 
 
+class _Allowance(NamedTuple):
+    calls: int
+    wait: float
+    """The seconds until further calls may be offered."""
+    room: int = 0
+    """How many of the calls this worker may take."""
+
+
+def _route_of(lane: Lane) -> tuple[str, int]:
+    return lane.queue, abs(lane.niceness - offset_of(lane))
+
+
 class Offering:
     """Offers the calls of one outbox. Any thread may use it, inside ``OutboxTable.served()``."""
 
-    def __init__(self, outbox: OutboxTable, pauses: PauseWatch) -> None:
+    def __init__(
+        self, outbox: OutboxTable, pauses: PauseWatch, taking: Taking | None = None
+    ) -> None:
+        self._taking = taking
         self._outbox, self._pauses, self._store = outbox, pauses, store_for(outbox.database)
         self._rows = Delivery.objects.using(outbox.database)
+        self._messages = OutboxMessage.objects.using(outbox.database)
 
-    def offer(self, lane: Lane) -> Lane | None:
+    def offer(self, lane: Lane, *, is_followed: bool = False) -> Lane | None:
         """Offer one batch of the lane's calls.
 
         Return the lane if there is more to do before the next tick. Its ``due_in`` says when.
+        ``is_followed`` means that this worker has just seen one of its calls arrive or end.
         """
         paused, tick = self._pauses.current(), outbox_settings().celery.tick
         if DURABLE_CONSUMER in paused.consumers:
@@ -68,8 +86,11 @@ class Offering:
         ):
             return lane._replace(due_in=0.0)
         due = [pk for pk, at, topic in found if at <= now and topic not in paused.topics]
-        allowed, wait = self._allowance(lane, now) if due and offset_of(lane) else (_BATCH, 0.0)
-        sent = self._send(lane, due[:allowed])
+        if due and offset_of(lane):
+            allowed, wait, room = self._allowance(lane, now, due[0], found[0][2], is_followed)
+        else:
+            allowed, wait, room = _BATCH, 0.0, self._room(None)
+        sent = self._send(lane, due[:allowed], room) if due and allowed else 0
         if len(due) > allowed:
             return lane._replace(due_in=wait) if wait < tick.total_seconds() * 1.5 else None
         if sent < len(due):
@@ -81,8 +102,10 @@ class Offering:
         seconds = max((at - now).total_seconds(), 0.0 if sent else _SOON)
         return lane._replace(due_in=seconds, due_since=as_microseconds(at))
 
-    def _allowance(self, lane: Lane, now: datetime) -> tuple[int, float]:
-        """Return how many more envelopes a limited lane may have now, and the seconds until it may get others.
+    def _allowance(
+        self, lane: Lane, now: datetime, first: int, topic: str, is_followed: bool
+    ) -> _Allowance:
+        """Return what a limited lane may be offered now. ``first`` is its next delivery.
 
         This only keeps the queue short. The claim enforces the limits.
         """
@@ -91,54 +114,94 @@ class Offering:
         )
         quota, recount = quotas.filter(lane_offset=offset_of(lane)).first(), RECOUNT.total_seconds()
         if quota is None:
-            return 1, recount
+            return _Allowance(1, recount)
+        if (wait := (self.moment(quota.not_before) - now).total_seconds()) > 0:
+            if self._taking and is_followed and quota.max_rate:
+                self._taking.await_rate(_route_of(lane), topic, wait)
+            return _Allowance(0, wait)
+        if (
+            quota.started_at
+            and wait > -recount
+            and not (is_followed or self._has_queued(lane, first))
+        ):
+            # The worker that has run the last call is probably about to take the next one.
+            return _Allowance(0, wait + recount)
         task = project_app().tasks.get(quota.task)
         limits = options_of_task(task).limits if task else limits_of(quota)
         with self._store.claiming():
-            first = (
+            front = (
                 self._store.pending_in(lane).filter(MAY_START).values_list("offered_at", flat=True)
             )
-            offers = sum(map(bool, first[: 2 * _BATCH]))
-        # In a long queue, an envelope must leave well before the rate allows its start.
-        is_held = quota.held_until and now < self.moment(quota.held_until)
-        sends_ahead = limits.interval and offers and not is_held
-        if (wait := (self.moment(quota.not_before) - now).total_seconds()) > 0 and not sends_ahead:
-            return 0, wait
+            offers = sum(map(bool, front[: 2 * _BATCH]))
         places = limits.max_concurrency
-        room = (places - len(taken_places(quota)) if places else _BATCH) - offers
-        if room <= 0 or not limits.interval:
-            return max(room, 0), recount
+        calls = (places - len(taken_places(quota)) if places else _BATCH) - offers
+        if calls <= 0 or not limits.interval:
+            return _Allowance(max(calls, 0), recount, self._room(topic))
         # They arrive unevenly, and one that is too early is refused. So they leave at up to twice the rate.
         pause = max(timedelta(seconds=limits.interval / 2), EARLY)
+        if self._taking and self._taking.is_about_to_start(topic):
+            return _Allowance(0, pause.total_seconds())
         has_turn = take_turn(self._outbox.database, f"rate {lane.niceness} {lane.queue}", pause)
         together = 1 + int(EARLY.total_seconds() / limits.interval)
-        return min(room, together) if has_turn or not offers else 0, pause.total_seconds()
+        calls = min(calls, together) if has_turn or not offers else 0
+        return _Allowance(calls, pause.total_seconds(), calls if self._room(topic) else 0)
 
-    def _send(self, lane: Lane, ids: Sequence[int]) -> int:
-        """Mark the deliveries as offered and send their envelopes, unless another process is doing so."""
+    def _room(self, limited_topic: str | None) -> int:
+        return self._taking.room(limited_topic) if self._taking else 0
+
+    def _has_queued(self, lane: Lane, delivery_id: int) -> bool:
+        if self._taking is None:
+            return False
+        call = self._rows.filter(id=delivery_id).values("message_id")
+        made = self._messages.filter(message_id__in=call).values_list("created_at", flat=True)
+        return any(
+            self._taking.has_queued(_route_of(lane), self.moment(it).timestamp()) for it in made
+        )
+
+    def _send(self, lane: Lane, ids: Sequence[int], room: int) -> int:
+        """Mark the deliveries as offered, unless another process is doing so, and return their number.
+
+        This worker takes up to ``room`` of them, and the others get an envelope.
+        """
         rows, unoffered = self._rows.filter(id__in=ids), Q(MAY_START, offered_at=None)
         marked = self._store.update_unlocked(rows, unoffered, offered_at=DatabaseNow())
-        rows = self._rows.filter(id__in=marked).order_by("available_at", "id")
-        calls = list(rows.values_list("message_id", "topic", "attempts", "requeues"))
-        messages = OutboxMessage.objects.using(self._outbox.database).filter(
-            message_id__in=[each[0] for each in calls]
+        for envelope, size, group in self._envelopes(lane, marked):
+            if room and self._taking and self._taking.take(envelope):
+                room -= 1
+            else:
+                send_envelope(self._outbox, envelope, size, group=group)
+        return len(marked)
+
+    def _envelopes(self, lane: Lane, ids: Sequence[int]) -> Iterator[tuple[Envelope, int, str]]:
+        """Yield the envelope of each delivery in order, with its size and its message group."""
+        rows = self._rows.filter(id__in=ids).order_by("available_at", "id")
+        calls = list(
+            rows.values_list("message_id", "topic", "attempts", "requeues", "ordering_key")
         )
-        task_ids = dict(messages.values_list("message_id", "correlation_id"))
-        messages = messages.filter(size__lte=LARGEST_COPY)
+        keys = [each[0] for each in calls]
+        messages = self._messages.filter(message_id__in=keys)
+        origins = {
+            key: (task_id, self.moment(made).timestamp())
+            for key, task_id, made in messages.values_list(
+                "message_id", "correlation_id", "created_at"
+            )
+        }
+        small = messages.filter(size__lte=LARGEST_COPY)
         copies = {
             each[0]: each[1:]
-            for each in messages.values_list("message_id", "payload", "headers", "size")
+            for each in small.values_list("message_id", "payload", "headers", "size")
         }
-        groups = groups_of(self._outbox.database, {each[0] for each in calls} - copies.keys())
+        groups = groups_of(self._outbox.database, set(keys) - copies.keys())
         niceness = lane.niceness - offset_of(lane)
-        for key, topic, attempts, requeues in calls:
+        for key, topic, attempts, requeues, ordering_key in calls:
             payload, headers, size = copies.get(key, (None, {}, 0))
+            task_id, made_at = origins.get(key, ("", 0.0))
+            is_tied = ordering_key is not None or offset_of(lane)
             envelope = Envelope(
                 key.hex, topic, lane.queue, niceness, payload, headers, attempts, requeues or 0
             )
-            envelope = envelope._replace(task_id=task_ids.get(key, ""))
-            send_envelope(self._outbox, envelope, size, group=groups.get(key, ""))
-        return len(calls)
+            envelope = envelope._replace(task_id=task_id, made_at=made_at if is_tied else 0.0)
+            yield envelope, size, groups.get(key, "")
 
     def moment(self, stored: datetime) -> datetime:
         """Convert a time that was read from the database."""

@@ -9,8 +9,9 @@ import threading
 from collections.abc import Callable
 from datetime import timedelta
 from functools import cached_property, partial
+from math import inf
 from time import monotonic, time
-from typing import Any
+from typing import Any, Final
 from uuid import UUID
 
 from django.db.models import Q
@@ -20,20 +21,31 @@ from django_outbox.brokers.celery.durable import compat
 from django_outbox.brokers.celery.durable.consumer import task_named_in
 from django_outbox.brokers.celery.durable.envelopes import Envelope
 from django_outbox.brokers.celery.project import project_app
+from django_outbox.brokers.celery.wakeups.jobs import WakeUp
 from django_outbox.celery_workers.durable.answers import Refusal, answer
 from django_outbox.celery_workers.durable.held import HeldCall
+from django_outbox.celery_workers.durable.line import Line, Place
 from django_outbox.celery_workers.durable.missing import MissingCalls
 from django_outbox.celery_workers.durable.recovery import Recovery
 from django_outbox.celery_workers.durable.request import CallMessage
+from django_outbox.celery_workers.durable.slots import watch_slots
+from django_outbox.celery_workers.durable.taking import Taking
 from django_outbox.celery_workers.durable.unknown import UnknownTasks
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.base import chunks
-from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import UnknownTask
+from django_outbox.libraries.guards import skip
 from django_outbox.models import Delivery
+
+#: The seconds for which calls keep their places while their database is down. They use up the worker's
+#: prefetch limit, so no other task arrives meanwhile.
+_PATIENCE: Final = 30.0
+#: How often a call returns to its place. The pool waits for half a second each time.
+_TRIES: Final = 10
 
 
 class Reception:
@@ -41,7 +53,12 @@ class Reception:
 
     def __init__(self, keeper: Keeper) -> None:
         self.keeper = keeper
+        self.line = Line(self._advance_in)
+        self._to_pool: Callable[[Any], object] | None = None
+        self._down: set[str] = set()
+        """The databases that have been down for so long that their calls no longer keep their places."""
         self._lock = threading.RLock()
+        self._tied: set[HeldCall] = set()
         self._held: dict[UUID, list[HeldCall]] = {}
         self._strategies: dict[str, Callable[..., Any]] = {}
         self._recoveries: dict[OutboxTable, Recovery] = {}
@@ -51,7 +68,7 @@ class Reception:
     def recovery(self, outbox: OutboxTable) -> Recovery:
         """Return the outbox's ``Recovery``. Call this only in a job of the keeper."""
         if outbox not in self._recoveries:
-            self._recoveries[outbox] = Recovery(self.keeper, outbox)
+            self._recoveries[outbox] = Recovery(self.keeper, outbox, Taking(self, outbox))
         return self._recoveries[outbox]
 
     def missing(self, outbox: OutboxTable) -> MissingCalls:
@@ -67,30 +84,125 @@ class Reception:
             self._unknown[outbox] = UnknownTasks(self.keeper, outbox, recovery, missing)
         return self._unknown[outbox]
 
+    # The ways into the line.
+
+    def stand_before_pool(self, worker: Any) -> None:
+        """Let the requests of all tasks wait in the line. Call this before the worker connects."""
+        self.line.slots = watch_slots(worker, self.line.advance)
+        to_pool = self._to_pool = worker.consumer.on_task_request
+
+        def line_up(request: Any) -> None:
+            __traceback_hide__ = True
+            self.line.join(Place(partial(to_pool, request)))
+            self.line.advance()
+            self.line.wait_for_room()
+
+        worker.consumer.on_task_request = line_up
+
     def receive(
-        self, outbox: OutboxTable, envelope: Envelope, ack: Callable[[], Any], callbacks: Any
+        self,
+        outbox: OutboxTable,
+        envelope: Envelope,
+        ack: Callable[[], Any],
+        callbacks: Any,
+        sent_at: float,
     ) -> None:
         """Give the call to Celery, unless this worker already holds the same offer."""
         held = HeldCall(self, outbox, envelope, ack)
-        with self._lock:
-            others = self._held.setdefault(held.offer.message_id, [])
-            if is_new := not any(each.covers(envelope) for each in others):
-                others.append(held)
-        if not is_new:
+        held.place.sent_at = min(sent_at, time())
+        if self._hold(held):
+            self._prepare(held, callbacks)
+            self.line.wait_for_room()
+        else:
             ack()
-            return
+
+    def take(self, outbox: OutboxTable, envelope: Envelope) -> HeldCall | None:
+        """Hold a call that the keeper has read from its row, or return None if this worker cannot."""
+        held = HeldCall(self, outbox, envelope, skip)
+        held.is_in_broker = False
+        with self._lock:
+            if self.keeper.consumer is None or not self._hold(held):
+                return None
+        self.keeper.in_main_loop(partial(self._prepare, held, ()))
+        return held
+
+    def put_back(self, failed: HeldCall) -> bool:
+        """Return a call that could not be claimed to the front, or return False if it has waited for too long."""
+        held, outbox = failed.next_try(), failed.offer.outbox
+        with self._lock:
+            if self.keeper.consumer is None or held.tries > _TRIES or outbox.database in self._down:
+                return False
+            self.add(held)
+            self.line.put_back(held.place)
+
+        def try_again() -> None:
+            failed.undo_claim()
+            self.keeper.in_main_loop(partial(self._prepare, held, ()))
+
+        self._await_database(held, try_again)
+        return True
+
+    def receive_wake_up(
+        self, wake_up: WakeUp, priority: int, offer: Callable[[], None], ack: Callable[[], Any]
+    ) -> None:
+        """Let a wake-up wait in the line for its limited or ordered calls, and then run ``offer`` in the keeper."""
+        job = wake_up.job
+
+        def start() -> None:
+            self.offer_next(job.outbox, offer)
+            ack()
+
+        self.line.join(Place(start, job.database, (job.queue, priority), wake_up.sent_at))
+        self.line.advance()
+        self.line.wait_for_room()
+
+    def offer_next(self, outbox: OutboxTable, offer: Callable[[], None]) -> None:
+        """Run ``offer`` in the keeper, and reserve a slot for the call that it may find."""
+        self.line.reserve(key := object())
+
+        def job() -> None:
+            offer()  # The jobs that it plans run before the next one.
+            self.keeper.do(outbox, partial(self.line.release, key))
+
+        self.keeper.do(outbox, job)
+
+    def _hold(self, held: HeldCall) -> bool:
+        """Give the call its place and return True, unless it is a duplicate."""
+        outbox = held.offer.outbox
+        with self._lock:
+            if any(
+                each.covers(held.envelope) for each in self._held.get(held.offer.message_id, ())
+            ):
+                return False
+            self.add(held)
+            if not held.envelope.eta:  # Celery's timer brings the others to the line.
+                self.line.join(held.place)
         self.keeper.tend(outbox, partial(self._vouch, outbox), _vouching_interval(), "vouch")
+        return True
+
+    def _advance_in(self, seconds: float) -> None:
+        advance = partial(self.keeper.in_main_loop, self.line.advance)
+        if seconds:
+            self.keeper.after(seconds, advance, "advance")
+        else:
+            advance()
+
+    # From the envelope to Celery's request.
+
+    def _prepare(self, held: HeldCall, callbacks: Any) -> None:
         try:
-            message = self._open(held) if envelope.payload else None
+            message = self._open(held) if held.envelope.payload else None
         except UnknownTask as error:
             held.refuse(error)
             return
         except Exception:  # The row may have been re-encrypted since.
             message = None
-        if message is None:
-            self.keeper.do(outbox, partial(self._load, held, callbacks))
-        else:
+        if message is not None:
             self._hand_over(held, message, callbacks)
+        elif held.offer.outbox.database in self._down:
+            held.give_back()
+        else:
+            self._await_database(held, partial(self._load, held, callbacks))
 
     def _open(self, held: HeldCall) -> CallMessage:
         __traceback_hide__ = True
@@ -130,12 +242,13 @@ class Reception:
     def _hand_over(self, held: HeldCall, message: CallMessage, callbacks: Any) -> None:
         __traceback_hide__ = True
         consumer, task = self.keeper.consumer, held.task
-        if consumer is None or held not in self._held.get(held.offer.message_id, ()):
+        if consumer is None or not self._holds(held):
             return  # The connection was lost, so the broker delivers the envelope again.
+        held.waits_since = inf
         try:
             if task.name not in self._strategies:
                 self._strategies[task.name] = compat.strategy_for(
-                    task, consumer, _Pool(consumer.pool)
+                    task, consumer, _Pool(consumer.pool), partial(self._on_request, consumer)
                 )
             if message.sent_event and consumer.event_dispatcher:
                 consumer.event_dispatcher.send("task-sent", **message.sent_event)
@@ -144,26 +257,92 @@ class Reception:
                 message, None, held.acknowledge, held.acknowledge, callbacks
             )
         except Exception as error:
+            if isinstance(error, connection_errors(consumer)):
+                raise
+            held.request = None
+            held.refuse(error)
+        if (
+            not held.is_ready and not held.envelope.eta
+        ):  # The task's own Request may drop or delay it.
+            self.line.leave(held.place)
+        if len(self._held.get(held.offer.message_id, ())) > 1:
+            self._keep_reachable(held)
+        self.line.advance()
+
+    def _on_request(self, consumer: Any, request: Any) -> None:
+        held = request.message.held
+        held.is_ready, held.place.start = True, partial(self._start, consumer, request)
+        if held.envelope.eta:  # The call itself has none, so Celery has set no timer.
+            self.line.join(held.place)
+
+    def _start(self, consumer: Any, request: Any) -> None:
+        __traceback_hide__ = True
+        held = request.message.held
+        try:
+            (self._to_pool or consumer.on_task_request)(request)
+        except Exception as error:
             if held.is_in_pool or isinstance(error, connection_errors(consumer)):
                 raise
             held.request = None
             held.refuse(error)
-        if len(self._held.get(held.offer.message_id, ())) > 1:
-            self._keep_reachable(held)
+
+    # Waiting for the database.
+
+    def _await_database(self, held: HeldCall, job: Callable[[], None]) -> None:
+        held.waits_since = monotonic()
+        self.keeper.do_or(held.offer.outbox, job, partial(self._give_up, held))
+        self.keeper.after(_PATIENCE, self._end_long_waits, "patience")
+        if not held.tries:  # After a try, the pool's free slot does this.
+            self.line.advance()
+
+    def _end_long_waits(self) -> float | None:
+        waiting, since = [it for it in self._all() if it.waits_since < inf], monotonic() - _PATIENCE
+        for outbox in {each.offer.outbox for each in waiting if each.waits_since <= since}:
+            self._down.add(outbox.database)
+            is_back = partial(self._down.discard, outbox.database)
+            self.keeper.do_or(outbox, partial(self._probe, outbox.database), is_back)
+        for each in waiting:
+            if each.offer.outbox.database in self._down:
+                self.keeper.in_main_loop(partial(self._give_up, each))
+        return 1.0 if waiting else None
+
+    def _probe(self, alias: str) -> None:
+        read_clock(alias)
+        self._down.discard(alias)
+
+    def _give_up(self, held: HeldCall) -> None:
+        if self._holds(held) and held.waits_since < inf:
+            held.give_back()
+
+    # The held calls.
 
     def add(self, held: HeldCall) -> None:
-        """Hold a call again that has started although the broker's connection was lost."""
+        """Hold a call. It may have started although the broker's connection was lost."""
         with self._lock:
             others = self._held.setdefault(held.offer.message_id, [])
             others += [] if held in others else [held]
+            if held.envelope.made_at:
+                self._tied.add(held)
 
     def remove(self, held: HeldCall) -> None:
         """Forget a call that has ended."""
+        if not held.is_in_pool:
+            self.line.leave(held.place)
         with self._lock:
+            self._tied.discard(held)
             key = held.offer.message_id
             if others := [each for each in self._held.pop(key, ()) if each is not held]:
                 self._held[key] = others
                 self._keep_reachable(held)
+
+    def tied_calls(self, outbox: OutboxTable) -> list[HeldCall]:
+        """Return the outbox's limited and ordered calls that wait or run in this worker."""
+        with self._lock:
+            return [each for each in self._tied if each.offer.outbox == outbox]
+
+    def _holds(self, held: HeldCall) -> bool:
+        with self._lock:
+            return held in self._held.get(held.offer.message_id, ())
 
     def _keep_reachable(self, held: HeldCall) -> None:
         with self._lock:
@@ -174,9 +353,14 @@ class Reception:
         """Forget the calls that have not started, as Celery does when it loses its broker."""
         self._strategies.clear()
         with self._lock:
-            running, self._held = [each for each in self._all() if each.is_accepted], {}
-            for each in running:
-                self.add(each)
+            self.line.disconnect()
+            calls, self._held, self._tied = self._all(), {}, set()
+            for each in calls:
+                each.place.start = None
+                if each.is_accepted:
+                    self.add(each)
+                elif not each.is_in_broker:
+                    each.pass_on()
 
     def close(self) -> None:
         """Settle the calls that a cold shutdown has ended. Call this once the pool has stopped."""

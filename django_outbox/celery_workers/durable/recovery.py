@@ -24,6 +24,7 @@ from django_outbox.brokers.celery.durable.envelopes import send_marker
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.celery_workers.durable.offering import MAY_START, Offering
+from django_outbox.celery_workers.durable.taking import Taking
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
@@ -51,12 +52,14 @@ _T = TypeVar("_T")
 class Recovery:
     """Only the keeper's thread for the outbox's database may use this object."""
 
-    def __init__(self, keeper: Keeper, outbox: OutboxTable) -> None:
+    def __init__(self, keeper: Keeper, outbox: OutboxTable, taking: Taking) -> None:
         self._outbox, self._store = outbox, store_for(outbox.database)
         self._rows = Delivery.objects.using(outbox.database)
         self._later = partial(keeper.do, outbox)
         self._pauses = PauseWatch(outbox.database)
-        self._offering = Offering(outbox, self._pauses)
+        self._offering = Offering(outbox, self._pauses, taking)
+        self._followed: set[LaneKey] = set()
+        """The watched lanes in which this worker has just seen a call arrive or end."""
         self._watched: dict[LaneKey, Lane] = {}
         self._losses: dict[LaneKey, tuple[int, int]] = {}
         """For each lane, the first call that was last found missing, and how often in a row."""
@@ -78,15 +81,19 @@ class Recovery:
         ):
             # The end of an outage makes the calls due that it has held back.
             since = as_microseconds(self._offering.moment(each.finished_at or each.available_at))
-            self.watch(
-                [Lane(each.destination_id, DURABLE_CONSUMER, each.queue, each.niceness, 0.0, since)]
-            )
+            lanes = [
+                Lane(each.destination_id, DURABLE_CONSUMER, each.queue, each.niceness, 0.0, since)
+            ]
             if each.may_unblock:
                 unblocked = self._store.unblock({each.destination_id: each.id})
-                self.watch(self._store.lanes_of(unblocked, {each.destination_id: DURABLE_CONSUMER}))
+                lanes += self._store.lanes_of(unblocked, {each.destination_id: DURABLE_CONSUMER})
+            self._followed.update(lane.key for lane in lanes)
+            self.watch(lanes)
 
     def _offer(self, key: LaneKey) -> float | None:
-        if key in self._watched and (again := self._offering.offer(self._watched[key])):
+        lane, is_followed = self._watched.get(key), key in self._followed
+        self._followed.discard(key)
+        if lane and (again := self._offering.offer(lane, is_followed=is_followed)):
             self._watched[key] = again
             return again.due_in
         self._watched.pop(key, None)

@@ -232,12 +232,12 @@ def test_a_call_that_never_began_is_offered_again(durable, worker, intercept, st
 
 
 @on_postgresql_and_mysql
-def test_a_call_whose_row_stays_locked_is_offered_again(durable, worker):
+def test_a_call_whose_row_stays_locked_is_tried_again(durable, worker):
     paying(durable).delay()
     worker.search()
     with locked_deliveries():
         call = worker.take().run()
-    call.report(), durable.work()
+    call.report(), worker.take().run().report()
     assert (booked(), outcomes()) == ([1], [DONE])
 
 
@@ -254,5 +254,6 @@ def test_the_soft_time_limit_interrupts_no_bookkeeping_and_no_task_starts_after_
     finally:
         signal.signal(signal.SIGUSR1, handler)
     assert (booked(), "SoftTimeLimitExceeded" in caplog.text) == (effects, False)
-    durable.work()
+    for again in worker.calls[1:]:
+        again.run().report()
     assert (booked(), outcomes()) == ([1], [DONE])

@@ -108,15 +108,17 @@ def keep_reachable(requests: Iterable[Any]) -> None:
             _state.requests[each.id] = each
 
 
-def strategy_for(task: Any, consumer: Any, pool: Any) -> Callable[..., Any]:
+def strategy_for(
+    task: Any, consumer: Any, pool: Any, on_request: Callable[[Any], None]
+) -> Callable[..., Any]:
     """Return Celery's own receiver of the task's messages, for this pool and without a rate limit.
 
-    Celery reads the replaced attributes only while it builds the receiver.
+    It gives each request that is due to ``on_request``. Celery reads the replaced attributes only while it builds the receiver.
     """
     request_class = type("Request", (_OfStoredCall, symbol_by_name(task.Request)), {})
     with (
         replaced(task, Request=request_class),
-        replaced(consumer, pool=pool, disable_rate_limits=True),
+        replaced(consumer, pool=pool, disable_rate_limits=True, on_task_request=on_request),
     ):
         receive: Callable[..., Any] = _strategy.default(task, task.app, consumer)
     return receive
@@ -168,6 +170,32 @@ def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
         vars(owner).update(own)
         for name in attributes.keys() - own.keys():
             vars(owner).pop(name, None)
+
+
+def is_stopping() -> bool:
+    """Return whether a signal has told the worker to stop. The flags are exit codes, which may be 0."""
+    return any(
+        it is not None and it is not False for it in (_state.should_stop, _state.should_terminate)
+    )
+
+
+def is_reading(consumer: Any, queue: str) -> bool:
+    """Return whether the worker is connected and takes messages from this queue."""
+    reader = consumer and consumer.task_consumer
+    return bool(reader and reader.consuming_from(queue))
+
+
+def pool_size(pool: Any) -> int:
+    """Return how many tasks the pool can run at a time. Before Celery 5.7, gevent's counts the running ones."""
+    return int(pool._pool.size if pool.is_green else pool.num_processes)
+
+
+def when_done(job: Any, callback: Callable[[Any], None]) -> None:
+    """Call ``callback`` when a job of the thread pool or the gevent pool has ended, in whatever way."""
+    if hasattr(job, "link"):
+        job.link(callback)
+    else:
+        job.f.add_done_callback(callback)
 
 
 @needs(WORKER_REPORTS, otherwise=lambda _: "")

@@ -46,6 +46,8 @@ class Envelope(NamedTuple):
     """The Unix time at which the call's countdown ends, or 0 if the call is due."""
     task_id: str = ""
     """Celery's id for the call, so that a worker can name it without its row or its key."""
+    made_at: float = 0.0
+    """For a limited or ordered call, the Unix time at which it was made. For other calls, it is 0."""
 
     @classmethod
     def read(cls, fields: Mapping[str, Any]) -> Envelope:
@@ -56,6 +58,11 @@ class Envelope(NamedTuple):
     def task(self) -> str:
         """The name of the task, as the topic has it."""
         return self.topic.removeprefix(f"{DURABLE_TASKS}.")
+
+    @property
+    def route(self) -> tuple[str, int]:
+        """The queue and the priority in the broker."""
+        return self.queue, abs(self.niceness)
 
     @property
     def message(self) -> Message:
