@@ -112,7 +112,8 @@ def plaintext_warning(
     )
     hint = (
         f'List "{field.seal_context}" in {_SETTING} while any process has the plain field,'
-        f" and then in ALLOW_PLAINTEXT until outbox_reencrypt has succeeded. {_GUIDE}"
+        f" and then in ALLOW_PLAINTEXT until outbox_reencrypt has succeeded. If a pending"
+        f" migration encrypts the values, you need neither setting. {_GUIDE}"
     )
     return finding("W007", text, hint, field)
 
