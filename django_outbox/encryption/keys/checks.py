@@ -80,7 +80,11 @@ def _check_source(
     for each in failed:
         hint = each.hint
         if isinstance(source, rotation.FieldSource):
-            hint = f"If E031 names this column too, follow only its hint. {hint}"
+            hint = (
+                f"If E031 names this column too, follow only its hint. {hint} If another project"
+                " writes this table, give the field the context that it has there, as in"
+                ' context="app.model.field".'
+            )
         # A single failing value under an old key may simply be damaged. That is only a warning, so
         # that migrate can run.
         if each.is_total and (each.tried > 1 or each.kid == conf.keyring().primary.kid):

@@ -78,6 +78,16 @@ def test_a_wrong_key_is_noticed_in_a_copy_without_the_fingerprints(rings, is_mig
 
 
 @pytest.mark.slow
+def test_the_reader_of_another_projects_table_is_told_of_the_context(rings, monkeypatch):
+    with monkeypatch.context() as other_project:
+        other_project.setattr(Customer._meta.get_field("tax_id"), "seal_context", "crm.client.vat")
+        Customer.objects.create(tax_id="12345")
+    found = checks.run_checks(tags=[checks.Tags.database], databases=["default"])
+    [hint] = [each.hint for each in found if each.id.endswith("E050")]
+    assert "context=" in hint
+
+
+@pytest.mark.slow
 def test_a_wrong_key_is_noticed_in_messages(rings):
     schema = {
         "type": "object",
