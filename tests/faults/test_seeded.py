@@ -86,13 +86,16 @@ def test_celerys_workers_keep_the_guarantees_of_events_and_durable_tasks(tmp_pat
     assert result["effects"] > 0
     assert result["webhooks"] > 0
     assert result["durable_calls"] > 0
+    assert result["most_rounds"] > 0
 
 
 def test_durable_tasks_on_redis_survive_kills_flushes_duplicates_and_backend_outages(tmp_path):
     kinds = "celery.kill celery.child broker.purge broker.duplicate backend.unreachable"
     options = {"woken": True, "broker": False, "redis": True, "gevent": True, "results": True}
 
-    result = run(tmp_path, "postgresql", f"--seed=8 --seconds=8 --only {kinds}", **options)
+    result = run(
+        tmp_path, "postgresql", f"--seed=8 --seconds=8 --only {kinds}", backlog=False, **options
+    )
 
     assert result["violations"] == {}
     assert {each.split()[1] for each in result["faults"]} == set(kinds.split())
@@ -104,7 +107,7 @@ def test_the_oracle_notices_deliberate_bugs_in_durable_tasks(tmp_path):
     mutations = ["repeat_every_call", "no_transaction", "no_next_steps", "no_order"]
     options = {"woken": True, "broker": False, "redis": True, "mutations": mutations}
 
-    result = run(tmp_path, "postgresql", "--seconds=30 --most=0", **options)
+    result = run(tmp_path, "postgresql", "--seconds=30 --most=0", backlog=False, **options)
 
     assert {"call_lost", "call_not_exactly_once"} <= result["violations"].keys()
 

@@ -11,6 +11,7 @@ from contextlib import ExitStack, closing
 from dataclasses import asdict, replace
 from pathlib import Path
 
+from tests.faults.seeded.backlog import Backlog
 from tests.faults.seeded.brokers import RabbitMQ, Redis
 from tests.faults.seeded.deployment import Deployment
 from tests.faults.seeded.endpoints import Endpoints
@@ -62,6 +63,8 @@ def run_schedule(options, arguments, folder, database, node):
             queues.declare_tap()
         with closing(deployment):
             deployment.start()
+            progress = Backlog(deployment, arguments.patience).run() if options.backlog else {}
+            deployment.start_traffic()
             Injector(deployment).run(faults, arguments.seconds)
             deployment.close("producer")
             faults_ended = time.monotonic()
@@ -77,6 +80,7 @@ def run_schedule(options, arguments, folder, database, node):
             for code, examples in deployment.violations.items()
         },
         **oracle.statistics(),
+        **progress,
         "duplicated_messages": deployment.duplicated_messages,
         "caught_up_in": round(catching_up, 1),
         "seconds": round(time.monotonic() - began, 1),

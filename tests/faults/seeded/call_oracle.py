@@ -4,9 +4,10 @@ from collections import Counter, defaultdict
 from itertools import pairwise
 from typing import NamedTuple
 
-from tests.faults.seeded.options import MAX_ATTEMPTS, POOL_SIZES, RETRIES
+from tests.faults.seeded.options import MAX_ATTEMPTS, REMOVED_TASK, RETRIES
 
 _FAILING = ("failing", "hopeless")
+_AT_MOST_ONCE = ("plain", "limited", REMOVED_TASK)
 _OUTCOMES = ("returned", "failed", "lost", "overdue")
 _DEAD = """
 SELECT correlation_id, delivery.last_cause FROM django_outbox_delivery AS delivery
@@ -41,7 +42,7 @@ class CallOracle:
     def __init__(self, deployment):
         query, runs = deployment.database.query, deployment.folder / "runs"
         self._report = deployment.report
-        self._most_running = sum(POOL_SIZES[each] for each in deployment.options.pools)
+        self._most_running = deployment.options.slots
         rows = query("SELECT task_id, task, fate, follows, aggregate FROM shop_call ORDER BY id")
         self._calls = [Call(*row) for row in rows]
         self._letters = query(_DEAD)
@@ -104,7 +105,7 @@ class CallOracle:
         if self._of(call.id, "garbled"):
             self._report("call_garbled", call)
         starts = Counter(each.retries for each in self._of(call.id, "began"))
-        if max(starts.values(), default=0) > (1 if call.task == "plain" else MAX_ATTEMPTS):
+        if max(starts.values(), default=0) > (1 if call.task in _AT_MOST_ONCE else MAX_ATTEMPTS):
             self._report("call_repeated", call)
         if any(each > RETRIES * (call.fate in ("flaky", "hopeless")) for each in starts):
             self._report("call_repeated", call)
@@ -127,7 +128,7 @@ class CallOracle:
             # A process that has gone on to another call had the time to settle this one.
             returns = self._of(call.id, "returned")
             has_survived = any(each.line < self._last_start[each.process] for each in returns)
-            is_explained = call.task == "plain" and not has_survived
+            is_explained = call.task in _AT_MOST_ONCE and not has_survived
         elif cause == "timed_out":
             is_explained = any(each.kind.endswith("silent") for each in faults)
         else:

@@ -46,11 +46,11 @@ class Deployment:
     def prepare(self):
         """Create or empty the tables, and create the shop's rows and queues."""
         self.database.empty_tables()
-        self._run_script("prepare")
+        self.run_script("prepare")
 
     def task_results(self):
         """Return, for each task that has a result, its status and whether it has a ``finished_at``."""
-        self._run_script("results", str(self.folder / "results.json"))
+        self.run_script("results", str(self.folder / "results.json"))
         return json.loads((self.folder / "results.json").read_text())
 
     def manage(self, *arguments, allowed):
@@ -59,8 +59,9 @@ class Deployment:
             self.report("unexpected_exit", f"{arguments[0]} with code {code}")
 
     def start(self):
-        """Start all services, and return when the first handler has been called."""
+        """Start all services except for the producer."""
         options = self.options
+        self.release(has_task=not options.backlog)
         consume = ["django", "outbox_consume", f"--concurrency={options.concurrency}"]
         if not options.on_database:
             consume += ["--queue=ledger", "--queue=notes", "--prefetch=20"]
@@ -88,18 +89,29 @@ class Deployment:
             self._add(["celery", "prefork"], [*worker, "-c2"])
         if options.woken and options.beat:
             self._add(["beat"], [*celery, "beat", f"--schedule={self.folder / 'beat'}"])
-        self._add(["producer"], [f"{_SHOP}.produce"], [-signal.SIGTERM])
-        calls = self.folder / "calls"
-        wait_until(lambda: calls.exists() or self.violations, "a handler runs", 0.1, patience=120)
         if options.gevent:  # It starts more slowly than the others, and would miss the faults.
             log = self.folder / "celery-1.log"
-            wait_until(
-                lambda: b" ready." in log.read_bytes() or self.violations,
-                "the gevent worker is ready",
-                0.1,
-                patience=120,
-            )
-        if self.violations:
+            self._wait_for_start(lambda: b" ready." in log.read_bytes(), "the worker is ready")
+
+    def start_traffic(self):
+        """Start the producer, and return when the first handler has been called."""
+        self._add(["producer"], [f"{_SHOP}.produce"], [-signal.SIGTERM])
+        self._wait_for_start((self.folder / "calls").exists, "a handler runs")
+
+    def release(self, *, has_task):
+        """Replace Celery's workers, one after the other, by workers with or without the removable task."""
+        if has_task:
+            (self.folder / "removed").unlink(missing_ok=True)
+        else:
+            (self.folder / "removed").touch()
+        for service in self.with_role("celery"):
+            service.stop()
+
+    def _wait_for_start(self, has_started, what):
+        wait_until(
+            lambda: has_started() or "unexpected_exit" in self.violations, what, 0.1, patience=120
+        )
+        if "unexpected_exit" in self.violations:
             logs = "".join(each.read_text()[-2000:] for each in self.folder.glob("*.log"))
             raise RuntimeError(f"The shop did not start: {dict(self.violations)}\n{logs}")
 
@@ -132,7 +144,7 @@ class Deployment:
         start = partial(Process, arguments, environment, self.folder / f"{name}.log")
         self.services.append(Service(name, roles, start, proxies, self.report, usual_codes))
 
-    def _run_script(self, name, *arguments):
+    def run_script(self, name, *arguments):
         if self._run(f"{_SHOP}.{name}", *arguments):
             raise RuntimeError((self.folder / "commands.log").read_text())
 

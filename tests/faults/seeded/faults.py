@@ -33,6 +33,7 @@ WEIGHTS = {
     "celery.child": 4,
     "consumer.child": 4,
     "beat.kill": 4,
+    "task.removed": 3,
     "broker.purge": 4,
     "broker.duplicate": 6,
     "backend.unreachable": 4,
@@ -98,6 +99,7 @@ def _fits(kind, options):
         "celery": options.celery or options.woken,
         "beat": options.woken and options.beat,
         "backend": options.results,
+        "task": options.woken,
         "duplicate": options.woken,
         "purge": options.woken,
         "relay": not options.woken,
@@ -131,7 +133,7 @@ class Injector:
 
     def __init__(self, deployment):
         self._deployment = deployment
-        servers = ("broker", "backend", "database")
+        servers = ("broker", "backend", "database", "task")
         self._locks = defaultdict(nullcontext, {each: threading.Lock() for each in servers})
         self._errors = []
 
@@ -213,6 +215,11 @@ class Injector:
             self._deployment.backend.refuse_writes(fault.lasts)
         else:  # The producer stays connected, because Celery's own delay() would raise.
             _reject(self._deployment.with_role("celery"), "backend", fault.lasts)
+
+    def _task(self, what, fault):
+        self._deployment.release(has_task=False)
+        time.sleep(self._deployment.options.lease + fault.lasts)
+        self._deployment.release(has_task=True)
 
     def _receiver(self, what, fault):
         self._deployment.endpoints.fail(fault.target, what, fault.lasts)

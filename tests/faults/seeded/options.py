@@ -11,6 +11,8 @@ MAX_ATTEMPTS = 6
 RETRIES = 2
 #: How many tasks a Celery worker runs at once, for each kind of pool.
 POOL_SIZES = {"prefork": 2, "gevent": 8}
+#: The durable task that the workers lack while the file ``removed`` exists at their start.
+REMOVED_TASK = "new"
 #: The value of the one personal field. It must appear only in handlers and at endpoints with a grant.
 MARKER = "Marker-402719553861"
 
@@ -55,6 +57,8 @@ class Options:
     """Whether these workers store results, in a Redis server that is not their broker."""
     beat: bool = True
     """Whether beat runs beside these workers. No seed turns it off."""
+    backlog: bool = False
+    """Whether these workers run a standing backlog before the faults. See ``backlog.py``."""
     mutations: tuple[str, ...] = ()
     """The deliberate bugs from ``shop/mutations.py``."""
 
@@ -67,6 +71,11 @@ class Options:
     def pools(self):
         """Return the pool of each Celery worker in a schedule with ``woken``."""
         return "prefork", "gevent" if self.gevent else "prefork"
+
+    @property
+    def slots(self):
+        """Return how many tasks these workers run at once."""
+        return sum(POOL_SIZES[each] for each in self.pools)
 
     @property
     def on_database(self):
@@ -102,4 +111,5 @@ def choose(seed, transport, overrides):
         broker = not overrides.get("redis")
         chosen = replace(chosen, broker=broker, unruly=False, processes=None, combined=False)
         chosen = replace(chosen, gevent=dice.random() < 0.5, results=dice.random() < 0.5)
+        chosen = replace(chosen, backlog=True)
     return replace(chosen, **overrides)

@@ -15,7 +15,7 @@ app = Celery("shop", broker=settings.BROKER)
 if settings.SHOP.woken:
     add_periodic_tasks(app)
     app.conf.task_queues = [Queue(name, Exchange(name), name) for name in ("celery", "mail")]
-    app.conf.imports = ["tests.faults.seeded.shop.durable_tasks"]
+    app.conf.imports = [f"{__package__}.durable_tasks", f"{__package__}.backlog_tasks"]
 else:
     quorum = {"x-queue-type": "quorum"}
     app.conf.task_default_queue = "work"

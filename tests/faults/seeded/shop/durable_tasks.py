@@ -17,7 +17,8 @@ from django.conf import settings
 from django.db import DatabaseError, InterfaceError
 from kombu.utils.compat import detect_environment
 
-from tests.faults.seeded.options import MARKER, RETRIES
+from django_outbox.brokers.celery.durable.envelopes import Envelope
+from tests.faults.seeded.options import MARKER, REMOVED_TASK, RETRIES
 from tests.faults.seeded.shop.celery import app
 from tests.faults.seeded.shop.models import Booking, Call
 
@@ -88,12 +89,33 @@ TASKS = {
     "plain": app.task(work, name="plain", **_shared),
     "late": app.task(work, name="late", acks_late=True, queue="mail", **_shared),
     "atomic": app.task(work, name="atomic", atomic=True, **_shared),
+    "limited": app.task(work, name="limited", max_concurrency=2, **_shared),
+    REMOVED_TASK: app.task(work, name=REMOVED_TASK, **_shared),
 }
+#: The tasks that workers call, themselves or as the next step of a chain.
+_IN_EVERY_RELEASE = [each for each in TASKS if each != REMOVED_TASK]
+
+
+@signals.worker_init.connect
+def remove_task(**kwargs):
+    """Make this a worker of a release without the task, and note the envelopes that it gets for it."""
+    folder, read = Path(os.environ["SHOP_CALLS"]).parent, Envelope.read
+
+    def read_and_note(fields):
+        if fields["topic"] == f"durable-task.{REMOVED_TASK}":
+            with (folder / "refused").open("a") as refused:
+                refused.write(f"{fields['id']} {os.getpid()} {time.time():.3f}\n")
+        return read(fields)
+
+    if (folder / "removed").exists():
+        app.tasks.unregister(REMOVED_TASK)
+        Envelope.read = read_and_note
 
 
 def make_call(dice, task="", follows=None, order=None):
     """Record a call in the open transaction, and return its signature."""
-    task, [fate] = task or dice.choice(list(TASKS)), dice.choices(list(FATES), list(FATES.values()))
+    task = task or dice.choice(_IN_EVERY_RELEASE)
+    [fate] = dice.choices(list(FATES), list(FATES.values()))
     key = str(uuid4())
     Call.objects.create(task_id=key, task=task, fate=fate, follows=follows, aggregate=order)
     return TASKS[task].s(fate=fate, customer=MARKER, follows=follows).set(task_id=key)
@@ -103,11 +125,14 @@ def call_tasks(order, dice):
     """Start a single call, a chain, or calls with the order header. The order's row must be locked."""
     match dice.choice(["single", "single", "ordered", "chain", "atomic chain"]):
         case "single":
-            make_call(dice).apply_async(**dice.choice([{}, {}, {"countdown": 1}, {"priority": 5}]))
+            call = make_call(dice, dice.choice(list(TASKS)))
+            call.apply_async(**dice.choice([{}, {}, {"countdown": 1}, {"priority": 5}]))
         case "ordered":
             for _ in range(3):
                 headers = {"outbox-order-key": f"order {order.pk}"}
-                make_call(dice, order=order.pk).apply_async(headers=headers)
+                make_call(dice, dice.choice(list(TASKS)), order=order.pk).apply_async(
+                    headers=headers
+                )
         case kind:
             task, steps = "atomic" * (kind == "atomic chain"), []
             for _ in range(3):

@@ -1,0 +1,63 @@
+"""The tasks of the standing backlog, and the script that calls them. See ``../backlog.py``."""
+
+import os
+import random
+import time
+from pathlib import Path
+
+from django.conf import settings
+from django.db import transaction
+
+from tests.faults.seeded.backlog import REMOVED_CALLS, SERIES_LENGTH, backlog_length, series_of
+from tests.faults.seeded.options import REMOVED_TASK
+from tests.faults.seeded.shop.celery import app
+from tests.faults.seeded.shop.durable_tasks import make_call
+
+_FOLDER = Path(os.environ["SHOP_CALLS"]).parent
+_SECONDS = 0.3
+
+
+def work(series, number):
+    with (_FOLDER / "backlog").open("a") as starts:
+        starts.write(f"{series} {number} {os.getpid()} {time.time():.3f}\n")
+    time.sleep(_SECONDS)
+
+
+@app.task(name="backlog.ordinary")
+def ordinary(number):
+    if (_FOLDER / "busy").exists():
+        work("ordinary", number)
+        ordinary.delay(number)  # The queue keeps its length.
+
+
+ordered = app.task(work, name="backlog.ordered")
+LIMITED = {
+    "max_concurrency": app.task(work, name="backlog.alone", max_concurrency=1),
+    "max_rate": app.task(work, name="backlog.paced", max_rate="5/s"),
+}
+
+
+def call_next(series, number):
+    if series in LIMITED:
+        LIMITED[series].delay(series, number)
+    else:
+        ordered.apply_async([series, number], headers={"outbox-order-key": series})
+
+
+def main():
+    shop = settings.SHOP
+    dice = random.Random(f"backlog {shop.seed}")
+    with transaction.atomic():
+        for _ in range(REMOVED_CALLS):
+            make_call(dice, REMOVED_TASK).delay()
+        for number in range(backlog_length(shop)):
+            ordinary.delay(number)
+    names = series_of(shop)
+    with transaction.atomic():
+        for number in range(SERIES_LENGTH):
+            for series in dice.sample(names, len(names)):
+                call_next(series, number)
+
+
+if __name__ == "__main__":
+    main()
