@@ -559,7 +559,7 @@ class PostgreSQLStore(DeliveryStore):
     ) -> bool:
         if compat.in_atomic_block(self.database.connection):  # A test may drain its calls in one.
             return super().finish_and_record(delivery, consumer, row)
-        params = [attempt_of([delivery]), delivery.id, delivery.token.hex]
+        params: list[Any] = [attempt_of([delivery]), delivery.id, delivery.token.hex]
         params += [consumer, *processed_row(row)]
         return bool(self._run([self._finishing_and_recording], params))
 
