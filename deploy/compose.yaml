@@ -9,7 +9,7 @@ x-project: &project
   environment: &environment
     DEBUG: "true" # lets runserver serve the admin's static files; never use it in production
     ALLOWED_HOSTS: localhost
-    # Your settings must read these variables, as example_project/settings.py does.
+    # Your settings must read these variables, as those of example_project do.
     DATABASE_URL: postgres://outbox:outbox@postgres/outbox
     OUTBOX_BROKER_URL: amqp://outbox:outbox@rabbitmq/%2F
     OUTBOX_KEYRING: ${OUTBOX_KEYRING:?see the first lines of this file}

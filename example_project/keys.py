@@ -21,14 +21,31 @@ _WITH_COMMENT = re.compile(r"""^([^=#]+=(?:'[^']*'|"(?:\\.|[^"\\])*"|(?!['"]).*?
 RINGS = ("OUTBOX_KEYRING", "OUTBOX_INDEX_KEYRING")
 
 
-def keep_development_keys(path: Path) -> None:
-    """Create the key file if it does not exist. Only its owner can read it."""
-    if path.exists():
-        return
-    keys = (base64.b64encode(os.urandom(32)).decode() for _ in RINGS)
-    text = "".join(f"{ring}=dev:primary:{key}\n" for ring, key in zip(RINGS, keys, strict=True))
-    path.touch(mode=0o600)
-    path.write_text(text)
+def use_development_keys(path: Path) -> None:
+    """Put the file's keyrings into the environment. Create the file if it does not exist."""
+    if not path.exists():
+        path.touch(mode=0o600)
+        path.write_text("".join(f"{ring}={_new_key(1)}\n" for ring in RINGS))
+    read_variables(path)
+
+
+def rotate_development_key(path: Path) -> None:
+    """Add a new primary key and retire the old one, in the file and in this process's environment.
+
+    Running processes lack the new key, so a rotation without downtime has two steps (docs/encryption.md).
+    """
+    old = os.environ["OUTBOX_KEYRING"]
+    retired = old.replace(":primary:", ":retired:")
+    new = f"{retired} {_new_key(len(old.split()) + 1)}"
+    copy = path.with_suffix(".new.keys")  # An interrupted write must not lose the old keys.
+    copy.touch(mode=0o600)
+    copy.write_text(path.read_text().replace(old, new))
+    copy.replace(path)
+    os.environ["OUTBOX_KEYRING"] = new
+
+
+def _new_key(number: int) -> str:
+    return f"dev{number}:primary:{base64.b64encode(os.urandom(32)).decode()}"
 
 
 def read_variables(path: Path) -> None:

@@ -1,36 +1,41 @@
 """Follow a message step by step, and print the tables after each step.
 
 Nothing printed here is made up: every line is read from the database after the fact, or is what the
-library returned. It can be run as often as you like; each run adds one invoice.
+library returned. It can be run as often as you like; each run adds its own invoices, and one key.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from decimal import Decimal
+from io import StringIO
 from typing import Any
+from unittest.mock import patch
 
 from django.conf import settings
 from django.core.management import call_command
 from django.db import connection
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import ExpressionWrapper, F, Model, TextField
+from django.test import override_settings
+from django.utils.http import urlsafe_base64_decode
 
 from django_outbox import Message
 from django_outbox.consumers import Processed, process_once
 from django_outbox.consumers.registry import consumers_for
+from django_outbox.exceptions import RejectMessage
 from django_outbox.models import OutboxMessage, ProcessedMessage
 from django_outbox.publishers.base import Receipt
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.relay.loop import Relay
 from example_project.billing.models import Customer, Invoice
-from example_project.billing.services import draw_up_invoice, issue_invoice
+from example_project.billing.samples import TAX_ID, draft
+from example_project.billing.services import issue_invoice
 from example_project.database import transaction
+from example_project.keys import rotate_development_key
 from example_project.ledger.models import Entry
 
 Say = Callable[[str, str], object]
-TAX_ID = "DE 123 456 789"
 
 
 class ChangedOurMind(Exception):
@@ -71,24 +76,11 @@ def migrate(say: Say) -> None:
     say("migrated", f"{now - before} migrations applied, {now} in all")
 
 
-def draft() -> Invoice:
-    """Create a draft invoice, and on the first run also its customer."""
-    customer, _ = Customer.objects.get_or_create(
-        tax_id=TAX_ID, defaults={"name": "Ada Example", "email": "ada@example.com"}
-    )
-    lines = [("Consulting, hours", 8, Decimal("95.00")), ("Travel", 1, Decimal("42.50"))]
-    return draw_up_invoice(customer, lines)
-
-
 def commit(say: Say) -> OutboxMessage:
     """Issue an invoice, which writes the change and its event in one transaction."""
     invoice = issue_invoice(draft().pk)
     invoice.refresh_from_db()
-    message = OutboxMessage.objects.get(
-        aggregate_type=invoice._meta.label_lower,
-        aggregate_id=str(invoice.pk),
-        sequence=invoice.version,
-    )
+    message = _last_event(invoice)
     say("committed", f"invoice {invoice}: {invoice.state}, {invoice.total} {invoice.currency}")
     whose = f"{message.aggregate_type} {message.aggregate_id}, sequence {message.sequence}"
     say("enqueued", f"{message.message_id}: {message.topic} of {whose}")
@@ -149,6 +141,54 @@ def duplicate(say: Say, message: Message) -> None:
         what = "duplicate dropped" if answer is Processed.DUPLICATE else answer.name.lower()
         say(what, f"…{str(message.id)[-8:]}: {consumer.name} answered {answer.name}")
     say("after", _booked(message))
+
+
+def fail(say: Say) -> OutboxMessage:
+    """Issue an invoice while the ledger rejects bookings, and return its dead message."""
+    invoice = issue_invoice(draft().pk)
+    say("simulated", f"the books are closed when invoice {invoice} arrives; no retries")
+    without_retries = override_settings(OUTBOX={**settings.OUTBOX, "MAX_ATTEMPTS": 1})
+    with without_retries, patch.object(Entry.objects, "bulk_create", _reject_booking):
+        Relay(publisher_for=lambda alias: LocalPublisher(alias, {})).drain()
+    message = _last_event(invoice)
+    say(message.status, f"{_short(message)}: {message.last_error}")
+    return message
+
+
+def _reject_booking(entries: object) -> None:
+    raise RejectMessage("the books are closed")
+
+
+def rotate(say: Say, message: OutboxMessage) -> None:
+    """Replace the primary key, and re-encrypt the database, including this message."""
+    if settings.DEVELOPMENT_KEYS is None:
+        say("skipped", "OUTBOX_KEYRING is set, and the demo changes only its own keys")
+        return
+    customer = Customer.objects.get(tax_id=TAX_ID)
+    say("with the old key", _shortened(_raw("name", Customer, customer.pk)))
+    rotate_development_key(settings.DEVELOPMENT_KEYS)
+    say("rotated", f"{settings.DEVELOPMENT_KEYS.name} has a new primary key, and keeps the old one")
+    # This stands for a restart: a changed setting makes the library read its keys again.
+    with override_settings(OUTBOX_ENCRYPTION=settings.OUTBOX_ENCRYPTION):
+        call_command("outbox_reencrypt", stdout=StringIO())
+        say("with the new key", _shortened(_raw("name", Customer, customer.pk)))
+        message.refresh_from_db()
+        say("the dead message", f"{_short(message)}: now has the key {_key_id(message)}")
+        say("still decrypts", Customer.objects.get(tax_id=TAX_ID).name)
+
+
+def _key_id(message: OutboxMessage) -> str:
+    """Return the id of the key that encrypts the customer's name, from its JWE header."""
+    header = message.payload["customer"]["name"]["$jwe"].partition(".")[0]
+    return str(json.loads(urlsafe_base64_decode(header))["kid"])
+
+
+def _last_event(invoice: Invoice) -> OutboxMessage:
+    return OutboxMessage.objects.get(
+        aggregate_type=invoice._meta.label_lower,
+        aggregate_id=str(invoice.pk),
+        sequence=invoice.version,
+    )
 
 
 def _short(of: OutboxMessage | ProcessedMessage | Receipt) -> str:

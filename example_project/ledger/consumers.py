@@ -1,4 +1,4 @@
-"""The ledger's consumers, which book each of billing's events exactly once."""
+"""The ledger's consumers without Celery, as the demo uses them. With Celery, see ``tasks.py``."""
 
 from __future__ import annotations
 

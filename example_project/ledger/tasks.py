@@ -1,7 +1,8 @@
-"""The ledger's Celery tasks, which are used if ``OUTBOX_CELERY_URL`` is set.
+"""The ledger's Celery tasks, which are used if ``SERVICE=ledger`` or ``OUTBOX_CELERY_URL`` is set.
 
 The consumer tasks replace ``consumers.py``. They have the names of those consumers, so that they take over
-their waiting events and their inbox.
+their waiting events and their inbox. ``topics`` subscribes a task to the events of its own project. Between two
+services, billing's ``SEND_TO`` chooses the task by its name.
 """
 
 from __future__ import annotations
@@ -30,13 +31,23 @@ class LedgerTask(ConsumerMixin, Task):  # type: ignore[misc]
     max_attempts = 5
 
 
-@shared_task(base=LedgerTask, topics=["invoice.issued"], consumer_name="ledger.invoices")
+@shared_task(
+    base=LedgerTask,
+    name="ledger.book_invoice",
+    topics=["invoice.issued"],
+    consumer_name="ledger.invoices",
+)
 def book_invoice(message: Message) -> None:
     """Book the invoice's total as a receivable and as revenue."""
     book(message, debit=Account.RECEIVABLE, credit=Account.REVENUE)
 
 
-@shared_task(base=LedgerTask, topics=["invoice.paid"], consumer_name="ledger.payments")
+@shared_task(
+    base=LedgerTask,
+    name="ledger.book_payment",
+    topics=["invoice.paid"],
+    consumer_name="ledger.payments",
+)
 def book_payment(message: Message) -> None:
     """Move the invoice's total from the receivables to the bank account."""
     book(message, debit=Account.BANK, credit=Account.RECEIVABLE)

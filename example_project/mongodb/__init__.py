@@ -6,7 +6,10 @@ writes here while ``DATABASE_URL`` names a MongoDB.
 
 from __future__ import annotations
 
+from typing import Any
 from urllib.parse import unquote, urlsplit
+
+import environ
 
 AUTO_FIELD = "django_mongodb_backend.fields.ObjectIdAutoField"
 MIGRATION_MODULES = {
@@ -20,9 +23,15 @@ _WITH_OBJECT_IDS = {
 }
 
 
-def installed_apps(apps: list[str]) -> list[str]:
-    """These apps, and the one that keeps the outbox in MongoDB."""
-    return ["django_outbox.mongodb", *(_WITH_OBJECT_IDS.get(app, app) for app in apps)]
+def configure(settings: dict[str, Any], env: environ.Env) -> None:
+    """Change the settings if ``DATABASE_URL`` names a MongoDB."""
+    if not env.str("DATABASE_URL", default="").startswith("mongodb"):
+        return
+    apps = [_WITH_OBJECT_IDS.get(app, app) for app in settings["INSTALLED_APPS"]]
+    settings["INSTALLED_APPS"] = ["django_outbox.mongodb", *apps]
+    settings["DEFAULT_AUTO_FIELD"] = AUTO_FIELD
+    settings["MIGRATION_MODULES"] = MIGRATION_MODULES
+    settings["SILENCED_SYSTEM_CHECKS"] = ["models.W027"]  # It has no check constraints.
 
 
 def database(url: str) -> dict[str, str]:

@@ -6,7 +6,10 @@ import re
 import sqlite3
 from pathlib import Path
 
-from tests.acceptance.example import manage_well
+import pytest
+
+from tests.acceptance.example import copy_example, manage_well
+from tests.integration.encryption.conftest import entry
 
 STORY = [
     "1. Migrate",
@@ -26,16 +29,22 @@ STORY = [
     "published",
     "5. Let the message arrive a second time",
     "duplicate dropped",
+    "7. Let a message fail",
+    "the books are closed",
+    "8. Rotate the key",
+    "still decrypts     Ada Example",
     "What to try next",
     "createsuperuser",
     "http://127.0.0.1:8000/admin/",
-    "OUTBOX_BROKER_URL",
+    "outbox_relay --once",
+    "example_project/README.md",
 ]
 
 
-def demo(database_url: str) -> str:
-    """What the demo prints, with nothing set but its database."""
-    return manage_well("outbox_demo", DATABASE_URL=database_url)
+@pytest.fixture
+def root(tmp_path: Path) -> Path:
+    copy_example(tmp_path)
+    return tmp_path
 
 
 def assert_tells_the_story(output: str) -> None:
@@ -61,12 +70,15 @@ def assert_rolls_both_back(output: str) -> None:
     assert counts(line(rollback, "rolled back")) == before
 
 
-def test_the_demo_shows_a_messages_life_and_can_be_run_again(tmp_path: Path) -> None:
-    path = tmp_path / "demo.sqlite3"
+def test_the_demo_shows_a_messages_life_and_can_be_run_again(root: Path) -> None:
+    path = root / "db.sqlite3"
     for run in (1, 2):
-        output = demo(f"sqlite:///{path}")
+        output = manage_well("outbox_demo", root=root)
         assert_tells_the_story(output)
         assert_rolls_both_back(output)
+        assert f".dev{run}." in line(output, "with the old key")
+        assert f".dev{run + 1}." in line(output, "with the new key")
+        assert f"key dev{run + 1}" in line(output, "the dead message")
         message_id = line(output, "enqueued").split(":")[0].replace("-", "")
         with sqlite3.connect(path) as database:
             [row] = database.execute(
@@ -74,23 +86,34 @@ def test_the_demo_shows_a_messages_life_and_can_be_run_again(tmp_path: Path) -> 
                 [message_id],
             )
             assert row == ("published", 1)
-            [(published,)] = database.execute("SELECT count(*) FROM django_outbox_outboxmessage")
+            statuses = dict(
+                database.execute(
+                    "SELECT status, count(*) FROM django_outbox_outboxmessage GROUP BY 1"
+                )
+            )
             [(entries,)] = database.execute("SELECT count(*) FROM ledger_entry")
         database.close()
-        assert (published, entries) == (run, 2 * run)
+        assert statuses == {"published": run, "dead": run}
+        assert entries == 2 * run
+    assert (root / "development.keys").stat().st_mode & 0o777 == 0o600
 
 
-def test_the_demo_runs_on_postgresql_by_one_variable(postgresql_url: str) -> None:
-    output = demo(postgresql_url)
+def test_the_demo_does_not_rotate_keys_that_it_was_given(root: Path) -> None:
+    keys = {"OUTBOX_KEYRING": entry("old"), "OUTBOX_INDEX_KEYRING": entry("i1")}
+    assert "OUTBOX_KEYRING is set" in line(manage_well("outbox_demo", root=root, **keys), "skipped")
+    assert list(root.glob("*.keys")) == []
+
+
+def test_the_demo_runs_on_postgresql_by_one_variable(root: Path, postgresql_url: str) -> None:
+    output = manage_well("outbox_demo", root=root, DATABASE_URL=postgresql_url)
     assert_tells_the_story(output)
     assert "PostgreSQL" in line(output, "database")
 
 
-def test_the_way_to_postgresql_installs_its_driver_where_the_demo_runs(tmp_path: Path) -> None:
+def test_the_way_to_postgresql_installs_its_driver_where_the_demo_runs(root: Path) -> None:
     """With uv not into whatever environment is active, but into the project's."""
-    url = f"sqlite:///{tmp_path / 'demo.sqlite3'}"
-    with_uv = manage_well("outbox_demo", DATABASE_URL=url, UV="/usr/bin/uv")
+    with_uv = manage_well("outbox_demo", root=root, UV="/usr/bin/uv")
     assert "uv run --no-dev --extra postgresql manage.py outbox_demo" in with_uv
     assert "pip install" not in with_uv
-    without = manage_well("outbox_demo", DATABASE_URL=url, UV="")
+    without = manage_well("outbox_demo", root=root, UV="")
     assert re.search(r"python\S* -m pip install 'psycopg\[binary\]'", without)

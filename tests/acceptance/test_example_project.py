@@ -47,7 +47,7 @@ def test_the_example_passes_its_tests_on_sqlite(tmp_path: Path) -> None:
 STRIPE = """
 from django.test import Client
 from django_outbox.webhooks.incoming.testing import post_webhook
-from example_project.billing.demo import draft
+from example_project.billing.samples import draft
 from example_project.billing.services import issue_invoice
 
 event = {"data": {"object": {"metadata": {"invoice": issue_invoice(draft().pk).number}}}}
@@ -71,7 +71,7 @@ def test_a_repeated_webhook_from_stripe_causes_one_receipt(tmp_path: Path) -> No
 WEBHOOK = """
 from contextlib import closing
 from django_outbox import webhooks
-from example_project.billing.demo import draft
+from example_project.billing.samples import draft
 from example_project.billing.services import issue_invoice
 from tests.support.threads import wait_until
 from tests.support.webhook_receiver import Receiver
@@ -134,6 +134,10 @@ def test_the_example_refuses_to_run_in_production_without_a_secret_key() -> None
     refused = manage("check", DEBUG="off")
     assert refused.returncode != 0
     assert "SECRET_KEY" in refused.stderr
+
+
+def test_the_example_refuses_an_unknown_service() -> None:
+    assert "Set it to billing or ledger" in manage("migrate", SERVICE="leger").stderr
 
 
 def test_two_variables_take_the_example_to_postgresql_and_rabbitmq(

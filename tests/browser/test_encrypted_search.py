@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import subprocess
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 
 import pytest
 from playwright.sync_api import expect
 
-from tests.acceptance.example import PATIENCE, command, environment, manage_well
+from tests.acceptance.example import manage_well, serving
 from tests.integration.encryption.conftest import entry
-from tests.support import services
 from tests.support.children import python_path
 from tests.support.databases import EVERY_DATABASE
-from tests.support.ports import free_port
 from tests.support.small_project import own_database
-from tests.support.threads import wait_until
 
 PREPARE = """
 from django.contrib.auth.models import User
@@ -34,20 +30,6 @@ import pymysql
 pymysql.install_as_MySQLdb()
 from example_project.settings import *
 """
-
-
-@contextmanager
-def serving(variables):
-    port = free_port()
-    address = f"127.0.0.1:{port}"
-    arguments = command("runserver", "--noreload", "--insecure", address)
-    with subprocess.Popen(arguments, env=environment(**variables)) as server:
-        try:
-            wait_until(lambda: services.listens(port, "127.0.0.1"), "the server listens")
-            yield f"http://{address}"
-        finally:
-            server.terminate()
-            server.wait(PATIENCE)
 
 
 def find_customers(page, variables):

@@ -14,23 +14,21 @@ from django.test import override_settings
 from example_project.billing import demo
 
 NEXT = """
-   Look at it    {run} createsuperuser
+   Log in        {run} createsuperuser
                  {run} runserver
-                 and http://127.0.0.1:8000/admin/: messages, inbox, ledger, invoices. Issue the
-                 draft that is left over from step 3: the ledger has it at once
-   Celery        durable tasks and consumer tasks: see example_project/celery.py
-   RabbitMQ      put OUTBOX_BROKER_URL=amqp://guest:guest@127.0.0.1:5672/%2F into .env, then
-                 {run} outbox_topology
-                 {run} outbox_relay
-                 {run} outbox_consume --queue ledger
-   Kafka         OUTBOX_KAFKA_SERVERS=127.0.0.1:9092 instead, and the same commands
+                 If the server is already running, restart it, so that it gets the new key.
+   Requeue       The books are open again. Select the message of step 7, and requeue it at
+                 http://127.0.0.1:8000/admin/django_outbox/outboxmessage/?state=dead
+                 Then run the relay, and find the invoice under "Entries":
+                 {run} outbox_relay --once
+   RabbitMQ      example_project/README.md runs billing and the ledger as two services.
    PostgreSQL    put DATABASE_URL=postgres://user:password@127.0.0.1:5432/name into .env, then
                  {postgresql}
 """
 
 
 class Command(BaseCommand):
-    help = "Show the life of a message: enqueued, claimed, published, handled, duplicate dropped."
+    help = "Show the life of a message, a duplicate, a failure and a key rotation."
 
     def handle(self, *args: Any, **options: Any) -> None:
         # Step by step: the commit only commits, and the relay has something to do.
@@ -52,6 +50,10 @@ class Command(BaseCommand):
                 demo.duplicate(self.say, message)
         self.title("6. Read what was written, without the keys and with them")
         demo.sealed(self.say, enqueued)
+        self.title("7. Let a message fail")
+        dead = demo.fail(self.say)
+        self.title("8. Rotate the key, and run outbox_reencrypt")
+        demo.rotate(self.say, dead)
         self.title("What to try next")
         self.stdout.write(NEXT.strip("\n").format(**_words()))
 

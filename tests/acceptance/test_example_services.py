@@ -1,0 +1,107 @@
+"""The commands of the example's README, with a relay and a worker that are killed at the worst time."""
+
+import os
+import re
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from django_outbox.brokers.rabbitmq.topology import Queue, read_topology
+from tests.acceptance.example import ROOT, copy_example, environment
+from tests.docs.celery_project import Terminals
+
+pytestmark = pytest.mark.timeout(600)
+
+README = (ROOT / "example_project/README.md").read_text("utf-8")
+SET_UP, RUNNING, COUNT = re.findall(r"^```console\n.*?^```\n", README, re.M | re.S)
+RELAY, WORKER, ISSUE = re.findall(r"^\$ (.+)", RUNNING, re.M)
+
+#: Makes a process hang after it has called a function, if it was started with HANG.
+HANG = """
+import os, pathlib, time
+
+def hanging(function, name):
+    def call(*args, **kwargs):
+        function(*args, **kwargs)
+        pathlib.Path(name + ".hangs").touch()
+        time.sleep(600)
+    return call if "HANG" in os.environ else function
+"""
+BEFORE_SETTLING = """
+if "HANG" in os.environ:
+    from django_outbox.relay import loop
+    loop.settle = hanging(lambda *args, **kwargs: None, "relay")
+"""
+BEFORE_COMMITTING = 'book = hanging(book, "worker")\n'
+PAY = "from example_project.billing.services import record_payment; record_payment(1)"
+
+
+@pytest.fixture
+def terminals(tmp_path, rabbitmq, monkeypatch):
+    for variable in os.environ.keys() - environment().keys():
+        monkeypatch.delenv(variable)
+    copy_example(tmp_path)
+    with closing(Terminals(tmp_path, {"OUTBOX_CELERY_URL": rabbitmq.url})) as terminals:
+        terminals.append("example_project/billing/admin.py", HANG + BEFORE_SETTLING)
+        terminals.append("example_project/ledger/booking.py", HANG + BEFORE_COMMITTING)
+        yield terminals
+    rabbitmq.disconnect()  # The connection has been idle.
+    topology, _ = read_topology({"QUEUES": {"example.invoices": {"TYPE": "classic"}}})
+    queues = [item.name for item in topology.items() if isinstance(item, Queue)]
+    for name in (*queues, "example.billing", "example.ledger"):
+        rabbitmq.channel.queue_delete(name)
+
+
+def query(terminals, service, sql):
+    path = terminals.directory / f"{service}.sqlite3"
+    with closing(sqlite3.connect(path, timeout=60, isolation_level=None)) as database:
+        return [row[0] for row in database.execute(sql)]
+
+
+def wait_for_rows(terminals, service, rows, number):
+    sql = f"SELECT count(*) FROM {rows}"
+    terminals.wait_until(lambda: query(terminals, service, sql)[0] >= number, sql)
+
+
+def test_each_invoice_is_booked_once_although_the_relay_and_the_worker_are_killed(terminals):
+    directory = terminals.directory
+    terminals.reader.do(SET_UP)
+    terminals.start("relay", f"env {RELAY}", HANG="1")
+    terminals.start("worker", f"env {WORKER}", HANG="1")
+    terminals.run(ISSUE)
+    terminals.wait_until(lambda: len(list(directory.glob("*.hangs"))) == 2, "both hang")
+    terminals.kill("relay", "worker")
+    assert query(terminals, "ledger", "SELECT id FROM ledger_entry") == []
+    # The worker has received events that billing will send again.
+    messages = "django_outbox_outboxmessage"
+    assert query(terminals, "billing", f"SELECT status FROM {messages}") == ["pending"] * 10
+
+    # Skip the wait for the killed relay's lease.
+    expire = f"UPDATE {messages} SET lease_expires_at = created_at WHERE lease_token IS NOT NULL"
+    query(terminals, "billing", expire)
+    terminals.start("relay", f"env {RELAY}")
+    terminals.start("worker", f"env {WORKER}")
+    wait_for_rows(terminals, "billing", f"{messages} WHERE status = 'published'", 10)
+    wait_for_rows(terminals, "ledger", "ledger_entry", 20)
+    terminals.reader.do(COUNT)
+
+    # The payment is behind the duplicates in the queue. Its task calls a durable one.
+    terminals.run(f"SERVICE=billing python manage.py shell -c '{PAY}'")
+    wait_for_rows(terminals, "ledger", "django_outbox_processedmessage", 12)
+    terminals.stop("relay", "worker")
+    booked = "SELECT count(*) FROM ledger_entry GROUP BY reference ORDER BY reference"
+    assert query(terminals, "ledger", booked) == [4] + [2] * 9
+
+    for service, other in (("billing", "ledger"), ("ledger", "billing")):
+        tables = query(terminals, service, "SELECT name FROM sqlite_master")
+        assert [name for name in tables if name.startswith(other)] == []
+        assert "no issues" in terminals.run(f"SERVICE={service} python manage.py check")
+    ledgers_keys = (directory / "ledger.keys").read_text() + (directory / "ledger.env").read_text()
+    for line in (directory / "billing.keys").read_text().splitlines():
+        assert line.rpartition(":")[2] not in ledgers_keys
+
+
+def test_the_readme_links_to_files_that_exist():
+    links = re.findall(r"\]\((.+?)\)", README)
+    assert [link for link in links if not (ROOT / "example_project" / link).exists()] == []
