@@ -6,12 +6,13 @@ counted in starts and messages, so it does not depend on the speed of the machin
 """
 
 import time
-from itertools import groupby
+from collections import Counter
 
-SERIES_LENGTH = 12
 REMOVED_CALLS = 10
 #: How many envelopes a call of the removed task may get on average.
 _MOST_ENVELOPES = 2
+#: How many calls may overtake the ordinary ones in a row, in one process.
+_MOST_IN_A_ROW = 12
 
 
 def backlog_length(options):
@@ -19,9 +20,14 @@ def backlog_length(options):
     return 10 * options.slots
 
 
-def series_of(options):
-    """Return the names of the series. There are enough of them to keep all workers busy."""
-    return ["max_concurrency", "max_rate", *(f"order-{n}" for n in range(options.slots))]
+def series_of(options, stage):
+    """Return the names of the stage's series, and the number of calls in each.
+
+    The few series of ``trickle`` need not wait for each other. Those of ``flood`` could fill all workers.
+    """
+    if stage == "trickle":
+        return ["max_concurrency", "max_rate", "order-1", "order-2"], 12
+    return [f"flood-{number}" for number in range(4 * options.slots)], 6
 
 
 class Backlog:
@@ -30,18 +36,17 @@ class Backlog:
     def __init__(self, deployment, patience):
         self._deployment, self._patience = deployment, patience
         self._options, self._report = deployment.options, deployment.report
-        self._series = series_of(self._options)
-        self._total = len(self._series) * SERIES_LENGTH
 
     def run(self):
         """Run the backlog on workers that lack a task, and then restore the task. Return the figures."""
         busy = self._deployment.folder / "busy"
         busy.touch()
-        self._deployment.run_script("backlog_tasks")
-        self._wait("the limited and ordered calls", self._have_series_started)
+        self._run_stage("trickle")
+        self._run_stage("flood")
+        names, length = series_of(self._options, "trickle")
         starts = self._lines("backlog")
         figures = {
-            "most_rounds": max(self._check_series(each, starts) for each in self._series),
+            "most_rounds": max(self._check_series(each, length, starts) for each in names),
             "longest_overtaking": self._check_ordinary(starts),
             "envelopes_of_removed_task": self._check_removed(),
         }
@@ -50,7 +55,17 @@ class Backlog:
         self._wait("the calls of the restored task", self._have_restored_started)
         return figures
 
-    def _check_series(self, name, starts):
+    def _run_stage(self, stage):
+        names, length = series_of(self._options, stage)
+
+        def have_started():
+            started = {tuple(each[:2]) for each in self._lines("backlog") if each[0] in names}
+            return len(started) == len(names) * length
+
+        self._deployment.run_script("backlog_tasks", stage)
+        self._wait(f"the calls of the stage {stage}", have_started)
+
+    def _check_series(self, name, length, starts):
         """Return how often the whole backlog has run before the last call of the series.
 
         If each call waited for the queue again, that would be once for each call.
@@ -61,18 +76,26 @@ class Backlog:
             self._report("call_repeated", (name, numbers))
         if name.startswith("order") and numbers != sorted(numbers):
             self._report("call_out_of_order", (name, numbers))
-        earlier = starts[: own[-1]] if len(own) >= SERIES_LENGTH else starts
+        earlier = starts[: own[-1]] if len(own) >= length else starts
         rounds = sum(each[0] == "ordinary" for each in earlier) / backlog_length(self._options)
-        if rounds > SERIES_LENGTH / 2:
+        if rounds > length / 2:
             self._report("progress_queued_again", f"{name} has waited for {rounds:.1f} backlogs")
         return round(rounds, 1)
 
     def _check_ordinary(self, starts):
-        """Return the most calls of the series that have started without an ordinary one between them."""
-        runs = groupby(starts, key=lambda each: each[0] == "ordinary")
-        longest = max((len(list(run)) for is_ordinary, run in runs if not is_ordinary), default=0)
-        if longest > self._total * 2 / 3:
-            self._report("progress_starved", f"{longest} of {self._total} calls in a row")
+        """Return the most calls of series that a prefork process has started without an ordinary one.
+
+        The first call of a series does not count, because it overtakes nothing.
+        """
+        in_a_row, longest = Counter(), 0
+        for series, number, process, _ in starts:
+            if series == "ordinary":
+                in_a_row[process] = 0
+            elif number != "0" and process != "gevent":
+                in_a_row[process] += 1
+                longest = max(longest, in_a_row[process])
+        if longest > _MOST_IN_A_ROW:
+            self._report("progress_starved", f"{longest} calls have overtaken in a row")
         return longest
 
     def _check_removed(self):
@@ -81,10 +104,6 @@ class Backlog:
         if not 0 < count <= REMOVED_CALLS * _MOST_ENVELOPES:
             self._report("progress_circling", f"{count} envelopes for {REMOVED_CALLS} calls")
         return count
-
-    def _have_series_started(self):
-        started = {tuple(each[:2]) for each in self._lines("backlog") if each[0] != "ordinary"}
-        return len(started) == self._total
 
     def _have_restored_started(self):
         return len({each[1] for each in self._lines("runs")}) == REMOVED_CALLS

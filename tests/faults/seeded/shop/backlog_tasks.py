@@ -2,24 +2,26 @@
 
 import os
 import random
+import sys
 import time
 from pathlib import Path
 
 from django.conf import settings
 from django.db import transaction
 
-from tests.faults.seeded.backlog import REMOVED_CALLS, SERIES_LENGTH, backlog_length, series_of
+from tests.faults.seeded.backlog import REMOVED_CALLS, backlog_length, series_of
 from tests.faults.seeded.options import REMOVED_TASK
 from tests.faults.seeded.shop.celery import app
-from tests.faults.seeded.shop.durable_tasks import make_call
+from tests.faults.seeded.shop.durable_tasks import IN_GEVENT, make_call
 
 _FOLDER = Path(os.environ["SHOP_CALLS"]).parent
 _SECONDS = 0.3
 
 
 def work(series, number):
+    process = "gevent" if IN_GEVENT else os.getpid()
     with (_FOLDER / "backlog").open("a") as starts:
-        starts.write(f"{series} {number} {os.getpid()} {time.time():.3f}\n")
+        starts.write(f"{series} {number} {process} {time.time():.3f}\n")
     time.sleep(_SECONDS)
 
 
@@ -44,20 +46,24 @@ def call_next(series, number):
         ordered.apply_async([series, number], headers={"outbox-order-key": series})
 
 
-def main():
-    shop = settings.SHOP
-    dice = random.Random(f"backlog {shop.seed}")
+@transaction.atomic
+def fill_queue(dice):
+    for _ in range(REMOVED_CALLS):
+        make_call(dice, REMOVED_TASK).delay()
+    for number in range(backlog_length(settings.SHOP)):
+        ordinary.delay(number)
+
+
+def main(stage):
+    dice = random.Random(f"backlog {settings.SHOP.seed}")
+    if stage == "trickle":
+        fill_queue(dice)
+    names, length = series_of(settings.SHOP, stage)
     with transaction.atomic():
-        for _ in range(REMOVED_CALLS):
-            make_call(dice, REMOVED_TASK).delay()
-        for number in range(backlog_length(shop)):
-            ordinary.delay(number)
-    names = series_of(shop)
-    with transaction.atomic():
-        for number in range(SERIES_LENGTH):
+        for number in range(length):
             for series in dice.sample(names, len(names)):
                 call_next(series, number)
 
 
 if __name__ == "__main__":
-    main()
+    main(sys.argv[1])

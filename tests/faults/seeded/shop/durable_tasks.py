@@ -24,12 +24,12 @@ from tests.faults.seeded.shop.models import Booking, Call
 
 #: The relative frequency of each behaviour that a call asks of its task.
 FATES = {"good": 76, "flaky": 12, "failing": 3, "hopeless": 3, "dying": 3, "dying_late": 3}
-_IN_GEVENT = detect_environment() == "gevent"
+IN_GEVENT = detect_environment() == "gevent"
 
 
 def note(what, task_id, retries=0):
     # The oracle takes a process to run one call at a time. With gevent, each run counts as a process.
-    process = f"{os.getpid()}/{task_id}/{retries}" if _IN_GEVENT else os.getpid()
+    process = f"{os.getpid()}/{task_id}/{retries}" if IN_GEVENT else os.getpid()
     with Path(os.environ["SHOP_CALLS"]).with_name("runs").open("a") as runs:
         runs.write(f"{what} {task_id} {retries} {process} {time.time():.3f}\n")
 
@@ -62,7 +62,7 @@ def work(self, previous=None, *, fate, customer, follows):
 
 def die_once(request):
     # With gevent, this would end the whole worker so often that it did little else.
-    if not request.delivery_info["redelivered"] and not _IN_GEVENT:
+    if not request.delivery_info["redelivered"] and not IN_GEVENT:
         note("died", request.id)
         os.kill(os.getpid(), signal.SIGKILL)
 

@@ -7,6 +7,7 @@ import itertools
 
 from django_outbox.celery_workers.durable import attempt, settling
 from django_outbox.celery_workers.durable.atomic import TaskTransaction
+from django_outbox.celery_workers.durable.line import Line
 from django_outbox.databases import database_for
 from django_outbox.deliveries import fan_out
 from django_outbox.deliveries.source import DatabaseSource
@@ -54,6 +55,11 @@ def no_next_steps():
     settling._store_success = lambda lease, message, ended, is_first: store(
         lease, message, ended, is_first=False
     )
+
+
+def always_ahead():
+    """Let limited and ordered calls overtake the others for as long as there are any."""
+    Line._must_yield = lambda self, now: False
 
 
 def wrong_owner():
