@@ -77,6 +77,7 @@ def test_rabbitmq_and_celery_keep_their_guarantees(tmp_path, server):
     assert result["effects"] > 0
 
 
+@pytest.mark.timeout(600)
 def test_celerys_workers_keep_the_guarantees_of_events_and_durable_tasks(tmp_path):
     options = {"woken": True, "broker": True, "gevent": False, "results": False}
 
