@@ -189,7 +189,7 @@ DURABLE_RUNS: Final = Feature(
         "celery.concurrency.thread:ApplyResult": "f",
         "celery.worker.strategy": "default hybrid_to_proto2",
         "kombu.serialization": "prepare_accept_content",
-        _CONSUMER: "pool hub timer disable_rate_limits event_dispatcher on_task_request task_consumer",
+        _CONSUMER: "pool hub timer disable_rate_limits event_dispatcher on_task_request on_task_message task_consumer",
     },
     is_essential=True,
 )

@@ -239,6 +239,7 @@ def make_app(broker, *, is_durable, **conf):
         ("atomic", work, {"atomic": True}),
         ("rejecting", work, {"acks_late": True, "reject_on_worker_lost": True}),
         ("retrying", work, {"retry_on_worker_lost": True}),
+        ("limited", work, {"max_concurrency": 1}),
         ("calling", call_another, {}),
         ("loop", run_event_loop, {}),
     ]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
-from math import inf
 from time import monotonic, time
 from typing import Any, Final, Protocol
 from uuid import UUID, uuid4
@@ -74,8 +73,6 @@ class HeldCall:
     task: Any = None
     request: Any = None
     """It refers to this object, so it is removed at the call's end."""
-    waits_since = inf
-    """The monotonic time since which it has waited for the database, if it does."""
     is_ready = is_in_pool = is_accepted = False
     is_in_broker = True
     """Whether the broker has an envelope for it, which another worker gets if this one stops."""

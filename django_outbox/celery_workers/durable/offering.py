@@ -10,14 +10,14 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
 
-from django.db.models import Q
+from django.db.models import OuterRef, Q, Subquery
 
 from django_outbox.brokers.celery.durable.broker_options import groups_of
 from django_outbox.brokers.celery.durable.consumer import options_of_task
 from django_outbox.brokers.celery.durable.envelopes import LARGEST_COPY, Envelope, send_envelope
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.sender import is_behind
-from django_outbox.celery_workers.durable.taking import Taking
+from django_outbox.celery_workers.durable.taking import Taking, route_of
 from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import (
@@ -49,10 +49,6 @@ class _Allowance(NamedTuple):
     """The seconds until further calls may be offered."""
     room: int = 0
     """How many of the calls this worker may take."""
-
-
-def _route_of(lane: Lane) -> tuple[str, int]:
-    return lane.queue, abs(lane.niceness - offset_of(lane))
 
 
 class Offering:
@@ -89,8 +85,12 @@ class Offering:
         if due and offset_of(lane):
             allowed, wait, room = self._allowance(lane, now, due[0], found[0][2], is_followed)
         else:
-            allowed, wait, room = _BATCH, 0.0, self._room(None)
-        sent = self._send(lane, due[:allowed], room) if due and allowed else 0
+            allowed, wait, room = _BATCH, 0.0, self._taking.room(None) if self._taking else 0
+        queuing = self._still_queuing(lane, due[: allowed if offset_of(lane) else room])
+        chosen = [pk for pk in due[:allowed] if pk not in queuing]
+        sent = self._send(lane, chosen, room) if chosen else 0
+        if queuing and not sent:
+            return lane._replace(due_in=RECOUNT.total_seconds())
         if len(due) > allowed:
             return lane._replace(due_in=wait) if wait < tick.total_seconds() * 1.5 else None
         if sent < len(due):
@@ -117,13 +117,10 @@ class Offering:
             return _Allowance(1, recount)
         if (wait := (self.moment(quota.not_before) - now).total_seconds()) > 0:
             if self._taking and is_followed and quota.max_rate:
-                self._taking.await_rate(_route_of(lane), topic, wait)
+                self._taking.await_rate(lane.queue, topic, wait)
             return _Allowance(0, wait)
-        if (
-            quota.started_at
-            and wait > -recount
-            and not (is_followed or self._has_queued(lane, first))
-        ):
+        taking = self._taking if self._has_queued(lane, first) else None
+        if quota.started_at and wait > -recount and not (is_followed or taking):
             # The worker that has run the last call is probably about to take the next one.
             return _Allowance(0, wait + recount)
         task = project_app().tasks.get(quota.task)
@@ -135,28 +132,42 @@ class Offering:
             offers = sum(map(bool, front[: 2 * _BATCH]))
         places = limits.max_concurrency
         calls = (places - len(taken_places(quota)) if places else _BATCH) - offers
+        room = taking.room(topic) if taking else 0
+        is_served = bool(taking and taking.is_about_to_start(topic))
+        if taking and taking.is_alone(lane.queue):
+            room, is_served = _BATCH, bool(taking.waiting(topic))
+            if taking.slots() == 1 and offers > taking.waiting(topic):
+                calls = 0  # They would overtake the envelopes that are still in the queue.
         if calls <= 0 or not limits.interval:
-            return _Allowance(max(calls, 0), recount, self._room(topic))
+            return _Allowance(max(calls, 0), recount, room)
         # They arrive unevenly, and one that is too early is refused. So they leave at up to twice the rate.
         pause = max(timedelta(seconds=limits.interval / 2), EARLY)
-        if self._taking and self._taking.is_about_to_start(topic):
+        if is_served:
             return _Allowance(0, pause.total_seconds())
         has_turn = take_turn(self._outbox.database, f"rate {lane.niceness} {lane.queue}", pause)
         together = 1 + int(EARLY.total_seconds() / limits.interval)
         calls = min(calls, together) if has_turn or not offers else 0
-        return _Allowance(calls, pause.total_seconds(), calls if self._room(topic) else 0)
-
-    def _room(self, limited_topic: str | None) -> int:
-        return self._taking.room(limited_topic) if self._taking else 0
+        return _Allowance(calls, pause.total_seconds(), calls if room else 0)
 
     def _has_queued(self, lane: Lane, delivery_id: int) -> bool:
         if self._taking is None:
             return False
-        call = self._rows.filter(id=delivery_id).values("message_id")
-        made = self._messages.filter(message_id__in=call).values_list("created_at", flat=True)
-        return any(
-            self._taking.has_queued(_route_of(lane), self.moment(it).timestamp()) for it in made
-        )
+        made_at = self._made_at(lane, [delivery_id]).get(delivery_id, 0.0)
+        return self._taking.has_queued(route_of(lane), made_at)
+
+    def _still_queuing(self, lane: Lane, ids: Sequence[int]) -> set[int]:
+        """Return those of the deliveries whose wake-ups will reach a worker before an envelope would."""
+        if not (ids and self._taking and self._taking.has_backlog(lane.queue)):
+            return set()
+        return self._taking.await_wake_ups(lane, self._made_at(lane, ids))
+
+    def _made_at(self, lane: Lane, ids: Sequence[int]) -> dict[int, float]:
+        """Return ``Envelope.made_at`` for the limited and ordered ones among these deliveries."""
+        rows = self._rows.filter(id__in=ids)
+        tied = rows if offset_of(lane) else rows.exclude(ordering_key=None)
+        made = self._messages.filter(message_id=OuterRef("message_id")).values("created_at")
+        found = tied.values_list("id", Subquery(made[:1]))
+        return {pk: self.moment(at).timestamp() for pk, at in found if at}
 
     def _send(self, lane: Lane, ids: Sequence[int], room: int) -> int:
         """Mark the deliveries as offered, unless another process is doing so, and return their number.

@@ -9,7 +9,6 @@ import threading
 from collections.abc import Callable
 from datetime import timedelta
 from functools import cached_property, partial
-from math import inf
 from time import monotonic, time
 from typing import Any, Final
 from uuid import UUID
@@ -31,19 +30,17 @@ from django_outbox.celery_workers.durable.request import CallMessage
 from django_outbox.celery_workers.durable.slots import watch_slots
 from django_outbox.celery_workers.durable.taking import Taking
 from django_outbox.celery_workers.durable.unknown import UnknownTasks
+from django_outbox.celery_workers.durable.waiting import DatabaseWaits
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.base import chunks
-from django_outbox.databases.clock import DatabaseNow, read_clock
+from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import UnknownTask
 from django_outbox.libraries.guards import skip
 from django_outbox.models import Delivery
 
-#: The seconds for which calls keep their places while their database is down. They use up the worker's
-#: prefetch limit, so no other task arrives meanwhile.
-_PATIENCE: Final = 30.0
 #: How often a call returns to its place. The pool waits for half a second each time.
 _TRIES: Final = 10
 
@@ -55,8 +52,7 @@ class Reception:
         self.keeper = keeper
         self.line = Line(self._advance_in)
         self._to_pool: Callable[[Any], object] | None = None
-        self._down: set[str] = set()
-        """The databases that have been down for so long that their calls no longer keep their places."""
+        self._waits = DatabaseWaits(keeper)
         self._lock = threading.RLock()
         self._tied: set[HeldCall] = set()
         self._held: dict[UUID, list[HeldCall]] = {}
@@ -121,16 +117,20 @@ class Reception:
         held = HeldCall(self, outbox, envelope, skip)
         held.is_in_broker = False
         with self._lock:
-            if self.keeper.consumer is None or not self._hold(held):
+            if (consumer := self.keeper.consumer) is None or not self._hold(held):
                 return None
-        self.keeper.in_main_loop(partial(self._prepare, held, ()))
+        self.keeper.in_main_loop(partial(self._prepare, held, consumer.on_task_message))
         return held
 
     def put_back(self, failed: HeldCall) -> bool:
         """Return a call that could not be claimed to the front, or return False if it has waited for too long."""
         held, outbox = failed.next_try(), failed.offer.outbox
         with self._lock:
-            if self.keeper.consumer is None or held.tries > _TRIES or outbox.database in self._down:
+            if (
+                self.keeper.consumer is None
+                or held.tries > _TRIES
+                or outbox.database in self._waits.down
+            ):
                 return False
             self.add(held)
             self.line.put_back(held.place)
@@ -139,7 +139,7 @@ class Reception:
             failed.undo_claim()
             self.keeper.in_main_loop(partial(self._prepare, held, ()))
 
-        self._await_database(held, try_again)
+        self._waits.begin(held, try_again)
         return True
 
     def receive_wake_up(
@@ -190,6 +190,8 @@ class Reception:
     # From the envelope to Celery's request.
 
     def _prepare(self, held: HeldCall, callbacks: Any) -> None:
+        if not self._holds(held):
+            return
         try:
             message = self._open(held) if held.envelope.payload else None
         except UnknownTask as error:
@@ -199,10 +201,10 @@ class Reception:
             message = None
         if message is not None:
             self._hand_over(held, message, callbacks)
-        elif held.offer.outbox.database in self._down:
+        elif held.offer.outbox.database in self._waits.down:
             held.give_back()
         else:
-            self._await_database(held, partial(self._load, held, callbacks))
+            self._waits.begin(held, partial(self._load, held, callbacks))
 
     def _open(self, held: HeldCall) -> CallMessage:
         __traceback_hide__ = True
@@ -244,7 +246,7 @@ class Reception:
         consumer, task = self.keeper.consumer, held.task
         if consumer is None or not self._holds(held):
             return  # The connection was lost, so the broker delivers the envelope again.
-        held.waits_since = inf
+        self._waits.end(held)
         try:
             if task.name not in self._strategies:
                 self._strategies[task.name] = compat.strategy_for(
@@ -261,9 +263,8 @@ class Reception:
                 raise
             held.request = None
             held.refuse(error)
-        if (
-            not held.is_ready and not held.envelope.eta
-        ):  # The task's own Request may drop or delay it.
+        # The task's own Request may have dropped the call, or given it to Celery's timer.
+        if not (held.is_ready or held.envelope.eta):
             self.line.leave(held.place)
         if len(self._held.get(held.offer.message_id, ())) > 1:
             self._keep_reachable(held)
@@ -286,34 +287,6 @@ class Reception:
             held.request = None
             held.refuse(error)
 
-    # Waiting for the database.
-
-    def _await_database(self, held: HeldCall, job: Callable[[], None]) -> None:
-        held.waits_since = monotonic()
-        self.keeper.do_or(held.offer.outbox, job, partial(self._give_up, held))
-        self.keeper.after(_PATIENCE, self._end_long_waits, "patience")
-        if not held.tries:  # After a try, the pool's free slot does this.
-            self.line.advance()
-
-    def _end_long_waits(self) -> float | None:
-        waiting, since = [it for it in self._all() if it.waits_since < inf], monotonic() - _PATIENCE
-        for outbox in {each.offer.outbox for each in waiting if each.waits_since <= since}:
-            self._down.add(outbox.database)
-            is_back = partial(self._down.discard, outbox.database)
-            self.keeper.do_or(outbox, partial(self._probe, outbox.database), is_back)
-        for each in waiting:
-            if each.offer.outbox.database in self._down:
-                self.keeper.in_main_loop(partial(self._give_up, each))
-        return 1.0 if waiting else None
-
-    def _probe(self, alias: str) -> None:
-        read_clock(alias)
-        self._down.discard(alias)
-
-    def _give_up(self, held: HeldCall) -> None:
-        if self._holds(held) and held.waits_since < inf:
-            held.give_back()
-
     # The held calls.
 
     def add(self, held: HeldCall) -> None:
@@ -327,6 +300,7 @@ class Reception:
     def remove(self, held: HeldCall) -> None:
         """Forget a call that has ended."""
         if not held.is_in_pool:
+            self._waits.end(held)
             self.line.leave(held.place)
         with self._lock:
             self._tied.discard(held)
@@ -357,6 +331,7 @@ class Reception:
             calls, self._held, self._tied = self._all(), {}, set()
             for each in calls:
                 each.place.start = None
+                self._waits.end(each)
                 if each.is_accepted:
                     self.add(each)
                 elif not each.is_in_broker:

@@ -26,17 +26,17 @@ from django_outbox.celery_workers.durable import claiming
 from django_outbox.celery_workers.durable.answers import Refusal
 from django_outbox.celery_workers.durable.claiming import BRIEFLY, Offer
 from django_outbox.celery_workers.durable.missing import MissingCalls
+from django_outbox.celery_workers.durable.readers import readers_of
 from django_outbox.celery_workers.durable.recovery import Recovery
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.celery_workers.turns import take_turn
-from django_outbox.consumers.activity import ActivityReport
 from django_outbox.databases.base import chunks
 from django_outbox.databases.clock import as_moment, read_clock
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.lifecycle import WAITS_FOR_CODE
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS
-from django_outbox.models import ConsumerProcess, Delivery
+from django_outbox.models import Delivery
 
 #: For how long a hold lasts unless it is renewed.
 _HOLD: Final = timedelta(minutes=2)
@@ -176,13 +176,7 @@ class UnknownTasks:
 
     def _may_be_known(self, task: _QueuedTask) -> bool:
         """Return whether a live worker of the queue has the task, or is too old to report its tasks."""
-        processes = ConsumerProcess.objects.using(self._alias).with_is_alive()
-        running = processes.filter(is_alive=True, is_connected=True)
-        for stored in running.values_list("reports", flat=True):
-            reports = map(ActivityReport.from_json, stored)
-            first = next((each for each in reports if task.queue in each.celery_queues), None)
-            if first is None:
-                continue
-            if first.celery_tasks is None or checksum_of(task.topic) in first.celery_tasks:
-                return True
-        return False
+        return any(
+            each.celery_tasks is None or checksum_of(task.topic) in each.celery_tasks
+            for each in readers_of(self._alias, task.queue)
+        )

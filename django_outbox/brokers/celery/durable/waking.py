@@ -1,7 +1,7 @@
 """Tell the workers of a call that has just been stored.
 
 Most calls get their envelope at once. If a call may have to wait for its order or a limit, its queue gets
-a plain wake-up instead, and the keeper that receives it sends the envelope when the call may start.
+a plain wake-up instead, and the worker that receives it reads the row when the call may start.
 """
 
 from __future__ import annotations

@@ -1,0 +1,45 @@
+"""In each of Celery's pools, a call keeps its place among durable and other tasks."""
+
+import pytest
+from django.db import transaction
+
+from django_outbox.brokers.celery.durable.envelopes import LARGEST_COPY
+from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups
+from tests.support.databases import on_postgresql
+from tests.support.observed import open_site, site
+from tests.testapp.models import LedgerEntry
+
+__all__ = ["open_site", "site"]
+
+pytestmark = [on_postgresql, pytest.mark.canary]
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "solo"])
+def test_a_large_call_is_not_overtaken_and_limited_calls_queue_once(site, settings, pool):
+    if pool == "gevent":
+        pytest.importorskip("gevent")
+    celery = site.outbox["CELERY"] | {"EXCLUDE": ["late"], "TICK": 600}
+    settings.OUTBOX = site.outbox = site.outbox | {"CELERY": celery}
+    site.worker(pool, 1)
+
+    def send(name, task, value=7):
+        site.call(name).signature(task, value, books=True).delay()
+        flush_wake_ups()
+
+    site.call("first").send().wait_for_status("done")
+    gate = site.call("gate").hold().send().wait_for("began")
+    send("large", "plain", "x" * LARGEST_COPY)
+    send("not durable", "late")
+    with transaction.atomic():
+        for number in range(3):
+            send(f"limited {number}", "limited")
+    flush_wake_ups()
+    send("last", "late")
+    site.redis.config_resetstat()
+    gate.release()
+
+    site.call("last").wait_for("ended"), site.settle()
+    order = list(LedgerEntry.objects.order_by("pk").values_list("account", flat=True))
+    order.remove("last")  # On a slow machine, the limited calls yield to it.
+    assert order == ["large", "not durable", "limited 0", "limited 1", "limited 2"]
+    assert "cmdstat_lpush" not in site.redis.info("commandstats")

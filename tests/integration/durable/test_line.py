@@ -1,0 +1,268 @@
+"""A call keeps its place: it queues once, and later calls do not overtake it while it waits for its row."""
+
+from time import monotonic
+from types import SimpleNamespace
+
+import pytest
+from django.db import InterfaceError, transaction
+
+from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, LARGEST_COPY
+from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups
+from django_outbox.celery_workers.durable import line, reception, taking, waiting
+from django_outbox.celery_workers.durable.slots import Slots
+from django_outbox.models import Delivery, Quota
+from tests.support.databases import on_every_database, on_postgresql_and_mysql
+from tests.support.durable_shop import book, booked
+from tests.support.durable_steps import (
+    ORDERED,
+    SteppedWorker,
+    in_seconds,
+    locked_deliveries,
+    paying,
+    sent,
+)
+
+pytestmark = pytest.mark.slow
+
+
+class LinedWorker(SteppedWorker, Slots):
+    """A worker with an event loop and one slot."""
+
+    def __init__(self, shop):
+        super().__init__(shop)
+        self.line, self.readers = self.main.reception.line, 2
+        self.line.slots = self
+        self.consumer.hub, self.consumer.on_task_message = True, ()
+        self.consumer.pool.num_processes = 1
+        self.consumer.task_consumer.consuming_from = lambda queue: queue == shop.queue
+
+    def free(self):
+        return 1 - len(self.calls)
+
+    def step(self):
+        """Let the pool finish its call."""
+        self.calls.pop().run().report()
+        self.line.advance()
+        self.run_jobs()
+
+    def finish(self):
+        """Run what the worker holds, without reading the queue."""
+        while self.calls:
+            self.step()
+        return booked()
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=monotonic())
+    for module in (line, taking, waiting):
+        monkeypatch.setattr(module, "monotonic", lambda: clock.now)
+    return clock
+
+
+@pytest.fixture
+def worker(durable, clock, monkeypatch):
+    worker = LinedWorker(durable.shop)
+    monkeypatch.setattr(taking, "readers_of", lambda *args: range(worker.readers))
+    return worker
+
+
+@pytest.fixture
+def call(durable):
+    """Return a function that calls a task once for each amount, and waits until the messages are sent."""
+    ordinary = durable.task("shop.book")(book)
+
+    def call(*amounts, task=ordinary, **options):
+        for each in amounts:
+            task.apply_async([each], **options)
+        flush_wake_ups()
+
+    return call
+
+
+@transaction.atomic
+def call_together(*amounts, task):
+    """Make calls whose first wake-up stands for all of them."""
+    for each in amounts:
+        task.delay(each)
+    transaction.on_commit(flush_wake_ups)
+
+
+# Limits and order.
+
+
+@on_every_database
+@pytest.mark.parametrize(("limit", "headers"), [(1, {}), (None, ORDERED)])
+def test_calls_wait_for_the_backlog_before_them_but_not_for_the_one_behind_them(
+    durable, worker, call, limit, headers
+):
+    call(10, 11)
+    call(1, 2, 3, task=paying(durable, max_concurrency=limit), headers=headers)
+    call(12, 13)
+    worker.take()
+    assert (worker.finish(), sent(durable)) == ([10, 11, 1, 2, 3, 12, 13], [])
+
+
+def test_a_later_call_of_a_running_lane_does_not_jump_the_queue(durable, worker, call):
+    pay = paying(durable, max_concurrency=1)
+    call(1, task=pay), worker.take()
+    call(10), call(2, task=pay), worker.search()
+    assert worker.finish() == [1]
+    worker.take()
+    assert worker.finish() == [1, 10, 2]
+
+
+def test_a_call_whose_wake_up_was_lost_gets_another_from_a_busy_worker(durable, worker, call):
+    call(10, 11), worker.take()
+    call(1, task=paying(durable), headers=ORDERED), durable.shop.take()
+    worker.search(), worker.run_jobs(within=1)
+    [wake_up] = [each for each in durable.shop.take() if each.decode()[1]["lanes"]]
+    worker.receive(wake_up)
+    assert worker.finish() == [10, 11, 1]
+
+
+def test_the_retry_of_an_ordered_call_does_not_queue_again(durable, worker, call):
+    pay = paying(durable, lambda: pay.retry(countdown=0))
+    call(1, 2, task=pay, headers=ORDERED), worker.take()
+    assert worker.finish() == [1, 1, 2]
+
+
+def test_a_call_that_waits_for_its_rate_neither_queues_again_nor_blocks_others(
+    durable, worker, call
+):
+    call(1, 2, task=paying(durable, max_rate="1/h")), call(10), worker.take()
+    assert worker.finish() == [1, 10]
+    Quota.objects.update(started_at=in_seconds(-7200), not_before=in_seconds(-0.1))
+    worker.search()
+    assert worker.finish() == [1, 10, 2]
+
+
+def test_a_long_lane_and_the_other_tasks_take_turns(durable, worker, call, clock):
+    call_together(*range(1, 9), task=paying(durable, max_concurrency=1))
+    call(*range(10, 18)), worker.take()
+    for _ in range(8):
+        clock.now += line.SLICE * 0.6
+        worker.step()
+    assert 3 <= sum(each >= 10 for each in booked()) <= 5
+
+
+def test_what_a_limit_allows_beyond_the_workers_slots_goes_to_other_workers(durable, worker, call):
+    call_together(*range(6), task=paying(durable, max_concurrency=3))
+    for each in durable.shop.take():
+        worker.receive(each)
+    assert (len(worker.calls), sent(durable)) == (1, [ENVELOPE] * 2)
+
+
+def test_the_only_worker_of_a_queue_runs_a_lane_in_order(durable, worker, call):
+    worker.readers = 1
+    call(10), call(*range(6), task=paying(durable, max_concurrency=3)), worker.take()
+    assert worker.finish() == [10, *range(6)]
+
+
+def test_a_successor_in_another_queue_goes_through_that_queue(durable, worker, call):
+    pay, other = paying(durable), f"{durable.shop.queue}.other"
+    call(1, task=pay, headers=ORDERED), call(2, task=pay, headers=ORDERED, queue=other)
+    call(10), worker.take(), worker.search()
+    assert worker.finish() == [1, 10]
+    assert Delivery.objects.get(queue=other).offered_at
+
+
+def test_a_worker_that_has_cancelled_its_consumer_takes_no_further_call(durable, worker, call):
+    call(10), call(1, 2, task=paying(durable, max_concurrency=1)), worker.take(), worker.step()
+    worker.consumer.task_consumer.consuming_from = lambda queue: False
+    assert (worker.finish(), sent(durable)) == ([10, 1], [ENVELOPE])
+
+
+@pytest.mark.parametrize("obstacle", ["shutdown", "long task"])
+def test_a_taken_call_that_cannot_start_is_passed_on(durable, worker, call, clock, obstacle):
+    call(1, 2, task=paying(durable, max_rate="1/h")), call(10), worker.take(), worker.step()
+    Quota.objects.update(started_at=in_seconds(-7200), not_before=in_seconds(-0.1))
+    worker.search()
+    assert sent(durable) == []
+    if obstacle == "shutdown":
+        worker.main.disconnect()
+    else:
+        clock.now += 3
+        worker.run_jobs(within=3)
+    durable.work()
+    assert booked() == [1, 2]
+
+
+# The row and the database.
+
+
+def test_a_call_that_must_be_loaded_is_not_overtaken(durable, worker, call):
+    paying(durable).delay(1, "x" * LARGEST_COPY), call(2)
+    for each in durable.shop.take():
+        worker.main.receive(each.decode()[1], lambda: None, ())
+    worker.run_jobs()
+    assert worker.finish() == [1, 2]
+
+
+@on_postgresql_and_mysql
+@pytest.mark.parametrize(("tries", "order", "envelopes"), [(1, [1, 2], []), (0, [2], [ENVELOPE])])
+def test_a_locked_call_keeps_its_place_for_some_tries(
+    durable, worker, call, monkeypatch, tries, order, envelopes
+):
+    monkeypatch.setattr(reception, "_TRIES", tries)
+    call(1, 2), worker.search(), worker.take()
+    with locked_deliveries():
+        refused = worker.calls.pop().run()
+    refused.report(), worker.line.advance()
+    assert (worker.finish(), sent(durable)) == (order, envelopes)
+
+
+@pytest.fixture
+def outage(durable, worker, call, store, monkeypatch):
+    """Let the first of two calls meet an outage. Return the function that ends it."""
+
+    def refuse(*args, **kwargs):
+        raise InterfaceError
+
+    def end():
+        patched.undo()
+        worker.run_jobs(within=1)
+
+    call(1, 2), worker.search(), worker.take()
+    with monkeypatch.context() as patched:
+        patched.setattr(store, "claim_call", refuse)
+        patched.setattr(worker.keeper, "failed_at", {"default": float("inf")})
+        worker.step()
+        yield end
+
+
+def test_calls_keep_their_order_through_an_outage_but_soon_let_other_tasks_pass(
+    worker, outage, clock
+):
+    worker.line.join(line.Place(lambda: book(10)))
+    worker.line.advance()
+    assert booked() == []
+    clock.now += line.BLOCKS_OTHERS + 1
+    worker.run_jobs(within=line.BLOCKS_OTHERS + 1)
+    assert (booked(), worker.calls) == ([10], [])
+    outage()
+    assert (worker.finish(), len(worker.acknowledged)) == ([10, 1, 2], 2)
+
+
+def test_a_long_outage_frees_the_prefetched_messages(durable, worker, outage, clock):
+    clock.now += waiting.PATIENCE + 1
+    worker.run_jobs(within=waiting.PATIENCE)
+    assert (worker.finish(), len(worker.acknowledged)) == ([], 2)
+    outage(), worker.take()
+    assert sorted(worker.finish()) == [1, 2]
+
+
+def test_a_worker_that_stops_during_an_outage_replaces_the_acknowledged_envelope(
+    durable, worker, outage
+):
+    worker.main.disconnect()
+    assert sent(durable) == [ENVELOPE]
+
+
+def test_a_call_that_can_never_be_loaded_does_not_block_the_line(durable, worker, call, intercept):
+    intercept(reception.Reception, "_load", before=[RuntimeError])
+    paying(durable).delay(1, "x" * LARGEST_COPY)
+    with pytest.raises(RuntimeError):
+        worker.take()
+    call(2), worker.take()
+    assert 2 in worker.finish()
