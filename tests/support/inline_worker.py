@@ -79,6 +79,8 @@ class InlineWorker:
             request.execute_using_pool(self.consumer.pool)
 
     def _apply(self, target, **options):
+        # A real pool would return now. A task may let this worker run other calls in the meantime.
+        self.main.reception.line._is_advancing = False
         try:
             # A report reaches the main process as a pickle.
             apply_target(

@@ -12,7 +12,6 @@ stays here until the pool has a free slot. There are three rules:
 from __future__ import annotations
 
 import threading
-from bisect import insort
 from collections import deque
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
@@ -44,6 +43,7 @@ class Place:
     made_at: float = 0.0
     """As in ``Envelope``."""
     is_ahead: bool = False
+    ahead_since: float = inf
     blocks_since: float = inf
     """The monotonic time at which it was first found not to be ready."""
 
@@ -73,6 +73,11 @@ class Line:
         """Whether messages are waiting, so that the broker's queue may be long."""
         return bool(self._arrived)
 
+    def wait_ahead(self) -> float:
+        """Return for how many seconds the first of the calls that go ahead has been waiting for a slot."""
+        with self._lock:
+            return max(monotonic() - self._ahead[0].ahead_since, 0.0) if self._ahead else 0.0
+
     def has_queued(self, route: Route, made_at: float) -> bool:
         """Return whether a message that was sent at this Unix time would have reached the front by now."""
         return 0 < made_at <= self._reached.get(route, 0.0)
@@ -81,8 +86,8 @@ class Line:
         """Add a message that has arrived."""
         with self._lock:
             if place.made_at and self.has_queued(place.route, place.made_at):
-                place.is_ahead = True
-                insort(self._ahead, place, key=lambda each: each.made_at)
+                place.is_ahead, place.ahead_since = True, monotonic()
+                self._ahead.append(place)
             else:
                 self._arrived.append(place)
 

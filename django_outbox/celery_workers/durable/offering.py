@@ -85,7 +85,11 @@ class Offering:
         if due and offset_of(lane):
             allowed, wait, room = self._allowance(lane, now, due[0], found[0][2], is_followed)
         else:
-            allowed, wait, room = _BATCH, 0.0, self._taking.room(None) if self._taking else 0
+            allowed, wait, room = (
+                _BATCH,
+                0.0,
+                self._taking.room(lane.queue, None) if self._taking else 0,
+            )
         queuing = self._still_queuing(lane, due[: allowed if offset_of(lane) else room])
         chosen = [pk for pk in due[:allowed] if pk not in queuing]
         sent = self._send(lane, chosen, room) if chosen else 0
@@ -132,8 +136,8 @@ class Offering:
             offers = sum(map(bool, front[: 2 * _BATCH]))
         places = limits.max_concurrency
         calls = (places - len(taken_places(quota)) if places else _BATCH) - offers
-        room = taking.room(topic) if taking else 0
-        is_served = bool(taking and taking.is_about_to_start(topic))
+        room = taking.room(lane.queue, topic) if taking else 0
+        is_served = bool(taking and taking.is_about_to_start(lane.queue, topic))
         if taking and taking.is_alone(lane.queue):
             room, is_served = _BATCH, bool(taking.waiting(topic))
             if taking.slots() == 1 and offers > taking.waiting(topic):

@@ -30,7 +30,7 @@ from django_outbox.tenants import claiming
 _MORE_ORDERED: Final = 32
 #: A call that has started less than this many seconds ago may be about to end.
 _QUICK: Final = 0.2
-#: If the pool has started nothing for this many seconds, another worker may be faster.
+#: If a call has waited in the line for this many seconds, another worker may be faster.
 _STUCK: Final = 2.0
 #: The seconds after which the workers of a queue are counted again.
 _RECOUNT: Final = 2.0
@@ -101,9 +101,12 @@ class Taking:
                 wake_in_background(job, hints=Hints(lanes=[named]))
         return set(queuing)
 
-    def room(self, limited_topic: str | None) -> int:
+    def room(self, queue: str, limited_topic: str | None) -> int:
         """Return how many more calls of this limited task the worker may take, or else how many ordered calls."""
         slots = self.slots()
+        if self._line.wait_ahead() > _STUCK and not self.is_alone(queue):
+            # Otherwise a slow worker would collect the lanes and order keys of faster ones.
+            return max(slots - len(self._held(None)), 0)
         more = _MORE_ORDERED if slots and self._line.is_busy and not limited_topic else 0
         return max(slots + more - len(self._held(limited_topic)), 0)
 
@@ -130,13 +133,13 @@ class Taking:
         """Return how many calls of the limited task wait in the line."""
         return sum(not each.is_in_pool for each in self._held(topic))
 
-    def is_about_to_start(self, topic: str) -> bool:
+    def is_about_to_start(self, queue: str, topic: str) -> bool:
         """Return whether this worker can use the next start that the task's rate allows sooner than an envelope."""
         held, still_for = self._held(topic), monotonic() - self._line.moved_at
         if not (held and self._line.is_busy):
             return False
         if not self.waiting(topic):
-            return still_for < _QUICK and not self.room(topic)
+            return still_for < _QUICK and not self.room(queue, topic)
         return still_for < _STUCK
 
     def take(self, envelope: Envelope) -> bool:

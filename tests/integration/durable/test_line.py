@@ -153,6 +153,30 @@ def test_what_a_limit_allows_beyond_the_workers_slots_goes_to_other_workers(dura
     assert (len(worker.calls), sent(durable)) == (1, [ENVELOPE] * 2)
 
 
+@pytest.mark.parametrize(("readers", "envelopes"), [(1, []), (2, [ENVELOPE])])
+def test_a_worker_that_is_behind_leaves_successors_to_other_workers(
+    durable, worker, call, clock, readers, envelopes
+):
+    worker.readers, pay = readers, paying(durable)
+    call(10)
+    with transaction.atomic():
+        for key in "abcd":
+            call(1, 2, task=pay, headers={"outbox-order-key": key})
+    call(11, 12), worker.take(), worker.step()
+    clock.now += 3
+    worker.step()
+    assert sent(durable) == envelopes
+
+
+def test_an_older_lane_does_not_starve_a_newer_one(durable, worker, call):
+    worker.readers = 1
+    with transaction.atomic():
+        call(*range(8), task=paying(durable, max_concurrency=3))
+        call(20, task=durable.task("shop.other", max_concurrency=1)(book))
+    worker.take()
+    assert worker.finish().index(20) < 6
+
+
 def test_the_only_worker_of_a_queue_runs_a_lane_in_order(durable, worker, call):
     worker.readers = 1
     call(10), call(*range(6), task=paying(durable, max_concurrency=3)), worker.take()
