@@ -123,12 +123,12 @@ class Offering:
             if self._taking and is_followed and quota.max_rate:
                 self._taking.await_rate(lane.queue, topic, wait)
             return _Allowance(0, wait)
-        taking = self._taking if self._has_queued(lane, first) else None
-        if quota.started_at and wait > -recount and not (is_followed or taking):
-            # The worker that has run the last call is probably about to take the next one.
-            return _Allowance(0, wait + recount)
         task = project_app().tasks.get(quota.task)
         limits = options_of_task(task).limits if task else limits_of(quota)
+        taking = self._taking if self._has_queued(lane, first) else None
+        if limits and quota.started_at and wait > -recount and not (is_followed or taking):
+            # The worker that has run the last call is probably about to take the next one.
+            return _Allowance(0, wait + recount)
         with self._store.claiming():
             front = (
                 self._store.pending_in(lane).filter(MAY_START).values_list("offered_at", flat=True)
