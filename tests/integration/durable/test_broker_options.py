@@ -94,6 +94,7 @@ def test_a_fifo_queue_has_no_delay_as_in_celery(durable, pay):
     ("name", "options"),
     [
         ("MessageDeduplicationId", {"MessageDeduplicationId": "Lovelace"}),
+        ("x-delay", {"headers": {"x-delay": 5000}}),
         ("x-deduplication-header", {"headers": {"x-deduplication-header": "Lovelace"}}),
         ("BCC", {"headers": {"BCC": ["Lovelace"]}}),
         ("message_attributes", {"message_attributes": {"name": "Lovelace"}}),

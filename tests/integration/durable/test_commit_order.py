@@ -1,5 +1,8 @@
 """``delay_on_commit()`` warns if storing its call before the commit can have made a difference."""
 
+import gc
+from contextlib import suppress
+
 import pytest
 from celery.contrib.django.task import DjangoTask
 from django.db import transaction
@@ -72,6 +75,17 @@ def test_each_task_behind_slow_callbacks_is_reported_once(durable, task, spend, 
     else:
         transaction.atomic(export)()
     assert warned(caplog) == [("task_may_overtake", it) for it in ("shop.mail", "shop.last")]
+
+
+@pytest.mark.parametrize("robust", [False, True])
+def test_a_call_that_celery_would_have_dropped_is_reported(durable, task, caplog, robust):
+    first = durable.task("shop.first", DjangoTask)(lambda: None)
+    with suppress(ZeroDivisionError), transaction.atomic():
+        first.delay_on_commit()
+        transaction.on_commit(lambda: 1 / 0, robust=robust)
+        task.delay_on_commit()
+    gc.collect()
+    assert warned(caplog) == ([] if robust else [("task_sent_despite_error", "shop.mail")])
 
 
 def test_ordinary_calls_are_quiet(task, spend, caplog, monkeypatch):

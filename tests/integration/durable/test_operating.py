@@ -129,6 +129,7 @@ def test_a_queue_without_a_worker_is_named(durable, pay, has_setting):
 
 def test_a_task_that_no_worker_knows_is_named(durable, pay):
     pay.delay(1)
+    pay.apply_async([2], queue="reports", countdown=3600)
     durable.app.tasks.unregister("shop.pay")
     durable.work()
     start_worker(durable)
@@ -136,6 +137,7 @@ def test_a_task_that_no_worker_knows_is_named(durable, pay):
     assert (problem.code, problem.task) == ("unknown_to_workers", "shop.pay")
     run(*problem.advice.partition("manage.py ")[2].rstrip(".").split())
     assert [status for status, _ in outcomes()] == ["discarded"]
+    assert OutboxMessage.objects.latest("id").status == "pending"
 
 
 def test_what_is_normal_in_celery_is_no_error(durable, pay):

@@ -1,7 +1,7 @@
 """Warn if it can have mattered that ``delay_on_commit()`` has stored its call before the commit.
 
 Celery makes the call in an ``on_commit`` callback. So it reads the arguments only then, and the task
-cannot start before the earlier callbacks have ended. A callback in the same position checks both.
+cannot start before the earlier callbacks have succeeded. A callback in the same position checks both.
 """
 
 from __future__ import annotations
@@ -73,12 +73,15 @@ class _Stopwatch:
     """Adds up the time of the project's callbacks in one transaction."""
 
     seconds = 0.0
+    is_running = False
+    """It stays true if a callback raises."""
     _started_at = 0.0
 
     def start(self) -> None:
-        self._started_at = monotonic()
+        self.is_running, self._started_at = True, monotonic()
 
     def stop(self) -> None:
+        self.is_running = False
         self.seconds += monotonic() - self._started_at
 
 
@@ -87,8 +90,23 @@ class _WarnIfLate:
 
     def __init__(self, task: str, countdown: float, stopwatch: _Stopwatch) -> None:
         self.task, self.countdown, self.stopwatch = task, countdown, stopwatch
+        self._was_called = False
+
+    def __del__(self) -> None:
+        """Warn if Django has dropped this callback because an earlier one has raised."""
+        is_skipped = self.stopwatch.is_running and not self._was_called
+        if is_skipped and is_first("task_sent_despite_error", self.task):
+            logger.warning(
+                "The task %r runs although an on_commit callback before its delay_on_commit() or"
+                " apply_async_on_commit() has raised. Celery would not have sent the call. If the task"
+                " needs the callback's work, move that work into the task or before the commit. This"
+                " is logged once per process.",
+                self.task,
+                extra={"event": "task_sent_despite_error", "task": self.task},
+            )
 
     def __call__(self) -> None:
+        self._was_called = True
         seconds = self.stopwatch.seconds
         if (
             seconds > _SLOW

@@ -35,7 +35,12 @@ _PROPERTIES: Final = {
     "MessageDeduplicationId": _DEDUPLICATE,
     "message_attributes": "SQS does not get the attributes. Pass them as headers",
 }
-_HEADERS: Final = {"x-deduplication-header": _DEDUPLICATE, "CC": _COPY, "BCC": _COPY}
+_HEADERS: Final = {
+    "x-deduplication-header": _DEDUPLICATE,
+    "x-delay": "The call is not delayed. Use Celery's countdown",
+    "CC": _COPY,
+    "BCC": _COPY,
+}
 _QUEUE_ARGUMENTS: Final = {
     "x-message-ttl": _EXPIRE,
     "x-expires": _EXPIRE,
