@@ -21,6 +21,7 @@ from django.db import Error as DatabaseError
 
 from django_outbox.background.agenda import AgendaJob, Lane, agenda
 from django_outbox.brokers.celery.log import logger
+from django_outbox.celery_workers.series import JobSeries
 from django_outbox.databases.connection_cache import in_background, shared_connection
 from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.outboxes import OutboxTable
@@ -55,6 +56,7 @@ class Keeper:
         """The monotonic time at which each database was last unavailable."""
         self._warned_at = defaultdict[str, float](lambda: -inf)
         self._lanes: set[Lane] = set()
+        self._endings: dict[OutboxTable, JobSeries] = {}
         self._is_stopped = False
         self._for_main_loop = deque[Callable[[], object]]()
         self._bell: tuple[socket.socket, socket.socket] | None = None
@@ -81,6 +83,10 @@ class Keeper:
                 raise
 
         self.plan("keeper", outbox.database, work, 0.0, None)
+
+    def endings(self, outbox: OutboxTable) -> JobSeries:
+        """Return the series of the jobs that end the outbox's calls outside the pool."""
+        return self._endings.setdefault(outbox, JobSeries(partial(self.do, outbox), _is_outage))
 
     def after(self, seconds: float, job: AgendaJob, key: Hashable = None) -> None:
         """Run a job that waits for no server, so that it is punctual during an outage."""
@@ -154,7 +160,11 @@ class Keeper:
         ends = monotonic() + patience
         while self.unsettled and monotonic() < ends:
             sleep(_AGAIN / 5)
-        self._is_stopped, self.consumer, ends = True, None, monotonic() + _LAST_JOBS
+        self.consumer, ends = None, monotonic() + _LAST_JOBS
+        while any(it.is_busy for it in self._endings.copy().values()) and monotonic() < ends:
+            self._answer()  # Celery's main loop has ended.
+            sleep(0.005)
+        self._is_stopped, ends = True, max(ends, monotonic() + _AGAIN)
         for lane in self._lanes.copy():
             agenda.finish(lane, ends - monotonic())
             agenda.cancel(lane)

@@ -782,6 +782,21 @@ class Lifecycle(DeliveryTable):
         values = {**_UNCLAIMED, "was_interrupted": True, "offered_at": None}
         return len(self.update_unlocked(deliveries, Q(_FREE, is_running=True), **values))
 
+    def begin_report(self, delivery: ClaimedDelivery, *, stops: bool) -> bool:
+        """Prepare a claimed call for a crash during the report of its failure. Return whether that worked.
+
+        Such a crash counts as an attempt. An interrupted call counts as running, so that any keeper
+        finds its ended lease. With ``stops``, no later claim starts the call.
+        """
+        values: dict[str, Any] = {
+            "attempts": delivery.failures + 1,
+            "is_running": delivery.was_interrupted,
+        }
+        if stops and not delivery.is_stopped:
+            values["stop_requested_at"] = DatabaseNow()
+        rows = self._rows.filter(pk=delivery.id)
+        return bool(self.update_unlocked(rows, Q(lease_token=delivery.token), **values))
+
     def update_unlocked(
         self, deliveries: QuerySet[Delivery], applies: Q, **values: Any
     ) -> list[int]:

@@ -79,6 +79,8 @@ PATIENCE = 600.0
 #: A call that could not begin waits for a quarter of its age, within these bounds.
 _SHORTEST_WAIT: Final = timedelta(seconds=1)
 _LONGEST_WAIT: Final = timedelta(seconds=30)
+#: How often the report of a failure is tried if the call has no attempts left.
+_LAST_REPORTS: Final = 2
 
 
 class DurableAttempt(Attempt):
@@ -393,6 +395,11 @@ class DurableAttempt(Attempt):
             with suppress(DatabaseError), restoring_tenant():
                 self._database.connection.close()
             sleep(min(monotonic() - began, 1.0))
+
+    @property
+    def may_be_reported(self) -> bool:
+        """Whether to tell Celery of the failure. An error callback must not kill workers forever."""
+        return self._runs < outbox_settings().consumers.retry.max_attempts + _LAST_REPORTS
 
     @property
     def _runs(self) -> int:

@@ -56,6 +56,8 @@ class PoolReport(NamedTuple):
     """Why the call has not started."""
     is_lost: bool = False
     """Whether the task was called and its outcome cannot be stored, so that it counts as interrupted."""
+    must_fail: bool = False
+    """Whether the call was interrupted or revoked before, so that the main process must end it."""
     unsettled: tuple[ClaimedDelivery, Message, Ended] | None = None
     """What the keeper must store, because the database was unavailable at the end of the run."""
     concerns_others: bool = True
@@ -149,6 +151,9 @@ def _claim(offer: Offer, *, starts: bool) -> DurableAttempt | Refusal | PoolRepo
     if isinstance(attempt, Refusal):
         return attempt
     if ended := attempt.review():
+        if ended.outcome is RunOutcome.FAILED:
+            claiming.release(offer, attempt.lease.delivery)
+            return PoolReport(must_fail=True)
         return PoolReport.of(ended) if claiming.settle(attempt, ended) else PoolReport()
     return claiming.start(offer, attempt) or attempt
 

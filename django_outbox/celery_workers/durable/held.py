@@ -1,7 +1,7 @@
 """One call in a worker's main process, between Celery's ``Request`` and the pool.
 
-Celery would report a revoke, an expiry or a lost process at once. Here the keeper first stores it, and
-Celery reports it only if that has ended the call. So a duplicate changes no result.
+Celery would report a revoke, an expiry or a lost process at once. Here the keeper first claims the call,
+so a duplicate changes no result. It stores the end only after Celery's report, so a crash cannot lose that.
 """
 
 from __future__ import annotations
@@ -30,10 +30,16 @@ from django_outbox.celery_workers.durable.line import Place
 from django_outbox.celery_workers.durable.missing import MissingCalls
 from django_outbox.celery_workers.durable.outcomes import RunOutcome
 from django_outbox.celery_workers.durable.recovery import Recovery
-from django_outbox.celery_workers.durable.request import announce, error_in, reporting
+from django_outbox.celery_workers.durable.request import (
+    announce,
+    error_in,
+    log_unreported,
+    reporting,
+)
 from django_outbox.celery_workers.durable.settling import DISCARDING, Ended, may_pass
 from django_outbox.celery_workers.durable.unknown import UnknownTasks
 from django_outbox.celery_workers.keeper import Keeper
+from django_outbox.celery_workers.series import JobSeries
 from django_outbox.consumers.policy import UNKNOWN_CAUSES, Failed
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.leases import KeptLease
@@ -160,11 +166,9 @@ class HeldCall:
     # What the pool reports.
 
     def _on_accepted(self, pid: Any, time_accepted: Any) -> None:
-        offer, self.is_accepted = self.offer, True
+        self.is_accepted = True
         self._reception.add(self)
-        self._keeper.leases.keep(
-            KeptLease(offer.outbox, offer.token, DURABLE_CONSUMER, offer.message_id)
-        )
+        self._keep_lease()
         if self.request is not None:
             self.request.on_accepted(pid, time_accepted)
 
@@ -178,6 +182,8 @@ class HeldCall:
             self._report(self.request, report)
         elif report.is_lost:
             self._on_error(None)
+        elif report.must_fail:
+            self._end_in_keeper(DurableAttempt.review)
         elif report.refusal:
             answer(report.refusal, self)
         else:
@@ -213,7 +219,9 @@ class HeldCall:
     def on_worker_lost(self) -> None:
         """Settle a call that the keeper has taken from a dead worker, unless another has been quicker."""
         self.offer = self.offer._replace(digest="")
-        self._end_in_keeper(lambda it: it.review() if it.lease.delivery.was_interrupted else None)
+        self._end_in_keeper(
+            lambda it: it.review() if it.lease.delivery.was_interrupted else None, is_next=True
+        )
 
     def _lose(self, why: Failed) -> None:
         why = failures.REVOKED if self._is_terminated else why
@@ -266,10 +274,12 @@ class HeldCall:
             compat.forget(request)
         self._reception.remove(self)
 
-    def _end_in_keeper(self, decide: Callable[[DurableAttempt], Ended | None]) -> None:
+    def _end_in_keeper(
+        self, decide: Callable[[DurableAttempt], Ended | None], *, is_next: bool = False
+    ) -> None:
         if not self._has_ended:
             self._end(request := self.request)
-            self._keeper.do(self.offer.outbox, partial(self._settle, request, decide))
+            self._endings.add(partial(self._settle, request, decide), is_next=is_next)
             self.acknowledge()
 
     def _settle(
@@ -284,9 +294,40 @@ class HeldCall:
             self._keeper.in_main_loop(partial(answer, attempt, self))
         elif (ended := decide(attempt)) is None:
             claiming.release(self.offer, attempt.lease.delivery)
-        elif claiming.settle(attempt, ended):
-            self._keeper.in_main_loop(partial(self._report, request, PoolReport.of(ended)))
+        elif request is None or ended.outcome is not RunOutcome.FAILED:
+            self._store_end(request, attempt, ended)
+        elif not attempt.may_be_reported:
+            self._store_end(None, attempt, ended)
+            log_unreported(request)
+        elif self._store.begin_report(attempt.lease.delivery, stops=ended.cause is Cause.STOPPED):
+            self._keep_lease()
+            self._endings.pause()
+            self._keeper.in_main_loop(partial(self._report_failure, request, attempt, ended))
+        else:
+            return _AGAIN
         return None
+
+    def _report_failure(self, request: Any, attempt: DurableAttempt, ended: Ended) -> None:
+        """Let Celery store the result and call the error callbacks. Then let the keeper store the end."""
+
+        def finish() -> None:
+            self._keeper.leases.drop(self.offer.token)
+            self._endings.resume()
+
+        def store() -> None:
+            self._store_end(None, attempt, ended)
+            finish()
+
+        try:
+            self._tell_celery_in_tenant(request, PoolReport.of(ended))
+        except BaseException:
+            finish()  # The lease ends as it does after a crash.
+            raise
+        self._keeper.do_or(self.offer.outbox, store, finish)
+
+    def _store_end(self, request: Any, attempt: DurableAttempt, ended: Ended) -> None:
+        if claiming.settle(attempt, ended):
+            self._keeper.in_main_loop(partial(self._report, request, PoolReport.of(ended)))
 
     def _store_for_pool(
         self, delivery: ClaimedDelivery, message: Message, ended: Ended
@@ -318,13 +359,7 @@ class HeldCall:
         """Tell Celery and the dashboard how the call has ended, and offer the calls that waited for that."""
         cause = report.cause
         if request is not None:
-            # The error callbacks of a lost call belong to its tenant.
-            needs_tenant = self.offer.outbox.tenant and report.cause and not report.traced
-            with (
-                reporting(request),
-                self.offer.shared_connection() if needs_tenant else nullcontext(),
-            ):
-                self._tell_celery(request, report)
+            self._tell_celery_in_tenant(request, report)
         self._end(request)
         task = self.envelope.task
         if report.outcome and cause not in (*DISCARDING, *UNKNOWN_CAUSES):
@@ -334,6 +369,12 @@ class HeldCall:
         elif report.concerns_others:
             self._do(self._follow)
         self.acknowledge()
+
+    def _tell_celery_in_tenant(self, request: Any, report: PoolReport) -> None:
+        # The error callbacks of a lost call belong to its tenant.
+        needs_tenant = self.offer.outbox.tenant and report.cause and not report.traced
+        with reporting(request), self.offer.shared_connection() if needs_tenant else nullcontext():
+            self._tell_celery(request, report)
 
     def _tell_celery(self, request: Any, report: PoolReport) -> None:
         if not report.traced and report.cause and report.cause not in DISCARDING:
@@ -361,6 +402,16 @@ class HeldCall:
             work()
 
         self._keeper.do(self.offer.outbox, job)
+
+    def _keep_lease(self) -> None:
+        offer = self.offer
+        self._keeper.leases.keep(
+            KeptLease(offer.outbox, offer.token, DURABLE_CONSUMER, offer.message_id)
+        )
+
+    @property
+    def _endings(self) -> JobSeries:
+        return self._keeper.endings(self.offer.outbox)
 
     @property
     def _store(self) -> DeliveryStore:

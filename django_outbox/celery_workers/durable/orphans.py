@@ -7,6 +7,7 @@ tell the result backend, the error callbacks and the chord.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 from uuid import UUID
 
@@ -33,15 +34,20 @@ class Orphans:
         self._reception, self._outbox = reception, outbox
         self._unknown: set[UUID | None] = set()
         """The lease tokens of the calls that were logged because this worker lacks their task."""
+        self._waiting: set[int] = set()
+        """The deliveries that wait for their turn. Until then, another keeper can take them."""
 
     def settle(self, ended: EndedLeases) -> None:
         """Settle the calls whose leases were not renewed. Call this after their grace period."""
+        endings = self._reception.keeper.endings(self._outbox)
         for delivery in ended.unrenewed():
-            if delivery.lease_token not in self._unknown:
-                self._settle(ended, delivery)
+            if delivery.lease_token not in self._unknown and delivery.pk not in self._waiting:
+                self._waiting.add(delivery.pk)
+                endings.add(partial(self._settle, ended, delivery))
 
     def _settle(self, ended: EndedLeases, delivery: Delivery) -> None:
         __traceback_hide__ = True
+        self._waiting.discard(delivery.pk)
         row = self._message_of(delivery)
         envelope = _envelope_of(ended.lane, delivery, row)
         task = task_named_in(envelope.message)

@@ -100,9 +100,21 @@ def announce(request: Any, cause: Cause | None, *, has_run: bool, einfo: Any = N
             request.on_failure(einfo)
 
 
+def log_unreported(request: Any) -> None:
+    """Log that a call has ended without a report to Celery."""
+    logger.error(
+        "Task %s[%s] has failed, and each worker that reported this to Celery has died. Its result,"
+        " error callbacks and chord may be unfinished. Check whether one of its error callbacks or"
+        " a signal receiver ends the process.",
+        request.name,
+        request.id,
+        extra={"event": "task_failure_unreported", "task": request.name},
+    )
+
+
 @contextmanager
 def reporting(request: Any) -> Iterator[None]:
-    """Only log an error of a hook or of the result backend, because the call's outcome is stored."""
+    """Only log an error of a hook or of the result backend, because it does not change the call's outcome."""
     try:
         yield
     except Exception as error:

@@ -1,5 +1,6 @@
 """A keeper settles the calls of a dead worker, although nobody reads their queue."""
 
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
@@ -25,9 +26,11 @@ from tests.support.durable_steps import (
     in_seconds,
     paying,
     request_stop,
+    script,
     sent,
     statuses,
     stored_rows,
+    take_over,
     then_book,
 )
 from tests.support.tenants import OWN_TABLES, active, tenant
@@ -88,6 +91,65 @@ def test_the_error_callback_runs_in_the_calls_tenant(durable, worker, settings):
     worker.main._outboxes = lambda: {"default": [OutboxTable("default", "acme")]}
     search(worker)
     assert seen == ["acme"]
+
+
+def undoing(durable, seen, *steps):
+    """Return an error callback. ``KeyboardInterrupt`` among its steps stands for its worker's death."""
+    take_step = script(*steps)
+
+    @durable.task("shop.undo")
+    def undo(request, error, traceback):
+        take_step()
+        seen.append(request.id)
+
+    return undo.s()
+
+
+@on_every_database
+@pytest.mark.parametrize("found_by", ["keeper", "envelope", "lost process", "time limit"])
+def test_a_crash_in_an_error_callback_repeats_it(durable, worker, found_by):
+    undo = undoing(durable, seen := [], KeyboardInterrupt)
+    result = paying(durable, SystemExit).apply_async(link_error=undo)
+    call, other = worker.take().run(), SteppedWorker(durable.shop)
+    notice = {
+        "keeper": lambda: (end_leases(), search(other)),
+        "envelope": lambda: (take_over(), search(other), other.take().run().report()),
+        "lost process": call.lose,
+        "time limit": call.time_out,
+    }
+    with pytest.raises(KeyboardInterrupt):
+        notice[found_by]()
+    end_leases(), search(SteppedWorker(durable.shop))
+    assert (booked(), outcomes(), seen) == ([1], [INTERRUPTED], [result.id])
+
+
+def test_a_crash_before_the_result_of_an_expired_call_loses_nothing(durable, worker, intercept):
+    result = paying(durable).apply_async(expires=-1)
+    intercept(type(durable.app.backend), "mark_as_revoked", before=[KeyboardInterrupt])
+    with pytest.raises(KeyboardInterrupt):
+        worker.take()
+    Delivery.objects.update(lease_expires_at=in_seconds(-1))
+    durable.later()
+    assert (booked(), outcomes(), result.state) == ([], [("discarded", "expired")], "REVOKED")
+
+
+def test_an_error_callback_that_kills_each_worker_is_given_up_alone(durable, caplog):
+    pay, seen = paying(durable, SystemExit, SystemExit), []
+
+    @durable.task("shop.kill")
+    def kill(request, error, traceback):
+        raise KeyboardInterrupt
+
+    for callback in kill.s(), undoing(durable, seen):
+        result = pay.apply_async(link_error=callback)
+        die(durable)
+    for _ in range(30):
+        if "pending" in statuses():
+            with suppress(KeyboardInterrupt):
+                end_leases(), search(SteppedWorker(durable.shop))
+    assert (outcomes(), seen) == ([INTERRUPTED] * 2, [result.id])
+    assert Delivery.objects.latest("id").attempts == 1
+    assert caplog.text.count("each worker that reported this") == 1
 
 
 def test_the_chord_fails(durable, worker):

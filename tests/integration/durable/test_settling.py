@@ -83,13 +83,13 @@ def test_nobody_can_take_over_or_revoke_a_call_while_its_retry_is_stored(durable
 
 
 @pytest.mark.parametrize("finder", ["keeper", "pool", "drain"])
-def test_an_interruption_that_was_not_stored_does_not_fail_the_result(
+def test_whoever_has_lost_the_lease_of_an_interrupted_call_does_not_fail_its_result(
     durable, worker, intercept, store, finder
 ):
     result = paying(durable, SystemExit).delay()
     call = worker.take().run()
     take_over()
-    intercept(store, "still_leased", before=[lose_lease])
+    intercept(store, "still_leased" if finder == "drain" else "begin_report", before=[lose_lease])
     {"keeper": call.lose, "pool": durable.later, "drain": drain}[finder]()
     assert (statuses(), result.state) == (["pending"], "PENDING")
 
