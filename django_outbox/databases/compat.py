@@ -338,11 +338,17 @@ _default_levels: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 
 def bind_on_client(cursor: CursorWrapper) -> None:
     """Make a cursor of psycopg 3 merge parameters into the statement, even with ``server_side_binding``."""
+    client_cursor = _client_cursor_class()
+    if not isinstance(cursor.cursor, client_cursor):
+        cursor.cursor.close()
+        cursor.cursor = client_cursor(cursor.cursor.connection)
+
+
+@cache
+def _client_cursor_class() -> Any:
     from django.db.backends.postgresql.psycopg_any import ClientCursor
 
-    if not isinstance(cursor.cursor, ClientCursor):
-        cursor.cursor.close()
-        cursor.cursor = ClientCursor(cursor.cursor.connection)
+    return ClientCursor
 
 
 def prepares_statements(driver: Any) -> bool:

@@ -43,8 +43,10 @@ def run_together(
         # The server binds parameters only for a single command.
         compat.bind_on_client(cursor)
     cursor.execute("; ".join(commands), params)
-    while is_psycopg3 and cursor.nextset():  # psycopg2 keeps only the last result.
-        pass
+    if is_psycopg3:  # psycopg2 keeps only the last result.
+        next_result = cursor.nextset
+        while next_result():
+            pass
     rows: list[tuple[Any, ...]] = cursor.fetchall()
     return rows
 
@@ -75,8 +77,10 @@ def sending_first(connection: BaseDatabaseWrapper, commands: Sequence[str]) -> I
         except Exception as error:
             failure = error
             raise
-        for _ in commands if is_psycopg3 else ():
-            cursor.nextset()
+        if is_psycopg3:
+            next_result = cursor.nextset
+            for _ in commands:
+                next_result()
         return result
 
     try:

@@ -184,6 +184,13 @@ SELECT set_config('lock_timeout', '{CLAIM_LOCK_TIMEOUT}s', TRUE),
 # started or ended prevent a repeated effect, and a message is marked as published on the strength of
 # its new deliveries.
 _REPEATABLE: Final = f"{_SETTINGS}, set_config('synchronous_commit', 'off', TRUE)"
+# A statement that finds one call by its key sorts nothing, and its transaction is never idle. The result
+# has one column, because the driver prepares to read each.
+_BY_KEY: Final = f"""
+SELECT set_config('lock_timeout', '{CLAIM_LOCK_TIMEOUT}s', TRUE) || set_config('jit', 'off', TRUE)
+    || set_config('enable_seqscan', 'off', TRUE) || set_config('enable_bitmapscan', 'off', TRUE)
+    || set_config('plan_cache_mode', 'force_generic_plan', TRUE)
+"""
 # The settings for the statement that finishes a delivery in its handler's transaction. Planning
 # takes longer than running it, so the plan is reused, and must stay efficient after a small table
 # has grown. The statement itself resets both settings.
@@ -512,7 +519,7 @@ class PostgreSQLStore(DeliveryStore):
         key, new_lease = message_id.hex, (lease.token.hex, lease.seconds, lease.leased_by)
         params = [key, queue, niceness, *new_lease, *new_lease, key, key]
         statements = [self._sql(_START_UNTOUCHED_CALL)]
-        for row in self.database.retrying(lambda: self._run(statements, params)):
+        for row in self.database.retrying(lambda: self._run(statements, params, _BY_KEY)):
             return _first_start(row[:-1], lease.token), row[-1]
         return None
 
@@ -560,8 +567,9 @@ class PostgreSQLStore(DeliveryStore):
         if compat.in_atomic_block(self.database.connection):  # A test may drain its calls in one.
             return super().finish_and_record(delivery, consumer, row)
         params: list[Any] = [attempt_of([delivery]), delivery.id, delivery.token.hex]
-        params += [consumer, *processed_row(row)]
-        return bool(self._run([self._finishing_and_recording], params))
+        message_id, *details = processed_row(row)
+        params += [consumer, message_id.hex, *details]
+        return bool(self._run([self._finishing_and_recording], params, _BY_KEY))
 
     @cached_property
     def _finishing_and_recording(self) -> str:

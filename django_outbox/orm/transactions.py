@@ -38,6 +38,8 @@ def on_commit(callback: Callable[[], object], using: str, *, robust: bool = Fals
     Django refuses a callback there unless an ``atomic()`` block is open. It then calls it when
     autocommit is turned on again after a commit.
     """
-    is_manual = is_managed_by_hand(connections[using])
-    with transaction.atomic(using, savepoint=False) if is_manual else nullcontext():
+    if is_managed_by_hand(connections[using]):
+        with transaction.atomic(using, savepoint=False):
+            transaction.on_commit(callback, using=using, robust=robust)
+    else:
         transaction.on_commit(callback, using=using, robust=robust)

@@ -64,6 +64,8 @@ from django_outbox.producer.validation import byte_length, headers_of, identifie
 #: ``headers={"outbox-order-key": "invoice 7"}``.
 ORDER_KEY: Final = "outbox-order-key"
 
+_DEFAULT_EXCHANGE: Final = Exchange("")
+
 # Writing a task call to the outbox.
 
 
@@ -176,7 +178,7 @@ class _CapturingProducer(Producer):
 
     def __init__(self, connection: Any, *, is_mandatory: bool) -> None:
         nothing: Any = None
-        super().__init__(nothing, auto_declare=False)
+        super().__init__(nothing, _DEFAULT_EXCHANGE, auto_declare=False)
         itself: Any = proxy(self)  # A reference cycle would keep the message in memory.
         # The connection is never opened. It only tells this class and Sentry the type of the
         # broker.
