@@ -1,6 +1,7 @@
 """A tick reads the same amount whatever the size of the backlog, and still finds the work at its end."""
 
 from contextlib import nullcontext
+from functools import partial
 
 import pytest
 from django.db import connection
@@ -8,16 +9,18 @@ from django.db import connection
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.durable.envelopes import ENVELOPE
 from django_outbox.celery_workers import keeper
+from django_outbox.consumers.inbox import inbox_row
+from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.parking import SHIFT
 from django_outbox.deliveries import gate
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, OutboxMessage
 from tests.support.bulk_rows import fill
-from tests.support.databases import on_every_database
+from tests.support.databases import on_every_database, on_postgresql
 from tests.support.durable_shop import book
 from tests.support.durable_steps import ORDERED, in_seconds, sent
-from tests.support.stored_calls import HOUR, delivered, run, running
+from tests.support.stored_calls import HOUR, delivered, in_outbox, run, running
 
 pytestmark = pytest.mark.slow
 
@@ -123,6 +126,23 @@ def test_a_larger_backlog_costs_no_more(durable, worker, monkeypatch, backlog):
     with_stale_statistics = cost_of(tick)
     analyze()
     assert 0 < max(with_stale_statistics, cost_of(tick)) < small * 1.2 + 20
+
+
+@on_postgresql
+def test_a_call_costs_no_more_if_its_statements_were_planned_for_empty_tables(database):
+    def start_and_finish(messages):
+        for each in messages:
+            call, _ = store.claim_call(each.message_id, "mail", 0, lease, starts=True)
+            assert store.finish_and_record(call, "celery-tasks", inbox_row(call.message))
+
+    store, lease = store_for(), Lease.new(HOUR, "test")
+    connection.close()
+    first = in_outbox() + delivered()
+    analyze()
+    small = cost_of(partial(start_and_finish, first))
+    delivered()
+    copy_last_call(LARGE)
+    assert cost_of(partial(start_and_finish, in_outbox() + delivered())) < small + 100
 
 
 @on_every_database

@@ -22,6 +22,8 @@ from django_outbox.consumers import consumer, process_once
 from django_outbox.consumers.failures import traceback_in
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.databases import outbox_alias
+from django_outbox.databases.claims import Lease
+from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption import rotation as keys
 from django_outbox.encryption.exceptions import StillInUse
 from django_outbox.history.figures import RELAYS, TOTAL
@@ -49,6 +51,7 @@ from tests.support.history import recorded
 from tests.support.messages import received
 from tests.support.plants import Plant
 from tests.support.rabbitmq import Broker
+from tests.support.stored_calls import delivered, in_outbox
 
 NAMES = ("acme", "beta")
 LOCMEM = {"default": {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"}}
@@ -146,6 +149,19 @@ def database_transport():
         with tenant(name):
             for model in (Delivery, OutboxMessage, apps.get_model("django_outbox", "TaskRun")):
                 model.objects.all().delete()
+
+
+def call_claims():
+    """One connection claims the durable calls of every tenant, although its statements are prepared."""
+    lease = Lease.new(timedelta(minutes=1), "test")
+    for name in NAMES:
+        with tenant(name):
+            for message in in_outbox() + delivered():
+                call, _ = store_for().claim_call(message.message_id, "mail", 0, lease, starts=True)
+                assert call.message.id == message.message_id
+                assert Delivery.objects.get(message_id=message.message_id).is_running
+            Delivery.objects.all().delete()
+            OutboxMessage.objects.all().delete()
 
 
 def history():

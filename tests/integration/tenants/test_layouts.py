@@ -45,7 +45,7 @@ def test_a_schema_for_each_tenant(schemas, outbox_in):
         *steps,
         *scenarios("create_schemas", "events", "tasks", "pruning", "deliveries"),
         *scenarios("database_transport", "audit_log", "story", "history"),
-        *scenarios("decryption", "rotation", "wrong_key"),
+        *scenarios("decryption", "rotation", "wrong_key", "call_claims"),
         *scenarios("dropped_schema", "schema_without_tenant"),
     )
 
