@@ -148,7 +148,7 @@ class Hints:
             _lowest(self.unblock_from, newer.unblock_from),
             self.searches or newer.searches,
             max(self.as_of, newer.as_of),
-            [*self.calls, *newer.calls][-_MOST_CALLS:],
+            (*self.calls, *newer.calls)[-_MOST_CALLS:],
         )
 
     def for_job(self, job: Job) -> Hints:
