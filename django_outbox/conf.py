@@ -29,15 +29,17 @@ from django_outbox.messages.policies import (
     Retention,
     RetryPolicy,
 )
+from django_outbox.messages.queue_routes import queues_by_pattern, with_queues
 from django_outbox.messages.routing import (
+    DJANGO_TASKS,
     DURABLE_TASKS,
     Kind,
     OnDead,
     Ordering,
     Route,
     Routes,
-    covers,
     form_problem,
+    overlap,
     pattern_regex,
 )
 
@@ -576,7 +578,7 @@ def _parsed(reader: SettingsReader) -> OutboxSettings:
             **_queue_publishers(reader, celery, publishers),
             **{route.publisher: publisher for route, publisher in added.items()},
         },
-        routes=Routes((*added, *_queue_routes(reader, celery, routes), *routes.routes)),
+        routes=Routes((*added, *_queue_routes(reader, celery, routes, publishers))),
         retry=retry,
         retention=_retention(reader.section("RETENTION", '{"published": timedelta(days=7)}')),
         archive=reader.read("ARCHIVE", _archive, None),
@@ -668,30 +670,41 @@ def _queue_publishers(
     return publishers
 
 
-def _queue_routes(reader: SettingsReader, celery: CelerySettings, given: Routes) -> list[Route]:
-    """Return a route for each pattern in ``SEND_TO`` that ``ROUTES`` does not send to its queue.
+def local_publishers(publishers: Mapping[str, PublisherConfig]) -> list[str]:
+    """Return the aliases of the publishers that serve this project's consumers without a broker."""
+    backends = (DATABASE_PUBLISHER, LOCAL_PUBLISHER)
+    return [alias for alias, config in publishers.items() if config.backend in backends]
 
-    These routes come first, so record a problem for each route that they would hide.
-    """
-    written = given.routes if "ROUTES" in reader.options else ()
-    routed = {(route.pattern, alias) for route in written for alias in route.publishers}
-    implied = [
-        Route(pattern, queue)
-        for queue, tasks in celery.send_to.items()
-        for pattern in tasks
-        if (pattern, queue) not in routed
-    ]
-    for position, route in enumerate(implied):
-        for later in (*implied[position + 1 :], *written):
-            if covers([route.pattern], later.pattern):
-                reader.add(
-                    f"OUTBOX['CELERY']['SEND_TO'] sends {route.pattern!r} to {route.publisher!r},"
-                    f" so the route of {later.pattern!r} to {later.publisher!r} is never used.",
-                    "Only the first match is used. Put narrower patterns first in SEND_TO, or write"
-                    f" ({route.pattern!r}, {{'publisher': [{route.publisher!r}]}}) in OUTBOX['ROUTES'],"
-                    " where you can choose its position and add publishers and options.",
-                )
-    return implied
+
+def _queue_routes(
+    reader: SettingsReader,
+    celery: CelerySettings,
+    given: Routes,
+    publishers: Mapping[str, PublisherConfig],
+) -> Sequence[Route]:
+    """Return the given routes, changed so that each queue in ``SEND_TO`` gets all its topics."""
+    if not celery.send_to:
+        return given.routes
+    queues = queues_by_pattern(celery.send_to)
+    tasks = f"{DJANGO_TASKS}.#"  # They share the routes of events, but "#" does not mean them.
+    if any(overlap(tasks, pattern) for pattern in queues):
+        queues = {tasks: [], **queues}
+    routes = with_queues(given.routes, queues, local_publishers(publishers))
+    for route in routes:
+        names = [each for each in route.publishers if each in celery.send_to]
+        if names and route.kind is Kind.DEBEZIUM:
+            reader.add(
+                f"OUTBOX['CELERY']['SEND_TO'] names {route.pattern!r}, which Debezium publishes.",
+                "Only a relay can send it to a queue. Replace its route in OUTBOX['ROUTES'], or put"
+                f" this one first: {(route.pattern, {'publisher': list(route.publishers)})!r}",
+            )
+        if names and route.other_publishers and max(map(len, route.publishers)) > 100:
+            reader.add(
+                f"OUTBOX['CELERY']['SEND_TO'] gives {route.pattern!r} several publishers, so their"
+                " names are stored, but one is too long.",
+                "Give each queue and publisher a name of at most 100 characters.",
+            )
+    return routes
 
 
 def _aliases(value: Any) -> list[str]:

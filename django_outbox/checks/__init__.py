@@ -39,6 +39,7 @@ _WITH_VALID_SETTINGS: Final = (
     "checks.event_types.check_typed_consumers",
     "checks.event_types.check_subjects",
     "checks.settings.check_topology",
+    "checks.send_to.check_consumers",
     "checks.settings.check_debezium",
     "checks.idempotency.check_sealing",
     "checks.dead_letters.check_table",

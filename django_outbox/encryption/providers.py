@@ -146,7 +146,7 @@ class EnvironmentKeys(_TextKeys):
         text = os.environ.get(self._variable, "")
         if not text.strip():
             raise KeyringError(
-                f"has no keys: the environment variable {self._variable} is not set.",
+                f"has no keys: the environment variable {self._variable} is empty or not set.",
                 cause="empty",
                 place=name,
             )

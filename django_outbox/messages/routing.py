@@ -156,6 +156,32 @@ def _overlap(words: Sequence[str], others: Sequence[str]) -> bool:
     return is_same and _overlap(words[1:], others[1:])
 
 
+def intersection(pattern: str, other: str) -> list[str]:
+    """Return patterns that together match exactly the topics that match both patterns."""
+    shared = {".".join(each) for each in _shared(pattern.split("."), other.split(".")) if each}
+    parts = sorted(shared, key=lambda each: (len(each), each))
+    for part in parts[::-1]:
+        if covers([each for each in parts if each != part], part):
+            parts.remove(part)
+    return parts
+
+
+def _shared(words: Sequence[str], others: Sequence[str]) -> set[tuple[str, ...]]:
+    if "#" in words[:1] and "#" in others[:1]:
+        return {("#", *rest) for rest in _shared(words[1:], others) | _shared(words, others[1:])}
+    if "#" in words[:1]:
+        longer = {(others[0], *rest) for rest in _shared(words, others[1:])} if others else set()
+        return longer | _shared(words[1:], others)
+    if "#" in others[:1]:
+        return _shared(others, words)
+    if not words or not others:
+        return set() if words or others else {()}
+    word = others[0] if words[0] == "*" else words[0]
+    if others[0] not in (word, "*"):
+        return set()
+    return {(word, *rest) for rest in _shared(words[1:], others[1:])}
+
+
 def covers(patterns: Collection[str], other: str) -> bool:
     """Return whether every topic that matches ``other`` also matches one of the ``patterns``."""
     # Topics that have been read equally far differ only in what is left of the patterns.

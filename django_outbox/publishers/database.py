@@ -12,7 +12,7 @@ from typing import ClassVar
 from django.db import Error as DatabaseError
 from django.db import IntegrityError
 
-from django_outbox.conf import celery_app_path
+from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.databases.errors import is_unmigrated
 from django_outbox.deliveries.destinations import store_destinations
 from django_outbox.deliveries.fan_out import fan_out, fan_out_alias, note_lanes
@@ -74,7 +74,12 @@ class DatabasePublisher(ConsumersPublisher):
         if has_consumers:
             return Receipt(message.id, Outcome.CONFIRMED)
         reason = "no stored consumer handles the topic: declare one in consumers.py and run migrate"
-        if celery_app_path():
+        if outbox_settings().celery.send_to:
+            reason = (
+                "no stored consumer handles the topic: correct the patterns in"
+                " OUTBOX['CELERY']['SEND_TO'], or add it to a task's topics and run migrate"
+            )
+        elif celery_app_path():
             reason = (
                 "no stored consumer handles the topic: add it to a task's topics and run migrate"
             )

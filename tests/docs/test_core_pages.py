@@ -76,6 +76,8 @@ def test_the_checks_name_only_a_task_that_the_recipe_does_not_reach(project):
     assert "no issues" in project.run(CHECK)
 
     project.append("shop/settings.py", 'OUTBOX["ROUTES"].append(("#", {}))\n')
+    errors = ["django_outbox.E217", "django_outbox.E218"]  # The long form has only the warnings.
+    project.append("shop/settings.py", f"SILENCED_SYSTEM_CHECKS = {errors}\n")
     project.append(
         "ledger/tasks.py", re.findall(r"```python\n(.*?)```", opening("retries.md"), re.S)[0]
     )

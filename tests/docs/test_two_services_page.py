@@ -66,6 +66,10 @@ def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_chang
         assert "no issues" in checked
         assert "Problems" not in run(f"python {service}/manage.py outbox_stats")
     terminals.stop("worker")
+    variables = terminals.directory / "ledger/.env"
+    variables.write_text(variables.read_text(), encoding="utf-8-sig")
+    assert "Invalid line" not in run("python ledger/manage.py check 2>&1")
+    variables.write_text(variables.read_text(encoding="utf-8-sig"))
 
     steps = section(PAGE, "Rotate the key while events wait").split("\n### ")
     waiting, adding, exporting, switching, removing = steps

@@ -132,7 +132,13 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 waiting.number,
             )
         advice = _("Start manage.py outbox_consume. No messages are lost.")
-        if _is_for_celery(row):
+        if row.kind == QUEUE and row.name in outbox_settings().celery.receive_from:
+            advice = _(
+                "Start celery -A %(app)s worker -Q %(queue)s. If the queue was paused with"
+                " cancel_consumer, run celery control add_consumer %(queue)s. No messages are lost."
+            )
+            advice %= {"app": outbox_settings().celery.app, "queue": row.name}
+        elif _is_for_celery(row):
             advice = _(
                 "Start a Celery worker for this queue. If it was paused with cancel_consumer, run celery"
                 " control add_consumer %s. No messages are lost."

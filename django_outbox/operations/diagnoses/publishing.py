@@ -358,6 +358,12 @@ def _with_unroutable_topics(problem: Diagnosis, stats: Stats, state: MessageStat
             "Add the topic to a consumer and run migrate, and the messages are then delivered. If nobody"
             " needs them, set the publisher's option WITHOUT_CONSUMER to 'confirm'."
         )
+        if outbox_settings().celery.send_to:
+            first = _(
+                "If the topic is meant for a queue, correct its pattern in OUTBOX['CELERY']['SEND_TO'],"
+                " and restart the relays and workers. Otherwise: %s"
+            )
+            advice = first % advice
     return replace(problem, summary=summary, advice=problem.advice or advice)
 
 

@@ -14,6 +14,7 @@ from typing import Final
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import is_registered
 from django_outbox.logs.times import in_one_unit
 from django_outbox.messages.routing import TASK_CONSUMERS
@@ -157,7 +158,9 @@ def _advice(found: Sequence[Diagnosis], queues: Sequence[str], stats: Stats) -> 
     if celery.wakes_workers():
         sentences.append(celery.advice_for_unread_queues(stats, queues))
         found = [each for each in found if each.code == "no_consumer" and not each.queues]
-    sentences += dict.fromkeys(each.advice for each in found if each.consumer)
-    if any(not each.consumer for each in found):
+    received = outbox_settings().celery.receive_from
+    specific = [each for each in found if each.consumer or each.subject in received]
+    sentences += [each.advice for each in specific]
+    if len(specific) < len(found):
         sentences.append(_("Start manage.py outbox_consume, or the workers that read the queues."))
     return " ".join(dict.fromkeys(sentences))

@@ -2,6 +2,7 @@
 
 import sys
 from io import StringIO
+from itertools import combinations_with_replacement, product
 
 import pytest
 from celery import Celery
@@ -10,10 +11,14 @@ from django.core.management import call_command
 from django_outbox import conf
 from django_outbox.brokers.celery.events.publisher import CeleryOptions, address_of
 from django_outbox.brokers.celery.events.queues import add_received_queues
+from django_outbox.brokers.celery.task import ConsumerTask
 from django_outbox.brokers.celery.wakeups.checks import check_set_up
 from django_outbox.brokers.rabbitmq.topology import configured_connection, topology
+from django_outbox.checks.send_to import check_consumers
+from django_outbox.checks.settings import check_routes
 from django_outbox.encryption import conf as encryption
 from django_outbox.encryption.exceptions import KeyringError
+from django_outbox.messages.routing import DJANGO_TASKS, matches
 
 APP = f"{__name__}:shop"
 SEND_TO = {"invoices": {"invoice.*": "ledger.book"}}
@@ -49,12 +54,62 @@ def test_a_sender_routes_only_its_topics_and_owns_no_queue(configure):
     assert "in the project that receives" in output.getvalue()
 
 
-def test_a_written_route_replaces_the_implied_ones(configure):
+def test_every_queue_gets_exactly_the_topics_that_it_names(configure):
+    patterns = ["#", "a.*", "a.b", "*.b", "a.#", "#.b", "#.c.#"]
+    topics = [".".join(words) for size in (1, 2, 3, 4) for words in product("abc", repeat=size)]
+    for chosen in combinations_with_replacement(patterns, 3):
+        queues = dict(zip("xyz", chosen, strict=True))
+        configure({"SEND_TO": {queue: {pattern: "task"} for queue, pattern in queues.items()}})
+        assert not list(check_routes())
+        for topic in topics:
+            wanted = [queue for queue, pattern in queues.items() if matches(pattern, topic)]
+            assert publishers_of(topic) == (wanted or ["default"])
+
+
+def test_a_written_route_keeps_its_options_and_gains_the_queues(configure):
     both = ["invoices", "archive"]
-    routes = [("invoice.drafted", {}), ("invoice.*", {"publisher": both})]
+    routes = [("invoice.paid", {"on_dead": "block"}), ("invoice.*", {"publisher": "invoices"})]
     configure({"SEND_TO": dict.fromkeys(both, SEND_TO["invoices"])}, ROUTES=routes)
-    assert publishers_of("invoice.issued") == both
-    assert publishers_of("invoice.drafted") == ["default"]
+    assert publishers_of("invoice.issued") == publishers_of("invoice.paid") == both
+    assert conf.outbox_settings().routes.route_for("invoice.paid").on_dead == "block"
+    assert not list(check_routes())
+
+
+def test_another_broker_keeps_its_topics_and_debezium_is_refused(configure):
+    broker = {"default": {"BACKEND": "django_outbox.publishers.rabbitmq.RabbitMQPublisher"}}
+    configure({"SEND_TO": SEND_TO}, PUBLISHERS=broker)
+    assert publishers_of("invoice.paid") == ["default", "invoices"]
+    configure({"SEND_TO": SEND_TO}, PUBLISHERS=broker, ROUTES=[("#", {"published_by": "debezium"})])
+    assert "which Debezium publishes" in conf.settings_problems()[0][0]
+
+
+def test_a_wildcard_does_not_send_django_tasks_away(configure):
+    configure({"SEND_TO": {"audit": {"#": "audit.record"}}})
+    assert publishers_of(f"{DJANGO_TASKS}.default.report") == ["default"]
+
+
+@pytest.mark.parametrize("topic", ["parcel.*", "parcel.sent", "*.sent", "#"])
+@pytest.mark.parametrize("has_own_task", [False, True])
+def test_a_consumer_that_is_left_out_is_refused_until_the_hint_is_pasted(
+    configure, settings, app, topic, has_own_task
+):
+    def handle(message):
+        pass
+
+    app.task(handle, base=ConsumerTask, name="local", topics=[topic], shared=False)
+    if has_own_task:
+        app.task(handle, base=ConsumerTask, name="ship", topics=["parcel.*"], shared=False)
+    configure({"SEND_TO": {"parcels": {"parcel.*": "ship"}}})
+    [error] = check_consumers()
+    assert error.id == "django_outbox.E217"
+    assert "'local'" in error.msg
+
+    edited = dict(settings.OUTBOX)
+    exec(error.hint.split("migrate: ")[1], {"OUTBOX": edited})
+    settings.OUTBOX = edited
+    assert publishers_of("parcel.sent") == ["parcels", "default"]
+    remaining = [each.id for each in (*check_consumers(), *check_routes())]
+    assert remaining == (["django_outbox.E218"] if has_own_task else [])
 
 
 def test_the_default_publisher_is_added_only_for_a_written_route(configure):
@@ -72,8 +127,7 @@ def test_the_default_publisher_is_added_only_for_a_written_route(configure):
         ({"SEND_TO": {"invoices": {"invoice.*": None}}}, {}, "task name"),
         ({"SEND_TO": {"": {"#": "book"}}}, {}, "invalid queue name"),
         ({"SEND_TO": {"default": {"#": "book"}}}, {}, "already exists"),
-        ({"SEND_TO": SEND_TO | {"archive": {"invoice.paid": "keep"}}}, {}, "never used"),
-        ({"SEND_TO": SEND_TO}, {"ROUTES": [("invoice.*", {"on_dead": "block"})]}, "never used"),
+        ({"SEND_TO": SEND_TO | {"a" * 101: {"invoice.paid": "keep"}}}, {}, "too long"),
         ({"SEND_TO": SEND_TO, "APP": ""}, {}, "need OUTBOX['CELERY']['APP']"),
         ({"RECEIVE_FROM": "invoices"}, {}, "list of queue names"),
         ({"RECEIVE_FROM": ["amq.x"]}, {}, "invalid queue name"),
@@ -134,7 +188,7 @@ def test_written_settings_override_those_that_a_receiver_implies(configure):
 def test_a_missing_variable_is_an_empty_keyring(settings, monkeypatch, keyrings):
     monkeypatch.delenv("OUTBOX_KEYRING", raising=False)
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS_FROM_ENV": True, "KEYRINGS": keyrings}
-    with pytest.raises(KeyringError, match="OUTBOX_KEYRING is not set") as raised:
+    with pytest.raises(KeyringError, match="OUTBOX_KEYRING is empty or not set") as raised:
         encryption.keyring_if_configured()
     assert raised.value.cause == "empty"
 
