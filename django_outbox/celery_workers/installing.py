@@ -48,6 +48,7 @@ def install_worker(sender: Any, **kwargs: Any) -> None:
             require(*CELERY, *DURABLE_CALLS, *(each for each in DJANGO if each.is_essential))
             on_use("brokers.celery.durable.revoking.hear_revokes")()
         _install(sender)
+        _exit_if_misrouted()
     except Exception as error:
         text = f"django_outbox cannot be installed in this worker of Celery {celery.__version__}"
         text += ", so it does not start." if is_durable else ", so it may handle no events."
@@ -56,6 +57,14 @@ def install_worker(sender: Any, **kwargs: Any) -> None:
         logger.exception(text, extra={"event": "worker_not_installed"})
         if is_durable:  # Celery's signal would swallow an Exception.
             raise SystemExit(f"{text} {error}") from error
+
+
+def _exit_if_misrouted() -> None:
+    """Exit if the worker's relay would skip or repeat a consumer. Celery ignores the checks' errors."""
+    if _is_in_project() and celery_app_path() and outbox_settings().celery.send_to:
+        found = on_use("checks.send_to.check_consumers")()
+        if errors := [str(each) for each in found if not each.is_silenced()]:
+            raise SystemExit("\n".join(errors))
 
 
 def _install(worker: Any) -> None:

@@ -24,7 +24,8 @@ def check_task_routes(**kwargs: Any) -> Iterator[checks.CheckMessage]:
     """
     routes = outbox_settings().routes.of_kind(*EVENT_KINDS).routes
     backends = task_backends()
-    if not backends and any(route.pattern.startswith(f"{DJANGO_TASKS}.") for route in routes):
+    written = getattr(django_settings, "OUTBOX", {}).get("ROUTES", ())  # SEND_TO may imply more.
+    if not backends and any(pattern.startswith(f"{DJANGO_TASKS}.") for pattern, _ in written):
         yield incomplete_set_up(
             "OUTBOX['ROUTES'] has a route for Django's tasks, but no backend in TASKS uses the outbox.",
             f"Set TASKS['default']['BACKEND'] to {TASK_BACKEND!r}, or remove the route.",

@@ -13,6 +13,13 @@ from tests.support.pages import opening, section
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(600)]
 
 PAGE = "two-services.md"
+LOCAL_TASK = """
+from celery import shared_task
+from django_outbox.contrib.celery import ConsumerTask
+
+@shared_task(base=ConsumerTask, topics=["invoice.*"])
+def remind(message): ...
+"""
 
 
 def commands(text):
@@ -103,3 +110,6 @@ def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_chang
     run("python ledger/manage.py outbox_dead_letters --requeue --all")
     terminals.start("worker", f"{WORKER} -c 1")
     wait_for_rows(terminals, "ledger", "ledger_entry", 4)
+
+    (terminals.directory / "billing/billing/tasks.py").write_text(LOCAL_TASK)
+    assert "E217" in run(f"timeout 120 {BILLING_WORKER} -c 1 2>&1; test $? = 1")

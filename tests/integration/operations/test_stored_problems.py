@@ -2,12 +2,14 @@
 
 import json
 import re
+import sys
 from datetime import timedelta
 from io import StringIO
 from uuid import uuid4
 
 import pytest
-from django.core.management import call_command
+from celery import Celery
+from django.core.management import CommandError, call_command
 from django.db.models import F
 
 from django_outbox.consumers import consumer
@@ -98,6 +100,33 @@ def test_a_consumer_without_progress_leads_to_the_messages_that_wait():
 def test_the_command_that_is_advised_for_a_queue_names_the_queue():
     process(row={"started_at": ago(9), "seen_at": ago(5)}, transport="memory", queue="orders")
     assert "outbox_consume --queue orders" in problem("no_consumer").advice
+
+
+@pytest.fixture
+def app_path(monkeypatch):
+    app = Celery("shop", broker="memory://", set_as_current=False, fixups=[])
+    monkeypatch.setattr(sys.modules[__name__], "shop", app, raising=False)
+    return f"{__name__}:shop"
+
+
+@pytest.mark.parametrize("queues", [["orders"], ["orders", "invoices"]])
+def test_a_celery_worker_is_advised_for_a_received_queue(settings, app_path, queues):
+    settings.OUTBOX = {"CELERY": {"APP": app_path, "RECEIVE_FROM": queues}}
+    for queue in queues:
+        row = {"started_at": ago(9), "seen_at": ago(5)}
+        process(queue, row, transport="memory", queue=queue)
+    output = " ".join(printed().split())
+    assert "worker -Q orders" in output
+    assert "outbox_consume" not in output
+
+
+def test_a_misspelt_pattern_leads_to_send_to(settings, app_path):
+    settings.OUTBOX = {"CELERY": {"APP": app_path, "SEND_TO": {"orders": {"odrer.*": "book"}}}}
+    make("pending")
+    with pytest.raises(CommandError):
+        call_command("outbox_relay", "--once", stdout=StringIO())
+    assert "SEND_TO" in OutboxMessage.objects.get().last_error
+    assert "SEND_TO" in problem("retrying").advice
 
 
 def test_a_consumer_whose_only_message_waits_for_a_retry_is_failing_but_not_behind():
