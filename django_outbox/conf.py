@@ -211,9 +211,10 @@ def excluded_modules() -> tuple[str, ...]:
 
 def celery_app_path() -> str:
     """Return ``OUTBOX["CELERY"]["APP"]`` or an empty string, even if other settings are invalid."""
-    raw = getattr(django_settings, "OUTBOX", {})
-    celery = raw.get("CELERY") if isinstance(raw, Mapping) else None
-    path = celery.get("APP") if isinstance(celery, Mapping) else None
+    try:
+        path = getattr(django_settings, "OUTBOX", {}).get("CELERY", {}).get("APP")
+    except AttributeError:  # One of them is not a mapping.
+        return ""
     return path if isinstance(path, str) else ""
 
 

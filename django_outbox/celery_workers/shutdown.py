@@ -53,8 +53,9 @@ class Shutdown:
 
     def note_start(self, sender: Any, **kwargs: Any) -> None:
         """Note when the task's hard time limit ends."""
-        if not sender.request.is_eager:
-            of_call, _ = sender.request.timelimit or (None, None)
+        request = sender.request
+        if not request.is_eager:
+            of_call, _ = request.timelimit or (None, None)
             limit = of_call or sender.time_limit or self._default_limit or inf
             self._deadline = monotonic() + limit - _HEAD_START
 

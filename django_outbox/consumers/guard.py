@@ -25,6 +25,7 @@ from django.utils import timezone, translation
 
 from django_outbox.background import register_at_fork
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.options import AttemptOptions
 from django_outbox.consumers.registry import Consumer
 from django_outbox.consumers.sessions import checked_before_use, note_failure
 from django_outbox.databases import compat
@@ -60,8 +61,10 @@ _CLOSED: Final = (
 
 def time_limit(consumer: Consumer, messages: Sequence[Message] = ()) -> float | None:
     """Return the seconds for which one call of the consumer's handler may run, or None for no limit."""
-    first = messages[0] if messages else None
-    options = consumer.options_for(first)
+    return _limit_in(consumer.options_for(messages[0] if messages else None))
+
+
+def _limit_in(options: AttemptOptions) -> float | None:
     limit = options.timeout or outbox_settings().consumers.timeout
     return limit.total_seconds() if limit else None
 
@@ -71,10 +74,12 @@ def restoring_state(
     consumer: Consumer,
     messages: Sequence[Message],
     on_abandon: Callable[[Exception], None] | None = None,
+    options: AttemptOptions | None = None,
 ) -> Iterator[Call]:
     """Yield the ``Call`` with which to invoke the consumer's handler, and clean up after it.
 
     ``on_abandon`` is called in another thread if the handler ignores its interruption.
+    ``options`` are the consumer's options for these messages, if the caller has them.
 
     :raises TransactionMisused: The handler left a transaction open, or closed the connection inside one.
     """
@@ -82,7 +87,8 @@ def restoring_state(
     pid, language, zone = os.getpid(), translation.get_language(), timezone.get_current_timezone()
     known = [each for each in connections.all(initialized_only=True) if uses_sql(each)]
     depths = {each: compat.transaction_depth(each) for each in known}
-    call = Call(consumer.name, messages, time_limit(consumer, messages), known)
+    limit = _limit_in(options) if options else time_limit(consumer, messages)
+    call = Call(consumer.name, messages, limit, known)
     if on_abandon:  # Of nested calls, only the outer one can be interrupted.
         (running_in(call.thread) or call).on_abandon = on_abandon
     signals = _stop_handlers()

@@ -162,12 +162,15 @@ def serving(alias: str) -> AbstractContextManager[object]:
     package's tables, such as the inbox. Nothing is replaced if both aliases lead to the same
     database, because the inbox has to use the same connection as the handlers.
     """
-    if outbox_settings().databases:
+    settings = outbox_settings()
+    if settings.databases:
         return _serving_listed(alias)
-    hook, routed = configured(), outbox_alias()
+    hook = configured()
+    if hook is None and (settings.database or not router.routers):
+        return nullcontext()
+    routed = outbox_alias()
     if hook is None:
-        is_routed = bool(router.routers) and not outbox_settings().database
-        is_elsewhere = is_routed and alias != routed and not database_for(alias).is_same_as(routed)
+        is_elsewhere = alias != routed and not database_for(alias).is_same_as(routed)
         return set_to(_replaced, (routed, alias)) if is_elsewhere else nullcontext()
     if alias == routed:
         return _bound(hook.activate(None) if hook.is_shared(_outbox_model()) else nullcontext())

@@ -141,9 +141,10 @@ def leads_to_server(connection: BaseDatabaseWrapper) -> bool:
 
 def may_have_ended(driver: Any) -> bool:
     """Return whether the server or a pooler seems to have closed this idle connection, without a round trip."""
-    with suppress(Exception):  # It may have no socket.
+    try:
         return _is_readable(compat.socket_of(driver))
-    return True
+    except Exception:  # It may have no socket.
+        return True
 
 
 def _is_readable(descriptor: int) -> bool:

@@ -157,8 +157,8 @@ class _Pool:
         while True:
             connection = self._reserve(like, is_urgent)
             try:
-                _reuse(connection)
-                connection.ensure_connection()
+                if not _reuse(connection):
+                    connection.ensure_connection()
             except BaseException as error:
                 self._refused_at = monotonic()
                 self.give_back(connection, may_keep=False)

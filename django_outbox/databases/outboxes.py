@@ -34,9 +34,12 @@ class OutboxTable(NamedTuple):
     tenant: str | None = None
     """The tenant that has the outbox for itself, if any."""
 
+    def served(self) -> AbstractContextManager[object]:
+        """Return a block that serves this outbox, with its tenant active."""
+        return serving(self.database) if configured() is None else self._served_as_tenant()
+
     @contextmanager
-    def served(self) -> Iterator[None]:
-        """Serve this outbox during the block, with its tenant active."""
+    def _served_as_tenant(self) -> Iterator[None]:
         with as_tenant(self.tenant), serving(self.database):
             yield
 

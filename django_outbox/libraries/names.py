@@ -179,7 +179,7 @@ DURABLE_RUNS: Final = Feature(
         "celery.app.task:Task": "__trace__ Strategy",
         "celery.backends.base:Backend": "_call_task_errbacks",
         "celery.worker.request:Request": (
-            "_context _eta _already_revoked _announce_revoked request_dict maybe_expire revoked"
+            "_payload _eta _already_revoked _announce_revoked request_dict maybe_expire revoked"
         ),
         "celery.worker.state": (
             "revoked requests reserved_requests active_requests task_ready should_stop should_terminate"

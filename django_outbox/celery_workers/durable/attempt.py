@@ -19,7 +19,7 @@ from kombu.exceptions import EncodeError
 
 from django_outbox.brokers.celery.calls.storing import stored_call
 from django_outbox.brokers.celery.durable import compat, rows
-from django_outbox.brokers.celery.durable.consumer import options_of_task, task_named_in
+from django_outbox.brokers.celery.durable.consumer import options_of_task, task_of
 from django_outbox.brokers.celery.durable.envelopes import outbox_in
 from django_outbox.brokers.celery.durable.installing import intercept_calls
 from django_outbox.brokers.celery.durable.run import (
@@ -95,8 +95,10 @@ class DurableAttempt(Attempt):
         number = max(delivery.failures + (not delivery.was_interrupted), 1)
         message = message if message.attempt == number else replace(message, attempt=number)
         super().__init__(consumer, unscoped(message.identified()), lease)
-        intercept_calls(project_app())  # This worker may lack the setting.
-        self.task, self._database = task_named_in(self.message), lease.store.database
+        app = project_app()
+        intercept_calls(app)  # This worker may lack the setting.
+        self.task, self._database = task_of(app, self.message.payload), lease.store.database
+        self.task_options = options_of_task(self.task)
         self.shared_connection: Callable[[], AbstractContextManager[object]] = nullcontext
         """Returns the block in which to use the database outside the task's own session."""
         self.traced: Any = None
@@ -249,7 +251,7 @@ class DurableAttempt(Attempt):
                 restoring_tenant(),
                 ending_transactions(self._database),
                 run.tracing(),
-                restoring_state(self.consumer, [self.message]) as call,
+                restoring_state(self.consumer, [self.message], options=self.task_options) as call,
             ):
                 call.allow(None)  # Celery applies the time limits.
                 may_skip = self._runs > 1 and prepare_repeat(run, trusts_result=self._trusts_result)
@@ -372,7 +374,7 @@ class DurableAttempt(Attempt):
         if isinstance(result, Failed) and result.holds_consumer and result.delay:
             self.lease.hold_consumer(self.message, result.delay)
         applies = store_outcome(self.lease, self.message, ended)
-        if result is Processed.HANDLED and options_of_task(self.task).outage_on:
+        if result is Processed.HANDLED and self.task_options.outage_on:
             self.apply_outage_on(result)
         if applies and result not in (failures.REVOKED, failures.EXPIRED):
             self.record(result, ended.disposition)

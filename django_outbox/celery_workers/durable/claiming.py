@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from django.db import Error as DatabaseError
@@ -61,6 +61,11 @@ class Offer(NamedTuple):
     token: UUID
     """The token of the claim's lease. A duplicate has another one, and so cannot disturb the run."""
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Go to the pool as plain values, because pickle imports each class in both processes."""
+        outbox, message_id, *others, token = self
+        return _unpickled_offer, (tuple(outbox), message_id.int, others, token.int)
+
     @contextmanager
     def shared_connection(self) -> Iterator[None]:
         """Serve the outbox on one of the process's own connections during the block."""
@@ -76,6 +81,10 @@ class Offer(NamedTuple):
     def messages(self) -> QuerySet[OutboxMessage]:
         """The call's row in the outbox, unless it has been deleted."""
         return OutboxMessage.objects.using(self.outbox.database).filter(message_id=self.message_id)
+
+
+def _unpickled_offer(outbox: Any, message_id: int, others: list[Any], token: int) -> Offer:
+    return Offer._make([OutboxTable(*outbox), UUID(int=message_id), *others, UUID(int=token)])
 
 
 @lru_cache(maxsize=1024)

@@ -167,7 +167,7 @@ def _run(offer: Offer, attempt: DurableAttempt, arguments: Any) -> PoolReport:
     seconds = monotonic() - began
     with untraced(), _without_soft_limit():
         report = _settle(offer, attempt, ended)
-    options = options_of_task(attempt.task)
+    options = attempt.task_options
     is_tied = delivery.ordering_key is not None or bool(options.limits or options.outage_on)
     concerns_others = is_tied or ended.outcome not in (RunOutcome.SUCCEEDED, RunOutcome.FAILED)
     return report._replace(seconds=seconds, traced=attempt.traced, concerns_others=concerns_others)

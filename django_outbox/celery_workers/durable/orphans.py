@@ -75,7 +75,7 @@ class Orphans:
 
     def _request_for(self, task: Any, envelope: Envelope) -> Any:
         __traceback_hide__ = True
-        message = CallMessage(task.app, envelope.message, envelope.attempts, envelope.requeues)
+        message = CallMessage(task.app, envelope)
         consumer = self._reception.keeper.consumer
         return compat.request_for(task, message, eventer=consumer and consumer.event_dispatcher)
 

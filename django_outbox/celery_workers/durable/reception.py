@@ -17,7 +17,7 @@ from django.db.models import Q
 
 from django_outbox.brokers.celery.compat import connection_errors
 from django_outbox.brokers.celery.durable import compat
-from django_outbox.brokers.celery.durable.consumer import task_named_in
+from django_outbox.brokers.celery.durable.consumer import task_of
 from django_outbox.brokers.celery.durable.envelopes import Envelope
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import WakeUp
@@ -208,13 +208,10 @@ class Reception:
 
     def _open(self, held: HeldCall) -> CallMessage:
         __traceback_hide__ = True
-        envelope = held.envelope
-        held.task = task_named_in(stored := envelope.message)
+        held.task = task_of(project_app(), held.envelope.payload)
         if held.task is None:
             raise UnknownTask("the task is not in this worker's code")
-        message = CallMessage(
-            held.task.app, stored, envelope.attempts, envelope.requeues, self._accepted_content
-        )
+        message = CallMessage(held.task.app, held.envelope, self._accepted_content)
         message.held = held
         return message
 

@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
+from uuid import UUID
 
 from celery import signals
 from celery.exceptions import WorkerLostError
 from kombu import Message as KombuMessage
 from kombu.serialization import prepare_accept_content
 
-from django_outbox.brokers.celery.calls.storing import stored_call
+from django_outbox.brokers.celery.calls.storing import read_call
 from django_outbox.brokers.celery.durable import compat, rows
+from django_outbox.brokers.celery.durable.envelopes import Envelope
 from django_outbox.brokers.celery.hooks import exception_info
 from django_outbox.brokers.celery.log import logger
 from django_outbox.causes import Cause
@@ -31,9 +33,7 @@ class CallMessage(KombuMessage):
     def __init__(
         self,
         app: Any,
-        message: Message,
-        attempts: int,
-        requeues: int,
+        envelope: Envelope,
         accepted: Collection[str] = (),
     ) -> None:
         """Decrypt the call, and apply what its delivery says.
@@ -43,7 +43,8 @@ class CallMessage(KombuMessage):
         :raises EncryptionError: The call cannot be decrypted.
         """
         __traceback_hide__ = True
-        call, payload = stored_call(message), message.payload
+        payload, attempts, requeues = envelope.payload or {}, envelope.attempts, envelope.requeues
+        call = read_call(payload, envelope.headers, envelope.topic, UUID(envelope.id))
         headers, self.sent_event = call.headers, call.sent_event
         if has_old_retries := rows.has_old_retries(payload, attempts):
             headers |= {"retries": 0, "eta": None}
@@ -69,9 +70,17 @@ class CallMessage(KombuMessage):
 def outside_worker(task: Any, message: Message, delivery: ClaimedDelivery) -> Any:
     """Return the task's ``Request`` for a claimed call, in a process that is no Celery worker."""
     __traceback_hide__ = True
-    request = compat.request_for(
-        task, CallMessage(task.app, message, delivery.failures, delivery.requeues)
+    envelope = Envelope(
+        message.id.hex,
+        message.topic,
+        delivery.queue,
+        delivery.niceness,
+        message.payload,
+        message.headers,
+        delivery.failures,
+        delivery.requeues,
     )
+    request = compat.request_for(task, CallMessage(task.app, envelope))
     signals.task_received.send(sender=None, request=request)
     return request
 

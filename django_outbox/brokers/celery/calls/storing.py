@@ -428,17 +428,24 @@ def stored_call(message: Message) -> StoredCall:
     Raise ``EncryptionError`` if the call is encrypted and cannot be decrypted.
     """
     __traceback_hide__ = True
-    payload = read_json(message.body)
-    call = json.loads(call_text(payload["call"], message.topic, message.id))
+    return read_call(read_json(message.body), message.headers, message.topic, message.id)
+
+
+def read_call(
+    payload: Mapping[str, Any], headers: Mapping[str, Any], topic: str, message_id: UUID
+) -> StoredCall:
+    """Do the same as ``stored_call()`` for a payload that is already parsed."""
+    __traceback_hide__ = True
+    call = json.loads(call_text(payload["call"], topic, message_id))
     call["expires"], call["body"] = _moment(call["expires"]), base64.b64decode(call["body"])
-    call["headers"] = {**message.headers, **call["headers"]}
+    call["headers"] = {**headers, **call["headers"]}
     return StoredCall(**call, queue=payload.get("queue"), declare=payload.get("declare", ""))
 
 
 def call_in(row: OutboxMessage) -> StoredCall:
     """Do the same as ``stored_call()`` for a row of the outbox."""
     __traceback_hide__ = True
-    return stored_call(Message(id=row.message_id, topic=row.topic, body=json.dumps(row.payload)))
+    return read_call(row.payload, {}, row.topic, row.message_id)
 
 
 def as_stored(value: Any) -> Any:

@@ -49,7 +49,7 @@ def request_for(task: Any, message: Any, eventer: Any = None) -> Any:
     request = symbol_by_name(task.Request)(
         message, app=task.app, task=task, eventer=eventer, **parts
     )
-    request._context  # noqa: B018 - it adds the chain and the callbacks to request_dict
+    _add_steps(request)
     return request
 
 
@@ -57,6 +57,12 @@ def pool_arguments(request: Any) -> tuple[Any, ...]:
     """Return the arguments that Celery gives to its pool for this request."""
     body = request.body, request.content_type, request.content_encoding
     return request.type, request.id, request.request_dict, *body
+
+
+def _add_steps(request: Any) -> None:
+    """Add the chain and the callbacks, which are in the message's body, to the request's fields."""
+    _args, _kwargs, steps = request._payload
+    request.request_dict.update(steps or {})
 
 
 def trace(app: Any, *arguments: Any) -> Any:
@@ -134,7 +140,7 @@ class _OfStoredCall:
         parent: Any = super()
         message.held.request = self
         parent.__init__(message, *args, **kwargs)
-        parent._context  # noqa: B018 - it adds the chain and the callbacks to request_dict
+        _add_steps(self)
         if not message.held.envelope.eta:
             self._eta = None
 
@@ -174,9 +180,11 @@ def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
 
 def is_stopping() -> bool:
     """Return whether a signal has told the worker to stop. The flags are exit codes, which may be 0."""
-    return any(
-        it is not None and it is not False for it in (_state.should_stop, _state.should_terminate)
-    )
+    return _is_exit_code(_state.should_stop) or _is_exit_code(_state.should_terminate)
+
+
+def _is_exit_code(flag: object) -> bool:
+    return flag is not None and flag is not False
 
 
 def is_reading(consumer: Any, queue: str) -> bool:

@@ -26,8 +26,13 @@ _options: Final = WeakKeyDictionary[Any, AttemptOptions]()
 
 def task_named_in(message: Message) -> Any:
     """Return the task that the message calls, or None if this process does not know it."""
-    name = message.payload.get("task") if isinstance(message.payload, dict) else None
-    task = project_app().tasks.get(name) if isinstance(name, str) else None
+    return task_of(project_app(), message.payload)
+
+
+def task_of(app: Any, payload: object) -> Any:
+    """Return the task that a message with this payload calls, or None if the app does not have it."""
+    name = payload.get("task") if isinstance(payload, dict) else None
+    task = app.tasks.get(name) if isinstance(name, str) else None
     return task if task is not None and is_ordinary(task) else None
 
 
@@ -62,10 +67,11 @@ def read_options(task: Any) -> AttemptOptions:
 
 def options_of_task(task: Any) -> AttemptOptions:
     """Return the result of ``read_options()``, or the defaults if the task is None or invalid."""
-    if task is not None and task not in _options:
+    options = _ONCE if task is None else _options.get(task)
+    if options is None:
         with suppress(ValueError, ImproperlyConfiguredOutbox):  # The system checks report it.
-            _options[task] = read_options(task)
-    return _ONCE if task is None else _options.get(task, _ONCE)
+            options = _options[task] = read_options(task)
+    return options or _ONCE
 
 
 def _options_of(message: Message) -> AttemptOptions:
