@@ -1,14 +1,15 @@
-"""The two uses of the table ``WakeUpCount``."""
+"""The uses of the table ``WakeUpCount``."""
 
 from __future__ import annotations
 
 from datetime import timedelta
+from math import ceil
 from typing import Any
 
 from django_outbox.brokers.celery.wakeups.jobs import Job
 from django_outbox.context import fitted
 from django_outbox.databases import database_for
-from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.clock import DatabaseNow, as_aware, as_moment, as_parameter
 from django_outbox.models import WakeUpCount
 
 
@@ -20,6 +21,21 @@ def take_turn(alias: str, name: str, interval: timedelta) -> bool:
     if is_new := not row.exists():
         database_for(alias).insert_missing([WakeUpCount(job=fitted(name, 255))])
     return is_new
+
+
+def store_progress(alias: str, queue: str, priority: int, sent_at: float) -> None:
+    """Tell the other workers that a message which was sent at this Unix time has passed through the queue."""
+    database, name = database_for(alias), f"progress {priority} {queue}"
+    time = as_parameter(as_aware(ceil(sent_at * 1e6)), database.connection)
+    row = _row_of(alias, name)
+    if not row.filter(sent_at__lt=time).update(sent_at=time) and not row.exists():
+        database.insert_missing([WakeUpCount(job=fitted(name, 255), sent_at=time)])
+
+
+def read_progress(alias: str, queue: str, priority: int) -> float:
+    """Return the latest time that ``store_progress()`` was given, or 0."""
+    row = _row_of(alias, f"progress {priority} {queue}").first()
+    return as_moment(row.sent_at, database_for(alias).connection).timestamp() if row else 0.0
 
 
 def note_arrival(job: Job, number: int) -> None:

@@ -4,8 +4,8 @@ Celery's pools have queues of their own, in which nothing can keep its place or 
 stays here until the pool has a free slot. There are three rules:
 
 1. Messages start in the order of their arrival. One that is not ready blocks those behind it.
-2. A limited or ordered call that has already waited for the whole queue goes ahead. A free slot can be
-   reserved for a moment, while the keeper looks for such a call.
+2. A limited or ordered call that has already waited for the whole queue goes ahead, and so does a ticket
+   for such calls. A free slot can be reserved for a moment, while the keeper looks for one.
 3. If rule 2 has kept all other messages from starting for a ``SLICE``, they go first for just as long.
 """
 
@@ -43,7 +43,10 @@ class Place:
     made_at: float = 0.0
     """As in ``Envelope``."""
     is_ahead: bool = False
-    ahead_since: float = inf
+    is_taken: bool = False
+    """Whether the keeper has taken the call for a slot that was free."""
+    lane: Hashable = None
+    """For a ticket, the lane that gets its slot."""
     blocks_since: float = inf
     """The monotonic time at which it was first found not to be ready."""
 
@@ -58,12 +61,15 @@ class Line:
         self._lock = threading.RLock()
         self._has_room = threading.Condition(self._lock)
         self._arrived, self._ahead = deque[Place](), deque[Place]()
+        self._taken = deque[Place]()
+        self._granted: dict[Place, float] = {}
+        """The tickets that have a slot, and until when."""
         self._reserved: dict[Hashable, float] = {}
         self._reached: dict[Route, float] = {}
         """For each route, when the latest message was sent that has reached the front."""
         self._is_advancing = self._lacks_slot = self._last_was_ahead = False
         self._overtaken_since, self._yields_until = inf, -inf
-        self.moved_at = monotonic()
+        self._moved_at = monotonic()
         """When the latest message has started."""
         self.pace = 0.0
         """The seconds from the latest start in the order of arrival until the next start."""
@@ -73,23 +79,48 @@ class Line:
         """Whether messages are waiting, so that the broker's queue may be long."""
         return bool(self._arrived)
 
-    def wait_ahead(self) -> float:
-        """Return for how many seconds the first of the calls that go ahead has been waiting for a slot."""
+    def room(self, lane: Hashable, size: int, growth: int) -> int:
+        """Return how many calls of the lane could start now, in a pool of this size that can still grow."""
         with self._lock:
-            return max(monotonic() - self._ahead[0].ahead_since, 0.0) if self._ahead else 0.0
+            if not self.slots.is_open():
+                return 0
+            now, granted = monotonic(), sum(each.lane == lane for each in self._granted)
+            if self._arrived and self._must_yield(now):
+                return granted
+            free = min(self.slots.free(), size) + growth - self._promised(now)
+            return granted + max(free - sum(each.lane != lane for each in self._ahead), 0)
+
+    def reach(self, route: Route, sent_at: float) -> None:
+        """Note that a message which was sent at this Unix time has reached the front in some worker."""
+        with self._lock:
+            self._reached[route] = max(sent_at, self.reached(route))
+
+    def reached(self, route: Route) -> float:
+        """Return the latest time that ``reach()`` was given, or 0."""
+        return self._reached.get(route, 0.0)
 
     def has_queued(self, route: Route, made_at: float) -> bool:
         """Return whether a message that was sent at this Unix time would have reached the front by now."""
-        return 0 < made_at <= self._reached.get(route, 0.0)
+        return 0 < made_at <= self.reached(route)
 
     def join(self, place: Place) -> None:
         """Add a message that has arrived."""
         with self._lock:
-            if place.made_at and self.has_queued(place.route, place.made_at):
-                place.is_ahead, place.ahead_since = True, monotonic()
-                self._ahead.append(place)
-            else:
-                self._arrived.append(place)
+            place.is_ahead = self.has_queued(place.route, place.made_at)
+            self._part_of(place).append(place)
+
+    def add_ticket(self, ticket: Place) -> None:
+        """Let a ticket go ahead, unless one is waiting for its lane. It keeps its slot for up to a ``SLICE``."""
+        with self._lock:
+            if not any(each.lane == ticket.lane for each in self._ahead):
+                self._ahead.append(ticket)
+                self._advance_in(0.0)
+
+    def return_slot(self, ticket: Place) -> None:
+        """Free the ticket's slot, unless a call has got it."""
+        with self._lock:
+            if self._granted.pop(ticket, None):
+                self._advance_in(0.0)
 
     def put_back(self, place: Place) -> None:
         """Return a message to the front, because the pool could not start it."""
@@ -110,22 +141,27 @@ class Line:
             self._reserved[key] = monotonic() + seconds
 
     def release(self, key: Hashable) -> None:
-        """End a reservation, if it exists."""
+        """End a reservation, if it exists. If the key is a lane, also free the slots of its tickets."""
         with self._lock:
+            for ticket in [each for each in self._granted if each.lane == key]:
+                self.return_slot(ticket)
             if self._reserved.pop(key, None) and self._arrived:
                 self._advance_in(0.0)
 
     def disconnect(self) -> None:
         """Forget the messages that the broker will deliver again, unless Celery's pool would keep them."""
         with self._lock:
-            others = [each for each in self._arrived if not each.database]
-            self._arrived = deque(() if self.slots.is_flushed else others)
-            self._ahead.clear()
+            for part in (self._arrived, self._ahead, self._taken):
+                kept = [] if self.slots.is_flushed else [each for each in part if each.start]
+                for each in set(part).difference(kept):
+                    each.start = None
+                part.clear()
+                part.extend(kept)
 
     def advance(self) -> None:
         """Start the messages whose turn it is. Call this only where Celery may use its pool."""
         __traceback_hide__ = True
-        while self._arrived or self._ahead:
+        while self._arrived or self._ahead or self._taken:
             with self._lock:
                 if self._is_advancing or (start := self._take_next()) is None:
                     return
@@ -151,10 +187,12 @@ class Line:
             return None
         self._part_of(place).remove(place)
         if not self._last_was_ahead:
-            self.pace = now - self.moved_at
-        self.moved_at, self._last_was_ahead = now, place.is_ahead
-        if not place.is_ahead:
-            self._reached[place.route] = max(place.sent_at, self._reached.get(place.route, 0.0))
+            self.pace = now - self._moved_at
+        self._moved_at, self._last_was_ahead = now, place.is_ahead
+        if place.lane:
+            self._granted[place] = now + SLICE
+        elif place.sent_at and not place.is_ahead:
+            self.reach(place.route, place.sent_at)
         if self.slots.blocks_consumer and not self._arrived:
             self._has_room.notify_all()
         start, place.start = place.start, None
@@ -164,6 +202,14 @@ class Line:
         free = self.slots.free() if self.slots.is_open() else 0
         self._lacks_slot = free <= 0
         if self._lacks_slot:
+            return None
+        if taken := self._first_ready(self._taken, now):
+            if self._arrived:
+                self._overtaken_since = min(self._overtaken_since, now)
+            return taken
+        if (free := free - self._promised(now)) <= 0:
+            self._lacks_slot = True
+            self._advance_in(SLICE / 4)
             return None
         first = self._first_ready(self._arrived, now)
         if first and (self._ahead or self._reserved) and not self._must_yield(now):
@@ -177,6 +223,14 @@ class Line:
                 return None
         self._overtaken_since = inf
         return first or self._first_ready(self._ahead, now)
+
+    def _promised(self, now: float) -> int:
+        """Return how many of the free slots belong to tickets and taken calls."""
+        if not (self._granted or self._taken):
+            return 0
+        self._granted = {ticket: ends for ticket, ends in self._granted.items() if ends > now}
+        is_blocked = self._taken and now > self._taken[0].blocks_since + BLOCKS_OTHERS
+        return len(self._granted) + (0 if is_blocked else len(self._taken))
 
     def _must_yield(self, now: float) -> bool:
         if (seconds := now - self._overtaken_since) >= SLICE:
@@ -198,4 +252,6 @@ class Line:
         return None
 
     def _part_of(self, place: Place) -> deque[Place]:
+        if place.is_taken:
+            return self._taken
         return self._ahead if place.is_ahead else self._arrived

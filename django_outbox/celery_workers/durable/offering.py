@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
+from math import inf
+from time import time
 from typing import Any, Final, NamedTuple
 
 from django.db.models import OuterRef, Q, Subquery
@@ -17,7 +19,8 @@ from django_outbox.brokers.celery.durable.consumer import options_of_task
 from django_outbox.brokers.celery.durable.envelopes import LARGEST_COPY, Envelope, send_envelope
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.sender import is_behind
-from django_outbox.celery_workers.durable.taking import Taking, route_of
+from django_outbox.celery_workers.durable.readers import readers_of
+from django_outbox.celery_workers.durable.taking import Taking, wake_for_lane
 from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import (
@@ -35,6 +38,7 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import Delivery, OutboxMessage, Quota
 from django_outbox.pauses.state import PauseWatch
+from django_outbox.tenants import claiming
 
 #: A filter for the calls that an envelope could start.
 MAY_START: Final = Q(State.DUE.condition, is_running=False)
@@ -47,8 +51,6 @@ class _Allowance(NamedTuple):
     calls: int
     wait: float
     """The seconds until further calls may be offered."""
-    room: int = 0
-    """How many of the calls this worker may take."""
 
 
 class Offering:
@@ -82,18 +84,11 @@ class Offering:
         ):
             return lane._replace(due_in=0.0)
         due = [pk for pk, at, topic in found if at <= now and topic not in paused.topics]
+        allowed, wait = _BATCH, 0.0
         if due and offset_of(lane):
-            allowed, wait, room = self._allowance(lane, now, due[0], found[0][2], is_followed)
-        else:
-            allowed, wait, room = (
-                _BATCH,
-                0.0,
-                self._taking.room(lane.queue, None) if self._taking else 0,
-            )
-        queuing = self._still_queuing(lane, due[: allowed if offset_of(lane) else room])
-        chosen = [pk for pk in due[:allowed] if pk not in queuing]
-        sent = self._send(lane, chosen, room) if chosen else 0
-        if queuing and not sent:
+            allowed, wait = self._allowance(lane, now, is_followed)
+        sent, left = self._hand_out(lane, due[:allowed])
+        if left and not sent:
             return lane._replace(due_in=RECOUNT.total_seconds())
         if len(due) > allowed:
             return lane._replace(due_in=wait) if wait < tick.total_seconds() * 1.5 else None
@@ -106,10 +101,8 @@ class Offering:
         seconds = max((at - now).total_seconds(), 0.0 if sent else _SOON)
         return lane._replace(due_in=seconds, due_since=as_microseconds(at))
 
-    def _allowance(
-        self, lane: Lane, now: datetime, first: int, topic: str, is_followed: bool
-    ) -> _Allowance:
-        """Return what a limited lane may be offered now. ``first`` is its next delivery.
+    def _allowance(self, lane: Lane, now: datetime, is_followed: bool) -> _Allowance:
+        """Return what a limited lane may be offered now.
 
         This only keeps the queue short. The claim enforces the limits.
         """
@@ -121,14 +114,10 @@ class Offering:
             return _Allowance(1, recount)
         if (wait := (self.moment(quota.not_before) - now).total_seconds()) > 0:
             if self._taking and is_followed and quota.max_rate:
-                self._taking.await_rate(lane.queue, topic, wait)
+                self._taking.await_rate(lane, wait)
             return _Allowance(0, wait)
         task = project_app().tasks.get(quota.task)
         limits = options_of_task(task).limits if task else limits_of(quota)
-        taking = self._taking if self._has_queued(lane, first) else None
-        if limits and quota.started_at and wait > -recount and not (is_followed or taking):
-            # The worker that has run the last call is probably about to take the next one.
-            return _Allowance(0, wait + recount)
         with self._store.claiming():
             front = (
                 self._store.pending_in(lane).filter(MAY_START).values_list("offered_at", flat=True)
@@ -136,34 +125,43 @@ class Offering:
             offers = sum(map(bool, front[: 2 * _BATCH]))
         places = limits.max_concurrency
         calls = (places - len(taken_places(quota)) if places else _BATCH) - offers
-        room = taking.room(lane.queue, topic) if taking else 0
-        is_served = bool(taking and taking.is_about_to_start(lane.queue, topic))
-        if taking and taking.is_alone(lane.queue):
-            room, is_served = _BATCH, bool(taking.waiting(topic))
-            if taking.slots() == 1 and offers > taking.waiting(topic):
-                calls = 0  # They would overtake the envelopes that are still in the queue.
         if calls <= 0 or not limits.interval:
-            return _Allowance(max(calls, 0), recount, room)
+            return _Allowance(max(calls, 0), recount)
         # They arrive unevenly, and one that is too early is refused. So they leave at up to twice the rate.
         pause = max(timedelta(seconds=limits.interval / 2), EARLY)
-        if is_served:
-            return _Allowance(0, pause.total_seconds())
         has_turn = take_turn(self._outbox.database, f"rate {lane.niceness} {lane.queue}", pause)
         together = 1 + int(EARLY.total_seconds() / limits.interval)
         calls = min(calls, together) if has_turn or not offers else 0
-        return _Allowance(calls, pause.total_seconds(), calls if room else 0)
+        return _Allowance(calls, pause.total_seconds())
 
-    def _has_queued(self, lane: Lane, delivery_id: int) -> bool:
-        if self._taking is None:
-            return False
-        made_at = self._made_at(lane, [delivery_id]).get(delivery_id, 0.0)
-        return self._taking.has_queued(route_of(lane), made_at)
+    def _hand_out(self, lane: Lane, ids: Sequence[int]) -> tuple[int, int]:
+        """Offer the deliveries that may start. Return how many were offered, and how many wait for a worker."""
+        made_at = self._made_at(lane, ids) if ids else {}
+        # If a call is dated ahead of this host's clock, no wake-up could show that it has queued.
+        tied = {pk: made_at[pk] for pk in ids if made_at.get(pk, inf) < time()}
+        if tied and not self._may_be_taken(lane.queue):
+            tied = {}
+        others = [pk for pk in ids if pk not in tied]
+        sent = self._send(lane, others, None)
+        if (taking := self._taking) is None:
+            if tied:
+                wake_for_lane(self._outbox, lane)
+            return sent, len(tied)
+        queued = taking.queued(lane, tied) if tied else []
+        chosen = queued[: taking.room(lane)] if queued else []
+        taken = self._send(lane, chosen, taking)
+        if len(queued) > len(chosen):
+            taking.await_slot(lane)
+        left = [pk for pk in tied if pk not in chosen]
+        taking.leave(lane, left)
+        return sent + taken, len(left)
 
-    def _still_queuing(self, lane: Lane, ids: Sequence[int]) -> set[int]:
-        """Return those of the deliveries whose wake-ups will reach a worker before an envelope would."""
-        if not (ids and self._taking and self._taking.has_backlog(lane.queue)):
-            return set()
-        return self._taking.await_wake_ups(lane, self._made_at(lane, ids))
+    def _may_be_taken(self, queue: str) -> bool:
+        """Return whether calls can wait for a worker of the queue. One that cannot take them sends envelopes."""
+        if self._taking and self._taking.reads(queue):
+            return self._taking.is_possible()
+        with claiming():
+            return any(readers_of(self._outbox.database, queue))
 
     def _made_at(self, lane: Lane, ids: Sequence[int]) -> dict[int, float]:
         """Return ``Envelope.made_at`` for the limited and ordered ones among these deliveries."""
@@ -173,17 +171,17 @@ class Offering:
         found = tied.values_list("id", Subquery(made[:1]))
         return {pk: self.moment(at).timestamp() for pk, at in found if at}
 
-    def _send(self, lane: Lane, ids: Sequence[int], room: int) -> int:
+    def _send(self, lane: Lane, ids: Sequence[int], taking: Taking | None) -> int:
         """Mark the deliveries as offered, unless another process is doing so, and return their number.
 
-        This worker takes up to ``room`` of them, and the others get an envelope.
+        Those that ``taking`` does not take get an envelope.
         """
+        if not ids:
+            return 0
         rows, unoffered = self._rows.filter(id__in=ids), Q(MAY_START, offered_at=None)
         marked = self._store.update_unlocked(rows, unoffered, offered_at=DatabaseNow())
         for envelope, size, group in self._envelopes(lane, marked):
-            if room and self._taking and self._taking.take(envelope):
-                room -= 1
-            else:
+            if not (taking and taking.take(lane, envelope)):
                 send_envelope(self._outbox, envelope, size, group=group)
         return len(marked)
 

@@ -7,13 +7,10 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from datetime import timedelta
 from functools import cached_property, partial
 from time import monotonic, time
 from typing import Any, Final
 from uuid import UUID
-
-from django.db.models import Q
 
 from django_outbox.brokers.celery.compat import connection_errors
 from django_outbox.brokers.celery.durable import compat
@@ -28,21 +25,24 @@ from django_outbox.celery_workers.durable.missing import MissingCalls
 from django_outbox.celery_workers.durable.recovery import Recovery
 from django_outbox.celery_workers.durable.request import CallMessage
 from django_outbox.celery_workers.durable.slots import watch_slots
-from django_outbox.celery_workers.durable.taking import Taking
 from django_outbox.celery_workers.durable.unknown import UnknownTasks
+from django_outbox.celery_workers.durable.vouching import vouch_for, vouching_interval
 from django_outbox.celery_workers.durable.waiting import DatabaseWaits
 from django_outbox.celery_workers.keeper import Keeper
-from django_outbox.conf import outbox_settings
-from django_outbox.databases.base import chunks
-from django_outbox.databases.clock import DatabaseNow
+from django_outbox.celery_workers.turns import store_progress
 from django_outbox.databases.outboxes import OutboxTable
-from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import UnknownTask
 from django_outbox.libraries.guards import skip
-from django_outbox.models import Delivery
+from django_outbox.tenants import claiming
 
 #: How often a call returns to its place. The pool waits for half a second each time.
 _TRIES: Final = 10
+#: The seconds between two looks of a busy worker for calls that it could take.
+_LOOK: Final = 1.0
+#: The other workers hear of a queue's progress after this many seconds, so that one write covers many wake-ups.
+_SHARE: Final = 0.2
+#: If a taken call has not started after this many seconds, another task has got its slot.
+_STUCK: Final = 2.0
 
 
 class Reception:
@@ -54,7 +54,7 @@ class Reception:
         self._to_pool: Callable[[Any], object] | None = None
         self._waits = DatabaseWaits(keeper)
         self._lock = threading.RLock()
-        self._tied: set[HeldCall] = set()
+        self._looks, self._next_look = 0, 0.0
         self._held: dict[UUID, list[HeldCall]] = {}
         self._strategies: dict[str, Callable[..., Any]] = {}
         self._recoveries: dict[OutboxTable, Recovery] = {}
@@ -64,7 +64,7 @@ class Reception:
     def recovery(self, outbox: OutboxTable) -> Recovery:
         """Return the outbox's ``Recovery``. Call this only in a job of the keeper."""
         if outbox not in self._recoveries:
-            self._recoveries[outbox] = Recovery(self.keeper, outbox, Taking(self, outbox))
+            self._recoveries[outbox] = Recovery(self, outbox)
         return self._recoveries[outbox]
 
     def missing(self, outbox: OutboxTable) -> MissingCalls:
@@ -91,7 +91,7 @@ class Reception:
             __traceback_hide__ = True
             self.line.join(Place(partial(to_pool, request)))
             self.line.advance()
-            self.line.wait_for_room()
+            self._after_arrival()
 
         worker.consumer.on_task_request = line_up
 
@@ -108,19 +108,28 @@ class Reception:
         held.place.sent_at = min(sent_at, time())
         if self._hold(held):
             self._prepare(held, callbacks)
-            self.line.wait_for_room()
+            self._after_arrival()
         else:
             ack()
 
-    def take(self, outbox: OutboxTable, envelope: Envelope) -> HeldCall | None:
-        """Hold a call that the keeper has read from its row, or return None if this worker cannot."""
+    def take(self, outbox: OutboxTable, envelope: Envelope) -> bool:
+        """Hold a call that the keeper has read from its row, or return False if this worker cannot."""
         held = HeldCall(self, outbox, envelope, skip)
-        held.is_in_broker = False
+        held.is_in_broker, held.place.is_taken = False, True
         with self._lock:
             if (consumer := self.keeper.consumer) is None or not self._hold(held):
-                return None
+                return False
         self.keeper.in_main_loop(partial(self._prepare, held, consumer.on_task_message))
-        return held
+        self.keeper.after(_STUCK, partial(self._pass_on_if_stuck, held, monotonic()))
+        return True
+
+    def _pass_on_if_stuck(self, held: HeldCall, since: float) -> float | None:
+        """Send an envelope too, because another worker may be idle. The call keeps its place here."""
+        if held.is_in_pool or not self._holds(held):
+            return None
+        held.pass_on()
+        # This worker may receive the envelope itself, and drop it as a duplicate.
+        return max(monotonic() - since, _STUCK)
 
     def put_back(self, failed: HeldCall) -> bool:
         """Return a call that could not be claimed to the front, or return False if it has waited for too long."""
@@ -146,15 +155,20 @@ class Reception:
         self, wake_up: WakeUp, priority: int, offer: Callable[[], None], ack: Callable[[], Any]
     ) -> None:
         """Let a wake-up wait in the line for its limited or ordered calls, and then run ``offer`` in the keeper."""
-        job = wake_up.job
+        job, route = wake_up.job, (wake_up.job.queue, priority)
+
+        def share() -> None:
+            with claiming():
+                store_progress(job.database, *route, self.line.reached(route))
 
         def start() -> None:
             self.offer_next(job.outbox, offer)
+            self.keeper.do(job.outbox, share, _SHARE, ("progress", route))
             ack()
 
-        self.line.join(Place(start, job.database, (job.queue, priority), wake_up.sent_at))
+        self.line.join(Place(start, job.database, route, wake_up.sent_at))
         self.line.advance()
-        self.line.wait_for_room()
+        self._after_arrival()
 
     def offer_next(self, outbox: OutboxTable, offer: Callable[[], None]) -> None:
         """Run ``offer`` in the keeper, and reserve a slot for the call that it may find."""
@@ -165,6 +179,15 @@ class Reception:
             self.keeper.do(outbox, partial(self.line.release, key))
 
         self.keeper.do(outbox, job)
+
+    def _after_arrival(self) -> None:
+        """If the pool is full, look for calls to take, in one outbox after the other."""
+        if (now := monotonic()) > self._next_look and self.line.slots.free() <= 0:
+            self._looks, self._next_look = self._looks + 1, now + _LOOK
+            if outboxes := list(self._recoveries):
+                outbox = outboxes[self._looks % len(outboxes)]
+                self.keeper.do(outbox, self._recoveries[outbox].look, _LOOK / 2, "look")
+        self.line.wait_for_room()
 
     def _hold(self, held: HeldCall) -> bool:
         """Give the call its place and return True, unless it is a duplicate."""
@@ -177,7 +200,7 @@ class Reception:
             self.add(held)
             if not held.envelope.eta:  # Celery's timer brings the others to the line.
                 self.line.join(held.place)
-        self.keeper.tend(outbox, partial(self._vouch, outbox), _vouching_interval(), "vouch")
+        self.keeper.tend(outbox, partial(self._vouch, outbox), vouching_interval(), "vouch")
         return True
 
     def _advance_in(self, seconds: float) -> None:
@@ -291,8 +314,6 @@ class Reception:
         with self._lock:
             others = self._held.setdefault(held.offer.message_id, [])
             others += [] if held in others else [held]
-            if held.envelope.made_at:
-                self._tied.add(held)
 
     def remove(self, held: HeldCall) -> None:
         """Forget a call that has ended."""
@@ -300,16 +321,10 @@ class Reception:
             self._waits.end(held)
             self.line.leave(held.place)
         with self._lock:
-            self._tied.discard(held)
             key = held.offer.message_id
             if others := [each for each in self._held.pop(key, ()) if each is not held]:
                 self._held[key] = others
                 self._keep_reachable(held)
-
-    def tied_calls(self, outbox: OutboxTable) -> list[HeldCall]:
-        """Return the outbox's limited and ordered calls that wait or run in this worker."""
-        with self._lock:
-            return [each for each in self._tied if each.offer.outbox == outbox]
 
     def _holds(self, held: HeldCall) -> bool:
         with self._lock:
@@ -321,13 +336,15 @@ class Reception:
             compat.keep_reachable(filter(None, [each.request for each in others]))
 
     def disconnect(self) -> None:
-        """Forget the calls that have not started, as Celery does when it loses its broker."""
+        """Forget the calls that have not started, as Celery does when it loses its broker.
+
+        Those that stay in the line still run, and the claim then refuses their second envelopes.
+        """
         self._strategies.clear()
         with self._lock:
             self.line.disconnect()
-            calls, self._held, self._tied = self._all(), {}, set()
+            calls, self._held = self._all(), {}
             for each in calls:
-                each.place.start = None
                 self._waits.end(each)
                 if each.is_accepted:
                     self.add(each)
@@ -345,27 +362,9 @@ class Reception:
             return [each for same in self._held.values() for each in same]
 
     def _vouch(self, outbox: OutboxTable) -> float | None:
-        """Store that this worker has the envelopes which wait for its pool, so that nobody sends others."""
-        now, interval = monotonic(), _vouching_interval()
         own = [each for each in self._all() if each.offer.outbox == outbox and not each.is_accepted]
-        due = [each for each in own if each.envelope.eta < time() and each.vouched_until < now]
-        for some in chunks(due):
-            # If this worker dies, its envelopes are not missed until then.
-            waited = now - max(each.due_since for each in some)
-            ahead = min(timedelta(seconds=max(waited, 0) / 4), outbox_settings().lease)
-            rows = Delivery.objects.using(outbox.database)
-            rows = rows.filter(message_id__in=[each.offer.message_id for each in some])
-            is_offered = Q(offered_at__isnull=False)
-            stored = store_for(outbox.database).update_unlocked(
-                rows, is_offered, offered_at=DatabaseNow() + ahead
-            )
-            for each in some if len(stored) == len(some) else ():
-                each.vouched_until = now + ahead.total_seconds()
-        return interval if own else None
-
-
-def _vouching_interval() -> float:
-    return outbox_settings().celery.tick.total_seconds() / 3
+        vouch_for(outbox, own)
+        return vouching_interval() if own else None
 
 
 class _Pool:

@@ -10,32 +10,30 @@ has sent to it. While such a queue has any worker, only a marker therefore shows
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import UUID
 
 from django.db.models import Q, QuerySet
 
-from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.connecting import connected
 from django_outbox.brokers.celery.durable.envelopes import send_marker
 from django_outbox.brokers.celery.log import logger
-from django_outbox.brokers.celery.project import project_app
+from django_outbox.celery_workers.durable.lengths import is_drained, length_of
 from django_outbox.celery_workers.durable.offering import MAY_START, Offering
-from django_outbox.celery_workers.durable.taking import Taking
-from django_outbox.celery_workers.keeper import Keeper
+from django_outbox.celery_workers.durable.taking import Taker, Taking
 from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_aware, as_microseconds, read_clock
 from django_outbox.databases.outboxes import OutboxTable
-from django_outbox.deliveries.limits import offset_of
+from django_outbox.deliveries.limits import RECOUNT, offset_of
 from django_outbox.deliveries.store import FRONT_CALLS, Lane, LaneKey
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.routing import DURABLE_CONSUMER
-from django_outbox.models import Delivery
+from django_outbox.models import Delivery, DestinationKind
 from django_outbox.pauses.state import PauseWatch
+from django_outbox.tenants import claiming
 
 #: The most deliveries that one step changes.
 _BATCH: Final = 5000
@@ -44,20 +42,18 @@ _BATCH: Final = 5000
 _DOUBTFUL: Final = 100
 #: The longest pause between two tries for the same call, and between two markers in a queue that is too short.
 _LONGEST_PAUSE: Final = timedelta(minutes=2)
-_TIMEOUT: Final = 4.0
-
-_T = TypeVar("_T")
 
 
 class Recovery:
     """Only the keeper's thread for the outbox's database may use this object."""
 
-    def __init__(self, keeper: Keeper, outbox: OutboxTable, taking: Taking) -> None:
+    def __init__(self, reception: Taker, outbox: OutboxTable) -> None:
         self._outbox, self._store = outbox, store_for(outbox.database)
         self._rows = Delivery.objects.using(outbox.database)
-        self._later = partial(keeper.do, outbox)
+        self._later = partial(reception.keeper.do, outbox)
         self._pauses = PauseWatch(outbox.database)
-        self._offering = Offering(outbox, self._pauses, taking)
+        self._taking = Taking(reception, outbox, lambda lane: self.watch([lane]))
+        self._offering = Offering(outbox, self._pauses, self._taking)
         self._followed: set[LaneKey] = set()
         """The watched lanes in which this worker has just seen a call arrive or end."""
         self._watched: dict[LaneKey, Lane] = {}
@@ -90,6 +86,14 @@ class Recovery:
             self._followed.update(lane.key for lane in lanes)
             self.watch(lanes)
 
+    def look(self) -> None:
+        """Watch the lanes of this worker's queues, because a wake-up for them would wait behind a backlog."""
+        if self._taking.is_possible():
+            with claiming():
+                survey = self._store.survey(DestinationKind.CONSUMER.value, [DURABLE_CONSUMER])
+            due = [each for each in survey.lanes if each.due_in <= RECOUNT.total_seconds()]
+            self.watch(each for each in due if self._taking.reads(each.queue))
+
     def _offer(self, key: LaneKey) -> float | None:
         lane, is_followed = self._watched.get(key), key in self._followed
         self._followed.discard(key)
@@ -112,7 +116,7 @@ class Recovery:
                 self._later(job, 0, ("suspect", lane.key))
 
     def _suspect(self, lane: Lane, now: datetime, age: timedelta, offers: int) -> None:
-        tick, length = outbox_settings().celery.tick, _length_of(lane.queue)
+        tick, length = outbox_settings().celery.tick, length_of(lane.queue)
         if length == 0:
             # If the same call is lost again and again, something swallows the envelopes.
             repeats = min(max(self._losses.get(lane.key, (0, 0))[1] - 2, 0), 10)
@@ -124,7 +128,7 @@ class Recovery:
     def _recover_if_empty(self, lane: Lane, before: datetime) -> None:
         if not self._store.offers_in_front(lane, before):
             self._losses.pop(lane.key, None)
-        elif _ask_broker(_is_drained, lane.queue):
+        elif is_drained(lane.queue):
             self._recover(lane, before)
         else:
             self._mark(lane, before, timedelta(0))
@@ -148,7 +152,7 @@ class Recovery:
             return
         missing = most = self._offered(lane, before).count()
         if missing > _DOUBTFUL and not is_second:
-            most = max(missing - (_length_of(queue) or 0), _DOUBTFUL)
+            most = max(missing - (length_of(queue) or 0), _DOUBTFUL)
         if most < missing:
             self._send_marker(lane, before, is_second=True)
         self._recover(lane, before, most)
@@ -187,23 +191,3 @@ def _marker_pause(age: timedelta, offers: int, length: int | None) -> timedelta:
     if length >= FRONT_CALLS:  # The offers are not counted that far, so it may be too short.
         return min(age / 2, _LONGEST_PAUSE * length / FRONT_CALLS)
     return min(age / 4, _LONGEST_PAUSE) if length < offers else age / 2
-
-
-def _is_drained(connection: Any, queue: str) -> bool:
-    """Return whether no message can be waiting in the queue, or in the socket of a busy worker."""
-    return not (
-        compat.queue_length(connection, queue) or compat.pushes_to_workers(connection, queue)
-    )
-
-
-def _length_of(queue: str) -> int | None:
-    return _ask_broker(compat.queue_length, queue)
-
-
-def _ask_broker(question: Callable[[Any, str], _T], queue: str) -> _T | None:
-    """Return the answer to a question about the broker's queue, or None if there is none."""
-    try:
-        with connected(project_app(), _TIMEOUT) as connection:
-            return question(connection, queue)
-    except Exception:  # The broker is down, the queue is missing, or the user lacks the permission.
-        return None

@@ -8,7 +8,7 @@ from django.db import InterfaceError, transaction
 
 from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, LARGEST_COPY
 from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups
-from django_outbox.celery_workers.durable import line, reception, taking, waiting
+from django_outbox.celery_workers.durable import line, offering, reception, taking, waiting
 from django_outbox.celery_workers.durable.slots import Slots
 from django_outbox.models import Delivery, Quota
 from tests.support.databases import on_every_database, on_postgresql_and_mysql
@@ -30,7 +30,7 @@ class LinedWorker(SteppedWorker, Slots):
 
     def __init__(self, shop):
         super().__init__(shop)
-        self.line, self.readers = self.main.reception.line, 2
+        self.line, self.readers = self.main.reception.line, 0
         self.line.slots = self
         self.consumer.hub, self.consumer.on_task_message = True, ()
         self.consumer.pool.num_processes = 1
@@ -63,7 +63,7 @@ def clock(monkeypatch):
 @pytest.fixture
 def worker(durable, clock, monkeypatch):
     worker = LinedWorker(durable.shop)
-    monkeypatch.setattr(taking, "readers_of", lambda *args: range(worker.readers))
+    monkeypatch.setattr(offering, "readers_of", lambda *args: [True] * worker.readers)
     return worker
 
 
@@ -112,10 +112,14 @@ def test_a_later_call_of_a_running_lane_does_not_jump_the_queue(durable, worker,
     assert worker.finish() == [1, 10, 2]
 
 
-def test_a_call_whose_wake_up_was_lost_gets_another_from_a_busy_worker(durable, worker, call):
+def test_a_call_whose_wake_up_was_lost_gets_another_from_a_busy_worker(
+    durable, worker, call, clock
+):
     call(10, 11), worker.take()
     call(1, task=paying(durable), headers=ORDERED), durable.shop.take()
-    worker.search(), worker.run_jobs(within=1)
+    worker.search()
+    clock.now += 3
+    worker.run_jobs(within=1)
     [wake_up] = [each for each in durable.shop.take() if each.decode()[1]["lanes"]]
     worker.receive(wake_up)
     assert worker.finish() == [10, 11, 1]
@@ -146,30 +150,52 @@ def test_a_long_lane_and_the_other_tasks_take_turns(durable, worker, call, clock
     assert 3 <= sum(each >= 10 for each in booked()) <= 5
 
 
-def test_what_a_limit_allows_beyond_the_workers_slots_goes_to_other_workers(durable, worker, call):
+def test_what_a_limit_allows_beyond_the_workers_slots_reaches_an_idle_worker(durable, worker, call):
     call_together(*range(6), task=paying(durable, max_concurrency=3))
     for each in durable.shop.take():
         worker.receive(each)
-    assert (len(worker.calls), sent(durable)) == (1, [ENVELOPE] * 2)
+    LinedWorker(durable.shop).take().run()
+    assert (len(worker.calls), booked()) == (1, [1])
 
 
-@pytest.mark.parametrize(("readers", "envelopes"), [(1, []), (2, [ENVELOPE])])
-def test_a_worker_that_is_behind_leaves_successors_to_other_workers(
-    durable, worker, call, clock, readers, envelopes
-):
-    worker.readers, pay = readers, paying(durable)
-    call(10)
+@on_every_database
+@pytest.mark.parametrize("limit", [3, None])
+def test_a_busy_worker_finds_the_calls_for_which_another_has_no_slot(durable, worker, call, limit):
+    other, pay = LinedWorker(durable.shop), paying(durable, max_concurrency=limit)
+    other.search(), call(10, 11, 12), other.take()
     with transaction.atomic():
-        for key in "abcd":
-            call(1, 2, task=pay, headers={"outbox-order-key": key})
-    call(11, 12), worker.take(), worker.step()
-    clock.now += 3
-    worker.step()
-    assert sent(durable) == envelopes
+        for each in (1, 2, 3):
+            call(each, task=pay, headers={} if limit else {"outbox-order-key": str(each)})
+    call(), worker.receive(durable.shop.take()[0])
+    worker.run_jobs(within=0.5), other.run_jobs(within=0.5)
+    assert (other.finish(), sent(durable)) == ([10, 2, 3, 11, 12], [])
+
+
+def test_a_call_waits_in_its_row_if_only_other_workers_read_its_queue(durable, worker, call):
+    other, worker.readers = LinedWorker(durable.shop), 1
+    other.consumer.task_consumer.consuming_from = lambda queue: False
+    call(10), call(1, task=paying(durable), headers=ORDERED), call(11), worker.take()
+    other.search()
+    assert worker.finish() == [10, 1, 11]
+
+
+def test_a_worker_that_cannot_take_calls_sends_envelopes(durable, worker, call):
+    worker.consumer.hub, worker.readers = None, 2
+    call(1, 2, task=paying(durable), headers=ORDERED), worker.take()
+    assert (worker.finish(), sent(durable)) == ([1], [ENVELOPE])
+
+
+@pytest.mark.parametrize(("backlog", "order"), [((), [10, 1]), ((11,), [10, 1, 2])])
+def test_a_worker_without_prefetching_takes_calls_only_to_spare_them_a_backlog(
+    durable, worker, call, monkeypatch, backlog, order
+):
+    call(10), call_together(1, 2, task=paying(durable, max_concurrency=1))
+    worker.take(), worker.step(), durable.shop.take(), call(*backlog)
+    monkeypatch.setitem(worker.app.conf, "worker_disable_prefetch", True)
+    assert worker.finish() == order
 
 
 def test_an_older_lane_does_not_starve_a_newer_one(durable, worker, call):
-    worker.readers = 1
     with transaction.atomic():
         call(*range(8), task=paying(durable, max_concurrency=3))
         call(20, task=durable.task("shop.other", max_concurrency=1)(book))
@@ -178,7 +204,6 @@ def test_an_older_lane_does_not_starve_a_newer_one(durable, worker, call):
 
 
 def test_the_only_worker_of_a_queue_runs_a_lane_in_order(durable, worker, call):
-    worker.readers = 1
     call(10), call(*range(6), task=paying(durable, max_concurrency=3)), worker.take()
     assert worker.finish() == [10, *range(6)]
 
@@ -201,6 +226,7 @@ def test_a_worker_that_has_cancelled_its_consumer_takes_no_further_call(durable,
 def test_a_taken_call_that_cannot_start_is_passed_on(durable, worker, call, clock, obstacle):
     call(1, 2, task=paying(durable, max_rate="1/h")), call(10), worker.take(), worker.step()
     Quota.objects.update(started_at=in_seconds(-7200), not_before=in_seconds(-0.1))
+    worker.line.room = lambda *args: 1  # The other task has started while the keeper was reading.
     worker.search()
     assert sent(durable) == []
     if obstacle == "shutdown":
@@ -210,6 +236,16 @@ def test_a_taken_call_that_cannot_start_is_passed_on(durable, worker, call, cloc
         worker.run_jobs(within=3)
     durable.work()
     assert booked() == [1, 2]
+
+
+@pytest.mark.parametrize(("is_flushed", "order"), [(False, [1, 2, 10, 3]), (True, [1])])
+def test_a_lost_broker_affects_calls_as_it_does_other_tasks(worker, call, is_flushed, order):
+    call(1, 2), worker.take()
+    worker.line.join(line.Place(lambda: book(10)))
+    call(3), worker.take()
+    worker.is_flushed = is_flushed
+    worker.main.disconnect()
+    assert worker.finish() == order
 
 
 # The row and the database.

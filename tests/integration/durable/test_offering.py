@@ -9,7 +9,7 @@ import pytest
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, LARGEST_COPY, MARKER, outbox_in
 from django_outbox.brokers.celery.wakeups import sender
-from django_outbox.celery_workers.durable import claiming, offering, reception, recovery
+from django_outbox.celery_workers.durable import claiming, offering, recovery, vouching
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.deliveries import grace, lifecycle
 from django_outbox.deliveries.grace import GRACE
@@ -219,7 +219,7 @@ def test_a_busy_worker_reports_its_envelope_only_once_the_call_counts_as_offered
 ):
     paying(durable).delay()
     durable.worker.search(), worker.take()
-    monkeypatch.setattr(reception, "monotonic", lambda: monotonic() + 3600)
+    monkeypatch.setattr(vouching, "monotonic", lambda: monotonic() + 3600)
     Delivery.objects.update(offered_at=None)
     worker.run_jobs(within=TICK)
     assert Delivery.objects.get().offered_at is None
