@@ -24,7 +24,7 @@ from django_outbox.celery_workers.durable.line import Line, Place
 from django_outbox.celery_workers.durable.missing import MissingCalls
 from django_outbox.celery_workers.durable.recovery import Recovery
 from django_outbox.celery_workers.durable.request import CallMessage
-from django_outbox.celery_workers.durable.slots import watch_slots
+from django_outbox.celery_workers.durable.slots import growth_of, watch_slots
 from django_outbox.celery_workers.durable.unknown import UnknownTasks
 from django_outbox.celery_workers.durable.vouching import vouch_for, vouching_interval
 from django_outbox.celery_workers.durable.waiting import DatabaseWaits
@@ -166,6 +166,10 @@ class Reception:
             self.keeper.do(job.outbox, share, _SHARE, ("progress", route))
             ack()
 
+        if growth_of(self.keeper.consumer) and not self.line.is_busy:
+            self.line.reach(route, wake_up.sent_at)
+            start()
+            return
         self.line.join(Place(start, job.database, route, wake_up.sent_at))
         self.line.advance()
         self._after_arrival()

@@ -77,6 +77,12 @@ class _Jobs(Slots):
         return bool(self._pool.active) and not compat.is_stopping()
 
 
+def growth_of(consumer: Any) -> int:
+    """Return how many slots the autoscaler may add. It does so only for requests that the worker already has."""
+    largest = getattr(consumer.controller, "max_concurrency", None) if consumer else None
+    return max(int(largest) - compat.pool_size(consumer.pool), 0) if largest else 0
+
+
 def watch_slots(worker: Any, on_free: Callable[[], None]) -> Slots:
     """Return the worker's slots. If they can be counted, call ``on_free`` after each task."""
     pool = compat.pool_name(worker)

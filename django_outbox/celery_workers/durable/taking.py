@@ -19,6 +19,7 @@ from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, Work
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
 from django_outbox.celery_workers.durable.lengths import is_drained
 from django_outbox.celery_workers.durable.line import SLICE, Line, Place, Route
+from django_outbox.celery_workers.durable.slots import growth_of
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.celery_workers.turns import read_progress
 from django_outbox.databases.outboxes import OutboxTable
@@ -94,9 +95,7 @@ class Taking:
         if (consumer := self._keeper.consumer) is None:
             return 0
         size = compat.pool_size(consumer.pool)
-        # The autoscaler adds processes only for requests that the worker already has.
-        largest = getattr(consumer.controller, "max_concurrency", None) or size
-        return self._line.room((self._outbox, lane.key), size, max(largest - size, 0))
+        return self._line.room((self._outbox, lane.key), size, growth_of(consumer))
 
     def take(self, lane: Lane, envelope: Envelope) -> bool:
         """Give the call a slot and return True, unless it must go through the broker."""

@@ -195,6 +195,14 @@ def test_a_worker_without_prefetching_takes_calls_only_to_spare_them_a_backlog(
     assert worker.finish() == order
 
 
+def test_a_full_pool_that_can_grow_gets_requests_for_its_autoscaler(durable, worker, call):
+    worker.max_concurrency = 3
+    call(10), call_together(*range(5), task=paying(durable, max_concurrency=5))
+    for each in durable.shop.take():
+        worker.receive(each)
+    assert Delivery.objects.filter(topic__endswith="pay", offered_at__isnull=False).count() == 2
+
+
 def test_an_older_lane_does_not_starve_a_newer_one(durable, worker, call):
     with transaction.atomic():
         call(*range(8), task=paying(durable, max_concurrency=3))
