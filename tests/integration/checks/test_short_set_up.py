@@ -149,7 +149,8 @@ def test_the_default_queue_is_refused_for_events(configure, app, celery):
     assert "django_outbox.E216" in [each.id for each in check_set_up()]
 
 
-def test_publishing_does_not_add_the_queue_to_the_sending_app(app):
+def test_publishing_does_not_add_the_queue_to_the_sending_app(configure, app):
+    configure({"SEND_TO": SEND_TO})
     address = address_of(CeleryOptions({}, queue="invoices"), app, "ledger.book", "invoice.paid")
     assert address.routing_key == "invoices"
     assert list(app.amqp.queues) == ["celery"]

@@ -139,7 +139,7 @@ def address_of(options: CeleryOptions, app: Celery | None, task: str, topic: str
         # The task may be another service's, so this app's routes and queues say nothing about it.
         direct = Queue(options.queue, Exchange(options.queue), routing_key=options.queue)
         return TaskRoute("", options.queue, (direct,))
-    route = _router_of(app).route({"queue": options.queue} if options.queue else {}, task)
+    route = app.amqp.router.route({"queue": options.queue} if options.queue else {}, task)
     # The rest follows Celery's send_task_message().
     queue: Any = route.get("queue")
     exchange: Any = route.get("exchange")
@@ -158,15 +158,6 @@ def address_of(options: CeleryOptions, app: Celery | None, task: str, topic: str
         () if queue is None else (queue,),
         route.get("priority", app.conf.task_default_priority),
     )
-
-
-def _router_of(app: Any) -> Any:
-    """Return a router with a copy of the app's queues.
-
-    The app's own router adds an unknown queue to the app. A worker of Celery 5.5 reads that queue after
-    it has reconnected, and would take another service's events.
-    """
-    return app.amqp.Router(app.amqp.Queues(dict(app.amqp.queues)))
 
 
 def connection_options(app: Celery) -> dict[str, Any]:
