@@ -106,6 +106,8 @@ class Line:
     def join(self, place: Place) -> None:
         """Add a message that has arrived."""
         with self._lock:
+            if not self._arrived:  # Those that were overtaken may have left without starting.
+                self._overtaken_since = inf
             place.is_ahead = self.has_queued(place.route, place.made_at)
             self._part_of(place).append(place)
 

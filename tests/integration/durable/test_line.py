@@ -334,3 +334,13 @@ def test_a_call_that_can_never_be_loaded_does_not_block_the_line(durable, worker
         worker.take()
     call(2), worker.take()
     assert 2 in worker.finish()
+
+
+def test_a_message_that_has_left_does_not_count_as_waiting(clock):
+    waiting_line, revoked = line.Line(lambda seconds: None), line.Place(lambda: None)
+    waiting_line.slots.free = lambda: 1
+    waiting_line.reserve("lane"), waiting_line.join(revoked), waiting_line.advance()
+    waiting_line.leave(revoked)
+    clock.now += 3600
+    waiting_line.join(line.Place(lambda: None))
+    assert waiting_line.room("lane", size=1, growth=0) == 1
