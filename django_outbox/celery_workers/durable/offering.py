@@ -149,12 +149,16 @@ class Offering:
             return sent, len(tied)
         queued = taking.queued(lane, tied) if tied else []
         chosen = queued[: taking.room(lane)] if queued else []
-        taken = self._send(lane, chosen, taking)
-        if len(queued) > len(chosen):
+        sent += self._send(lane, chosen, taking)
+        without_slot = queued[len(chosen) :]
+        if taking.prefers_envelopes(lane, len(without_slot)):
+            sent += self._send(lane, without_slot, None)
+            chosen = queued
+        elif without_slot:
             taking.await_slot(lane)
         left = [pk for pk in tied if pk not in chosen]
         taking.leave(lane, left)
-        return sent + taken, len(left)
+        return sent, len(left)
 
     def _may_be_taken(self, queue: str) -> bool:
         """Return whether calls can wait for a worker of the queue. One that cannot take them sends envelopes."""

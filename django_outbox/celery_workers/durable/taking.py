@@ -17,7 +17,7 @@ from django_outbox.brokers.celery.durable.envelopes import Envelope
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, Work
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
-from django_outbox.celery_workers.durable.lengths import is_drained
+from django_outbox.celery_workers.durable.lengths import is_drained, length_of
 from django_outbox.celery_workers.durable.line import SLICE, Line, Place, Route
 from django_outbox.celery_workers.durable.slots import growth_of
 from django_outbox.celery_workers.keeper import Keeper
@@ -30,6 +30,10 @@ from django_outbox.deliveries.store import Lane, LaneKey
 _QUICK: Final = 0.2
 #: The bounds of the seconds between two wake-ups for a lane whose calls nobody takes.
 _SHORTEST_PAUSE, _LONGEST_PAUSE = 2.0, 60.0
+#: From this many calls on, a batch of envelopes is much cheaper than taking each call for its slot.
+_MANY: Final = 20
+#: The seconds for which a queue that had messages is not measured again.
+_MEASURE_EVERY: Final = 0.25
 
 
 def route_of(lane: Lane) -> Route:
@@ -71,6 +75,7 @@ class Taking:
         self._reception, self._outbox, self._watch = reception, outbox, watch
         self._keeper, self._line = reception.keeper, reception.line
         self._left: dict[LaneKey, _Left] = {}
+        self._filled_until: dict[str, float] = {}
 
     def reads(self, queue: str) -> bool:
         """Return whether this worker takes messages from the queue."""
@@ -106,6 +111,15 @@ class Taking:
         is_taken = may_take and self._reception.take(self._outbox, envelope)
         self._line.release((self._outbox, lane.key))
         return is_taken
+
+    def prefers_envelopes(self, lane: Lane, calls: int) -> bool:
+        """Return whether many calls lack a slot while their queue is empty, so that they lose no place there."""
+        if calls < _MANY or self._line.is_busy:
+            return False
+        if monotonic() < self._filled_until.get(lane.queue, 0.0):
+            return False
+        self._filled_until[lane.queue] = monotonic() + _MEASURE_EVERY
+        return length_of(lane.queue) == 0
 
     def await_slot(self, lane: Lane) -> None:
         """Let a ticket wait in the line, and read the lane again when it has a slot."""

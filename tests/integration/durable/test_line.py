@@ -103,6 +103,22 @@ def test_calls_wait_for_the_backlog_before_them_but_not_for_the_one_behind_them(
     assert (worker.finish(), sent(durable)) == ([10, 11, 1, 2, 3, 12, 13], [])
 
 
+@pytest.mark.parametrize(("later_calls", "envelopes"), [((), 29), ((50,), 0)])
+def test_many_ordered_calls_get_envelopes_only_if_nothing_would_be_ahead_of_them(
+    durable, worker, call, later_calls, envelopes
+):
+    pay = paying(durable)
+    call(40)
+    with transaction.atomic():
+        for each in range(30):
+            pay.apply_async([each], headers={"outbox-order-key": str(each)})
+    call(), worker.take(), call(*later_calls), worker.step()
+    offered = Delivery.objects.exclude(ordering_key=None).exclude(offered_at=None)
+    assert offered.count() == 1 + envelopes  # The worker has taken the first call.
+    worker.take()
+    assert worker.finish() == [40, *range(30), *later_calls]
+
+
 def test_a_later_call_of_a_running_lane_does_not_jump_the_queue(durable, worker, call):
     pay = paying(durable, max_concurrency=1)
     call(1, task=pay), worker.take()
