@@ -102,9 +102,9 @@ def task_unknown(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         )
         advice = _(
             "Restart the workers of the queue '%(queue)s' with code that has the task. Its calls wait"
-            " until then, and never become dead letters. If the task is gone, run manage.py"
+            " until then, and never become dead letters. If the task is gone, discard them. Without"
+            " --error, this command includes its untried calls in all queues: manage.py"
             " outbox_discard --status pending --task %(name)s --error UnknownTask --reason REASON."
-            " Omit --error to include its calls that no worker has tried yet, in all queues."
         )
         words = {"name": tallies.name, "queue": cohort.task_queue}
         is_late = max(cohort.age, cohort.since_first_attempt) > limits.age
