@@ -378,8 +378,8 @@ def test_a_slow_consumer_falls_behind_and_is_then_stopped(stage: Stage):
     assert diagnosed("consumer_behind", "warning").subject == stage.served
     row = stage.row()
     assert row.oldest > timedelta(seconds=1)
-    assert row.handled_per_minute > 0
-    assert row.failed_per_minute == 0
+    wait_until(lambda: stage.row().handled_per_minute > 0, "a heartbeat has the rate", every=0.1)
+    assert stage.row().failed_per_minute == 0
     assert_told_everywhere("consumer_behind")
 
     assert process.stop() == 0
