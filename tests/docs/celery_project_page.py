@@ -21,6 +21,8 @@ QUEUES = (
     "celery",
     "mail",
     "billing",
+    "billing-tasks",
+    "ledger-tasks",
     *(name + each for name in ("ledger", "invoices") for each in SUFFIXES),
 )
 ENTRIES = "SELECT number FROM ledger_entry"

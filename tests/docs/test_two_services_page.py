@@ -35,6 +35,7 @@ RELAY, WORKER, ISSUE = commands(RUNNING)
 def terminals(tmp_path, rabbitmq, monkeypatch):
     for variable in ("OUTBOX_KEYRING", "OUTBOX_INDEX_KEYRING"):
         monkeypatch.delenv(variable, raising=False)
+    delete_queues(rabbitmq)  # Other pages use the same names.
     with closing(Terminals(tmp_path, {"BROKER_URL": rabbitmq.url})) as terminals:
         yield terminals
     delete_queues(rabbitmq)
