@@ -41,7 +41,7 @@ def read_so_far():
         )
         return sum(int(value) for _, value in counters)
     if connection.pg_version < 150000:
-        pytest.skip("it cannot flush its statistics")
+        pytest.skip("PostgreSQL before version 15 cannot flush its statistics")
     execute("SELECT pg_stat_force_next_flush()")
     pages = "SELECT sum(pg_stat_get_blocks_fetched(oid)) FROM pg_class WHERE relname LIKE 'django_outbox%'"
     return int(execute(pages)[0][0])
