@@ -7,6 +7,7 @@ import os
 import random
 import sys
 import sysconfig
+import time
 from collections import Counter
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, closing
@@ -301,6 +302,14 @@ def no_migration_is_running() -> None:
     """Forget a ``migrate`` that an earlier test let fail, which would exempt task calls in this one."""
     if state := sys.modules.get("django_outbox.brokers.celery.state"):
         state._migrating.clear()
+
+
+@pytest.fixture(autouse=True)
+def no_key_is_due_for_verification() -> None:
+    """A key's fingerprint is read once a minute, which must not add to the queries that a test counts."""
+    if fingerprints := sys.modules.get("django_outbox.encryption.keys.fingerprints"):
+        for due in (fingerprints._verified, fingerprints._absent):
+            due.update(dict.fromkeys(due, time.monotonic() + fingerprints.KNOWN_FOR))
 
 
 @pytest.fixture
