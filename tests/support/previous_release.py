@@ -13,8 +13,8 @@ from tests.support import services
 from tests.support.pages import section
 
 ROOT = Path(__file__).parents[2]
-#: The commit of version 0.6.0.
-RELEASE = "2e2aa74"
+#: The commit of version 0.7.0.
+RELEASE = "ec5b3b31"
 #: The commit of version 0.5.0.
 BEFORE_DURABLE_TASKS = "9a13b7b"
 #: The commit of version 0.3.0, for projects that skip a release.
