@@ -1,0 +1,3 @@
+"""The settings of durable.py."""
+
+from durable_settings import *  # noqa: F403
