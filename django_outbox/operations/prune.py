@@ -58,7 +58,11 @@ from django_outbox.models import (
 )
 from django_outbox.operations import prunable
 from django_outbox.operations.archive import ArchiveInUse, configured_archive
-from django_outbox.operations.inbox_retention import outboxes_of_inbox, unneeded_among
+from django_outbox.operations.inbox_retention import (
+    note_older_releases,
+    outboxes_of_inbox,
+    unneeded_among,
+)
 from django_outbox.operations.messages.task_names import patterns_of_task
 from django_outbox.operations.walking import Walk, read_in_order
 from django_outbox.orm.tenancy import UnknownTenant, configured
@@ -226,6 +230,7 @@ def prune(
             if alias == outbox_alias() and not dry_run:
                 on_use("operations.bulk.cancel_abandoned")(alias)
                 on_use("operations.dead_letters.table.end_handled")(alias)
+                note_older_releases(alias)
             delivers = alias == outbox_alias() and has_deliveries(alias)
             # Deliveries go first, because a message stays for as long as it has any.
             for rows in _due_deliveries(alias) if delivers else ():

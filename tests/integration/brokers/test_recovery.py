@@ -21,9 +21,11 @@ from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.exceptions import RejectMessage
 from django_outbox.messages.amqp import to_amqp
 from django_outbox.models import (
+    ConsumerProcess,
     Delivery,
     Destination,
     OutboxMessage,
+    RelayProcess,
     StoredDeadLetter,
 )
 from django_outbox.operations.diagnoses import diagnose
@@ -136,6 +138,21 @@ def test_a_dead_letter_keeps_the_inbox_rows_until_its_requeue_is_old(
     age()
     assert prune(dry_run=True).processed == prune().processed == 2
     assert statuses() == []
+
+
+@on_every_database
+@pytest.mark.parametrize("command", ["migrate", "outbox_prune"])
+@pytest.mark.parametrize("process", [RelayProcess, ConsumerProcess])
+def test_the_protection_ends_if_an_older_release_has_run_since(plant, broken, process, command):
+    for version in ("0.7.0", "0.8.0", "0.10.0"):
+        dead_letter(plant, order())
+        move(plant)
+        age(timedelta(hours=1))
+        process.objects.create(name=version, version=version)
+        age(timedelta(hours=1))
+    age()
+    call_command(command, skip_checks=True, stdout=StringIO())
+    assert re.search(r"(?s)Requeued 2 .*Skipped 1 .*--include-forgotten", requeue())
 
 
 def test_the_protection_passes_to_the_next_dead_letter_of_the_message(plant, broken):
