@@ -134,8 +134,9 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         advice = _("Start manage.py outbox_consume. No messages are lost.")
         if row.kind == QUEUE and row.name in outbox_settings().celery.receive_from:
             advice = _(
-                "Start celery -A %(app)s worker -Q %(queue)s. If the queue was paused with"
-                " cancel_consumer, run celery control add_consumer %(queue)s. No messages are lost."
+                "Start this project's workers, or one for only this queue with celery -A %(app)s"
+                " worker -Q %(queue)s. If the queue was paused with cancel_consumer,"
+                " run celery control add_consumer %(queue)s. No messages are lost."
             )
             advice %= {"app": outbox_settings().celery.app, "queue": row.name}
         elif _is_for_celery(row):
