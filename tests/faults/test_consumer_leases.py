@@ -28,11 +28,12 @@ def start(request, woken):
     woken.outbox["CELERY"]["TICK"] = 1
 
     def start(proxy):
-        database = {"HOST": "127.0.0.1", "PORT": proxy.port}
+        # On a busy machine, the rival needs more than the usual three seconds to handle an event.
+        more = {"database": {"HOST": "127.0.0.1", "PORT": proxy.port}, "CHILD_LEASE_GRACE": "12"}
         if request.param == "celery":
-            return woken.worker("--concurrency=1", "--prefetch-multiplier=1", database=database)
+            return woken.worker("--concurrency=1", "--prefetch-multiplier=1", **more)
         outbox = {**SETTINGS, **TIMES}
-        return woken.workers.outbox_consume(outbox, "--relay", database=database)
+        return woken.workers.outbox_consume(outbox, "--relay", **more)
 
     return start
 

@@ -57,6 +57,7 @@ def test_an_index_serves_every_statement(database: Database) -> None:
 
 @on_postgresql
 @pytest.mark.deep
+@pytest.mark.timeout(900)  # Inserting the rows takes minutes.
 def test_five_million_published_and_fifty_thousand_dead_are_not_read(database: Database) -> None:
     crowd(5_000_000, 50_000)
     look(5_000_000, 50_000)

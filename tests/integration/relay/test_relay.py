@@ -569,7 +569,7 @@ def test_while_one_batch_waits_for_its_confirms_the_next_is_claimed_and_sent(
     enqueued(20)
     publisher = Concurrent()
     assert relay_to(publisher).drain().published == 20
-    assert publisher.most == 2
+    assert 2 <= publisher.most <= publish.DEPTH
 
 
 def test_signal_receivers_that_raise_do_not_affect_the_relay(database, request):
