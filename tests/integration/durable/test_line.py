@@ -1,11 +1,13 @@
 """A call keeps its place: it queues once, and later calls do not overtake it while it waits for its row."""
 
+from contextlib import contextmanager
 from time import monotonic
 from types import SimpleNamespace
 
 import pytest
 from django.db import InterfaceError, transaction
 
+from django_outbox.background.agenda import agenda
 from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, LARGEST_COPY
 from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups
 from django_outbox.celery_workers.durable import line, offering, reception, taking, waiting
@@ -21,6 +23,7 @@ from tests.support.durable_steps import (
     paying,
     sent,
 )
+from tests.support.threads import PATIENCE
 
 pytestmark = pytest.mark.slow
 
@@ -80,6 +83,16 @@ def call(durable):
     return call
 
 
+@contextmanager
+def one_wake_up():
+    """Hold the sender back, which would send several wake-ups for a commit on a busy machine."""
+    assert agenda.pause(PATIENCE)
+    try:
+        yield
+    finally:
+        agenda.resume()
+
+
 @transaction.atomic
 def call_together(*amounts, task):
     """Make calls whose first wake-up stands for all of them."""
@@ -109,7 +122,7 @@ def test_many_ordered_calls_get_envelopes_only_if_nothing_would_be_ahead_of_them
 ):
     pay = paying(durable)
     call(40)
-    with transaction.atomic():
+    with one_wake_up(), transaction.atomic():
         for each in range(30):
             pay.apply_async([each], headers={"outbox-order-key": str(each)})
     call(), worker.take(), call(*later_calls), worker.step()
