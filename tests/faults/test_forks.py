@@ -17,13 +17,14 @@ from django_outbox.databases import watchdog
 from django_outbox.databases.connecting import own_connection
 from django_outbox.models import OutboxMessage
 from tests.support.databases import on_databases, on_postgresql
-from tests.support.observed import open_site, site, wait_until
+from tests.support.observed import open_site, site, stored_statuses, wait_until
 from tests.support.proxy import TcpProxy
 from tests.support.threads import PATIENCE
 
 __all__ = ["open_site", "site"]
 
-sizes = pytest.mark.parametrize("forks", [8, pytest.param(1000, marks=pytest.mark.deep)])
+MANY = pytest.param(1000, marks=[pytest.mark.deep, pytest.mark.timeout(900)])
+sizes = pytest.mark.parametrize("forks", [8, MANY])
 
 
 def start(site, *arguments, **more):
@@ -39,7 +40,8 @@ def lines(site, name):
 def run_durable_calls(site, numbers):
     calls = [site.call(f"call-{each}").send() for each in numbers]
     site.settle()
-    assert [(each.runs, each.statuses) for each in calls] == [(1, ["done"])] * len(calls)
+    statuses = stored_statuses()
+    assert [(each.runs, statuses[each.id]) for each in calls] == [(1, ["done"])] * len(calls)
 
 
 def assert_clean_forks(site, count):

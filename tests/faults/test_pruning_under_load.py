@@ -22,7 +22,7 @@ from django_outbox.testing import ScriptedPublisher
 from tests.support.bulk_rows import fill, text
 from tests.support.databases import on_postgresql_and_mysql
 from tests.support.isolation import isolation
-from tests.support.threads import Worker, wait_until
+from tests.support.threads import PATIENCE, Worker, wait_until
 
 __all__ = ["isolation"]
 
@@ -86,7 +86,10 @@ def run(
             for message_id in writer.result()
         ]
         wait_until(
-            lambda: len(publisher.received) >= len(written) and not remaining(), "all is done", 0.1
+            lambda: len(publisher.received) >= len(written) and not remaining(),
+            "all is done",
+            0.1,
+            patience=PATIENCE + settled / 400,
         )
     finally:
         over.set()
@@ -132,6 +135,7 @@ def test_pruners_relays_and_writers_get_along(database, isolation, caplog):
 
 
 @pytest.mark.deep
+@pytest.mark.timeout(900)
 @on_postgresql_and_mysql
 @at_both_levels
 def test_pruners_relays_and_writers_get_along_for_long(database, isolation, caplog):
