@@ -4,6 +4,7 @@ import re
 import sqlite3
 from contextlib import closing
 
+import pika
 import pytest
 
 from tests.docs.celery_project import Terminals
@@ -57,7 +58,9 @@ def swap_states(keyring):
     return keyring.replace("6a:primary", "6a:retired").replace("7a:retired", "7a:primary")
 
 
-def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_changes(terminals):
+def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_changes(
+    terminals, rabbitmq
+):
     do, run = terminals.reader.do, terminals.run
     do(opening(PAGE).replace(INSTALLATION, "") + section(PAGE, "Billing sends the event"))
     terminals.start("relay", RELAY)
@@ -111,6 +114,17 @@ def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_chang
     run("python ledger/manage.py outbox_dead_letters --requeue --all")
     terminals.start("worker", f"{WORKER} -c 1")
     wait_for_rows(terminals, "ledger", "ledger_entry", 4)
+
+    terminals.stop("worker")
+    second = section(PAGE, "Add a second receiver")
+    [entry] = re.findall(r'`("audit": .*?)`', second)
+    terminals.append("billing/billing/settings.py", f'OUTBOX["CELERY"]["SEND_TO"] |= {{{entry}}}\n')
+    with pika.BlockingConnection(pika.URLParameters(rabbitmq.url)) as connection:
+        channel = connection.channel()
+        channel.queue_declare("audit", exclusive=True)
+        do(second)
+        assert channel.queue_declare("audit", passive=True).method.message_count == 4
+    assert rabbitmq.count("invoices") == 0
 
     (terminals.directory / "billing/billing/tasks.py").write_text(LOCAL_TASK)
     assert "E217" in run(f"timeout 120 {BILLING_WORKER} -c 1 2>&1; test $? = 1")

@@ -179,10 +179,11 @@ def _patterns_in_database(name: str) -> Sequence[str]:
         return next((each.patterns for each in routed_consumers() if each.name == name), ())
     if not database_publishers() or not has_deliveries(outbox_alias()):
         return ()
-    stored = stored_consumers().filter(name=name).first()
-    if stored is None and not any(broker.is_configured for broker in configured_brokers()):
-        raise UnknownConsumer(name, sorted(stored_consumers().values_list("name", flat=True)))
-    return stored.patterns if stored else ()
+    if stored := stored_consumers().filter(name=name).first():
+        return list(stored.patterns)
+    if any(broker.is_configured for broker in configured_brokers()) or _publisher_of_task(name, ""):
+        return ()
+    raise UnknownConsumer(name, sorted(stored_consumers().values_list("name", flat=True)))
 
 
 def _subscribes(patterns: Sequence[str], topic: str) -> bool:
