@@ -17,7 +17,7 @@ from tests.support.threads import wait_until
 
 ROOT = Path(__file__).parents[2]
 #: Seconds. Generous: a loaded machine is slow, and only a failing test waits so long.
-PATIENCE = 120
+PATIENCE = 240
 _OURS = (
     "CELERY_",
     "DJANGO_",
