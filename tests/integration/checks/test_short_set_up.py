@@ -1,6 +1,8 @@
 """What ``SEND_TO``, ``RECEIVE_FROM`` and ``KEYRINGS_FROM_ENV`` imply, and what they refuse."""
 
 import sys
+from ast import literal_eval
+from doctest import DocTestParser
 from io import StringIO
 from itertools import combinations_with_replacement, product
 
@@ -20,6 +22,7 @@ from django_outbox.checks.settings import check_routes
 from django_outbox.encryption import conf as encryption
 from django_outbox.encryption.exceptions import KeyringError
 from django_outbox.messages.routing import DJANGO_TASKS, matches
+from tests.support.pages import section
 
 APP = f"{__name__}:shop"
 SEND_TO = {"invoices": {"invoice.*": "ledger.book"}}
@@ -65,6 +68,23 @@ def test_every_queue_gets_exactly_the_topics_that_it_names(configure):
         for topic in topics:
             wanted = [queue for queue, pattern in queues.items() if matches(pattern, topic)]
             assert publishers_of(topic) == (wanted or ["default"])
+
+
+@pytest.mark.parametrize("audited", ["#", "invoice.issued"])
+def test_the_manual_prints_the_routes_that_replace_send_to(configure, capsys, audited):
+    send_to = SEND_TO | {"audit": {audited: "audit.record"}}
+    routes = [("invoice.paid", {"on_dead": "block"}), ("#", {})]
+    configure({"SEND_TO": send_to, "DURABLE": ["#"]}, ROUTES=routes)
+    before = conf.outbox_settings().routes.routes
+    text = section("howto/celery-publisher.md", "Configure each part yourself")
+    exec("".join(each.source for each in DocTestParser().get_examples(text)), {})
+
+    celery = {"BACKEND": "django_outbox.publishers.celery.CeleryPublisher", "APP": APP}
+    publishers = {name: celery | {"QUEUE": name, "TASKS": send_to[name]} for name in send_to}
+    printed = literal_eval(capsys.readouterr().out)
+    configure({"DURABLE": ["#"]}, PUBLISHERS=publishers, ROUTES=printed)
+    assert conf.outbox_settings().routes.routes == before
+    assert publishers_of("invoice.issued") == ["invoices", "audit"]
 
 
 def test_a_written_route_keeps_its_options_and_gains_the_queues(configure):
