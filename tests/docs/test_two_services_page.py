@@ -4,7 +4,6 @@ import re
 import sqlite3
 from contextlib import closing
 
-import pika
 import pytest
 
 from tests.docs.celery_project import Terminals
@@ -119,12 +118,11 @@ def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_chang
     second = section(PAGE, "Add a second receiver")
     [entry] = re.findall(r'`("audit": .*?)`', second)
     terminals.append("billing/billing/settings.py", f'OUTBOX["CELERY"]["SEND_TO"] |= {{{entry}}}\n')
-    with pika.BlockingConnection(pika.URLParameters(rabbitmq.url)) as connection:
-        channel = connection.channel()
-        channel.queue_declare("audit", exclusive=True)
-        do(second)
-        assert channel.queue_declare("audit", passive=True).method.message_count == 4
-    assert rabbitmq.count("invoices") == 0
+    rabbitmq.disconnect()  # The connection has been idle.
+    rabbitmq.channel.queue_delete("audit")
+    rabbitmq.channel.queue_declare("audit", exclusive=True)
+    do(second)
+    assert (rabbitmq.count("audit"), rabbitmq.count("invoices")) == (4, 0)
 
     (terminals.directory / "billing/billing/tasks.py").write_text(LOCAL_TASK)
     assert "E217" in run(f"timeout 120 {BILLING_WORKER} -c 1 2>&1; test $? = 1")
