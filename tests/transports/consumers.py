@@ -9,7 +9,6 @@ from django.db import connection
 
 from django_outbox import Message
 from django_outbox.consumers import consumer, heartbeat
-from django_outbox.deliveries import grace
 from django_outbox.relay import health
 from django_outbox.runtime import limits
 from tests.testapp.models import LedgerEntry
@@ -19,9 +18,12 @@ if seconds := os.environ.get("CHILD_HEARTBEAT"):
     heartbeat.INTERVAL = health.HEARTBEAT_INTERVAL = health.PROBE_INTERVAL = float(seconds)
 if seconds := os.environ.get("CHILD_GRACE"):
     limits.GRACE = float(seconds)
-if seconds := os.environ.get("CHILD_LEASE_GRACE"):
-    grace.GRACE = float(seconds)
     consumer("patient.*", name="patient", timeout=600)(act)
+if seconds := os.environ.get("CHILD_LEASE_GRACE"):
+    # Older releases load this file too, and lack the module.
+    from django_outbox.deliveries import grace
+
+    grace.GRACE = float(seconds)
 
 
 @consumer("invoice.*", name="ledger", max_attempts=3)
