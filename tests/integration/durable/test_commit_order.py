@@ -24,7 +24,8 @@ def spend(monkeypatch):
 
 
 def warned(caplog):
-    return [(each.event, each.task) for each in caplog.records if each.levelname == "WARNING"]
+    ours = (each for each in caplog.records if each.name.startswith("django_outbox"))
+    return [(each.event, each.task) for each in ours if each.levelname == "WARNING"]
 
 
 @pytest.mark.parametrize(
