@@ -5,6 +5,7 @@ from uuid import uuid4
 
 import pytest
 from celery import Celery
+from kombu.transport import memory
 
 from django_outbox.brokers.celery import state
 from django_outbox.brokers.celery.wakeups import sender
@@ -57,8 +58,15 @@ class Shop:
         return self.work()
 
 
+def _create_once(channel, queue, **kwargs):
+    """If the sender and the test create a queue at the same time, kombu drops the first one's messages."""
+    return channel.queues.get(queue) or channel.queues.setdefault(queue, memory.Queue())
+
+
 @pytest.fixture
 def shop(database, settings, monkeypatch):
+    for name in ("_new_queue", "_queue_for"):
+        monkeypatch.setattr(memory.Channel, name, _create_once)
     monkeypatch.setattr(state, "periodic_apps", set())
     monkeypatch.setattr(sender, "_sender", sender._Sender())
     made = Shop()
