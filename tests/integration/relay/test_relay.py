@@ -563,13 +563,14 @@ class Concurrent(ScriptedPublisher):
 
 
 def test_while_one_batch_waits_for_its_confirms_the_next_is_claimed_and_sent(
-    database, outbox_settings
+    database, outbox_settings, monkeypatch
 ):
+    monkeypatch.setattr(publish, "DEPTH", 2)  # Whether a third batch overlaps depends on timing.
     outbox_settings(BATCH_SIZE=5)
     enqueued(20)
     publisher = Concurrent()
     assert relay_to(publisher).drain().published == 20
-    assert 2 <= publisher.most <= publish.DEPTH
+    assert publisher.most == 2
 
 
 def test_signal_receivers_that_raise_do_not_affect_the_relay(database, request):
