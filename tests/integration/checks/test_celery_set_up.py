@@ -12,7 +12,7 @@ from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.wakeups.routes import queue_names
 from django_outbox.celery_workers import periodic
 from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings
-from django_outbox.contrib.celery import ConsumerTask
+from django_outbox.contrib.celery import ConsumerTask, add_consumer_queue
 from django_outbox.event_types import event_type
 from tests.support import celery_shop
 from tests.support.celery_shop import shop
@@ -67,6 +67,13 @@ def test_a_missing_call_in_celery_py_is_reported(shop, monkeypatch):
 def test_a_task_that_gets_no_events_is_reported(shop, options, code, words):
     shop.task(**options)(book)
     assert words in reported()[code]
+
+
+def test_a_task_needs_no_topics_if_its_app_reads_a_queue_of_events(shop):
+    shop.task(topics=())(book)
+    assert "django_outbox.W213" in reported()
+    add_consumer_queue(shop.app, "invoices")
+    assert "django_outbox.W213" not in reported()
 
 
 def test_a_task_that_lacks_bind_is_an_error(shop):

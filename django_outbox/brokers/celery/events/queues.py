@@ -102,6 +102,11 @@ def add_consumer_queue(app: Celery, name: str) -> None:
     added[app].has_consumer_queue = True
 
 
+def has_consumer_queue(app: Celery) -> bool:
+    """Return whether ``add_consumer_queue()`` was called for the app."""
+    return app in added and added[app].has_consumer_queue
+
+
 def add_received_queues() -> None:
     """Add the queues in ``OUTBOX["CELERY"]["RECEIVE_FROM"]`` to the project's app."""
     with suppress(ImproperlyConfiguredOutbox):  # The system checks report it.
@@ -217,10 +222,10 @@ def note_requested_queues(app: Any, options: Mapping[str, Any]) -> None:
 
 def choose_queues(app: Any) -> None:
     """Leave out the queues that would harm the worker's other tasks."""
-    if (changes := added.get(app)) is None or not changes.has_consumer_queue:
+    if not has_consumer_queue(app):
         return
     quiet_own_connections()
-    queues = app.amqp.queues
+    changes, queues = added[app], app.amqp.queues
     others = sorted(set(queues.consume_from) - changes.needed)
     for name in sorted(changes.on_request & set(queues.consume_from)):
         if others and name not in changes.requested:
