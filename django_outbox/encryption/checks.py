@@ -188,7 +188,8 @@ def _check_topic_keys(*, local: bool) -> Iterator[CheckMessage]:
             cause = getattr(error, "cause", "form")
             number = "W002" if cause == "empty" else _KEYRING_ERRORS.get(cause, "E002")
             hint = "Personal fields of this topic cannot be decrypted until you fix this."
-            yield finding(number, f"The exported key of {error}", hint)
+            subject = "Topic" if cause == "empty" else "The exported key of"
+            yield finding(number, f"{subject} {error}", hint)
 
 
 def _check_known_keys(rings: list[Keyring], alias: str) -> Iterator[CheckMessage]:

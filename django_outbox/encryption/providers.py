@@ -108,6 +108,14 @@ class SettingsKeys:
 
     def load_topic(self, topic: str) -> Sequence[Key]:
         """Return the topic's keys, or raise ``KeyringError`` if the setting is empty or invalid."""
+        if isinstance(self._keys, str) and not self._keys.strip():
+            raise KeyringError(
+                f'has no keys: OUTBOX_ENCRYPTION["TOPIC_KEYS"]["{topic}"] is empty. Set it, or its'
+                " environment variable, to the output of this command in the service that sends"
+                f" the topic: manage.py outbox_keys export --topic {topic}",
+                cause="empty",
+                place=topic,
+            )
         return parse_jwks(self._keys if isinstance(self._keys, str) else json.dumps(self._keys))
 
 

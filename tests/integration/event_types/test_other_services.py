@@ -295,6 +295,15 @@ def test_what_is_no_exported_key_is_found_at_start(database, settings, text):
         handled(received())
 
 
+@pytest.mark.parametrize("text", ["", " \r\n"])
+def test_an_empty_topic_key_is_reported_with_its_setting_and_the_command(database, settings, text):
+    settings.OUTBOX_ENCRYPTION = {"TOPIC_KEYS": {TOPIC: text}}
+    [warning] = [each.msg for each in check_keyrings() if each.id.endswith("W002")]
+    assert f'OUTBOX_ENCRYPTION["TOPIC_KEYS"]["{TOPIC}"] is empty' in warning
+    assert warning.endswith(f"manage.py outbox_keys export --topic {TOPIC}")
+    assert "sealed" in repr(handled(received()))
+
+
 def test_an_upcaster_may_move_a_sealed_member_and_not_read_it(database, settings):
     settings.OUTBOX_ENCRYPTION = {}
     properties = {"number": {"type": "string"}, "buyer": SCHEMA["properties"]["customer"]}
