@@ -78,6 +78,8 @@ periodic_apps: Final = WeakSet[Any]()
 apps_without_ticks: Final = WeakSet[Any]()
 #: The apps whose tasks can be durable.
 durable_apps: Final = WeakSet[Any]()
+#: The apps for which ``add_consumer_queue()`` was called.
+receiving_apps: Final = WeakSet[Any]()
 
 _is_worker_or_beat = _is_worker = False
 

@@ -27,6 +27,7 @@ from kombu import Exchange, Queue
 
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.project import project_app
+from django_outbox.brokers.celery.state import receiving_apps
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs.pika import quiet_own_connections
@@ -48,8 +49,6 @@ class AddedQueues:
     """The quorum queues that a worker reads only if its option ``-Q`` names them."""
     requested: Collection[str] = ()
     """The queues that ``-Q`` names for the worker in this process."""
-    has_consumer_queue: bool = False
-    """Whether ``add_consumer_queue()`` was called."""
     reads_default: bool = False
     """Whether the workers read the app's default queue before any queue was added."""
     imposed_quorum: list[str] = field(default_factory=list)
@@ -99,12 +98,7 @@ def add_consumer_queue(app: Celery, name: str) -> None:
         _set_queues(app, list((known | {each.name: each for each in queues}).values()))
 
     _when_configured(app, add)
-    added[app].has_consumer_queue = True
-
-
-def has_consumer_queue(app: Celery) -> bool:
-    """Return whether ``add_consumer_queue()`` was called for the app."""
-    return app in added and added[app].has_consumer_queue
+    receiving_apps.add(app)
 
 
 def add_received_queues() -> None:
@@ -222,7 +216,7 @@ def note_requested_queues(app: Any, options: Mapping[str, Any]) -> None:
 
 def choose_queues(app: Any) -> None:
     """Leave out the queues that would harm the worker's other tasks."""
-    if not has_consumer_queue(app):
+    if app not in receiving_apps:
         return
     quiet_own_connections()
     changes, queues = added[app], app.amqp.queues

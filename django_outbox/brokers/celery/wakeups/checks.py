@@ -27,9 +27,8 @@ def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
             "OUTBOX['CELERY']['APP'] is set, but Celery is not installed.", "pip install celery"
         )
         return
-    from django_outbox.brokers.celery.events.queues import has_consumer_queue
     from django_outbox.brokers.celery.project import project_app
-    from django_outbox.brokers.celery.state import periodic_apps
+    from django_outbox.brokers.celery.state import periodic_apps, receiving_apps
     from django_outbox.brokers.celery.task import ConsumerMixin
     from django_outbox.brokers.celery.wakeups.discovery import project_tasks
 
@@ -54,7 +53,7 @@ def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
             yield no_events(
                 name, "names topics, but is not a consumer task", "Add base=ConsumerTask."
             )
-    if has_events_in_celery() or has_consumer_queue(app):
+    if has_events_in_celery() or app in receiving_apps:
         return  # The broker may bring events to the other tasks.
     routed = set() if registry_problems() else {each.name for each in routed_consumers()}
     for name, task in tasks.items():
