@@ -29,7 +29,7 @@ from django_outbox.exceptions import (
     MessageInProgress,
     ResponseNotStorable,
 )
-from django_outbox.idempotency import compat
+from django_outbox.idempotency import compat, converted
 from django_outbox.idempotency.calls import insert_if_missing, own_transaction
 from django_outbox.idempotency.identity import (
     MalformedKey,
@@ -244,7 +244,7 @@ class IdempotencyPolicy:
 
     required: bool = False
     """Whether a request without an ``Idempotency-Key`` header is rejected with status 400. If
-    false, the view handles it normally.
+    false, the view handles it in a transaction, and nothing is stored.
     """
     methods: Collection[str] = ("POST", "PATCH")
     """The HTTP methods to protect. By default, methods that are already idempotent are left out."""
@@ -312,8 +312,8 @@ def idempotent_request(view: Any = None, /, **options: Any) -> Any:
     asynchronous, in Django and in Django REST framework. With django-ninja, use
     ``decorate_view(idempotent_request)``.
 
-    The view runs in a transaction that also stores its response. That transaction replaces the one
-    that ``ATOMIC_REQUESTS`` would open on the same database.
+    The view runs in a transaction, with or without a key. If there is a key, the transaction also
+    stores the response. It replaces the one that ``ATOMIC_REQUESTS`` would open on the same database.
 
     :param view: The view, if the decorator is used without parentheses.
     :param options: Any of ``required``, ``methods``, ``expires``, ``lease``, ``max_body``,
@@ -404,7 +404,7 @@ def _is_async(view: Any) -> bool:
 
 async def _answer_async(
     request: HttpRequest, call: Callable[[], Any], policy: IdempotencyPolicy, is_atomic: bool
-) -> HttpResponseBase:
+) -> Any:
     # A transaction belongs to a thread. The view's coroutine runs in this event loop as before, but
     # its thread-sensitive calls, Django's database calls among them, run in the thread below, and so
     # inside the transaction that is open there.
@@ -413,25 +413,37 @@ async def _answer_async(
         return await response if inspect.isawaitable(response) else response
 
     if _is_exempt(request, policy) and not _wants_transaction(policy.using, is_atomic):
-        response: HttpResponseBase = await awaited()
-        return response
+        return await awaited()
     return await sync_to_async(_answer)(request, async_to_sync(awaited), policy, is_atomic)
 
 
 def _answer(
     request: HttpRequest, call: Callable[[], Any], policy: IdempotencyPolicy, is_atomic: bool
-) -> HttpResponseBase:
+) -> Any:
     if _is_exempt(request, policy):
         # Behave like the undecorated view, which includes applying ATOMIC_REQUESTS.
         atomic = _wants_transaction(policy.using, is_atomic)
         with transaction.atomic(using=policy.using) if atomic else nullcontext():
-            response: HttpResponseBase = call()
-        return response
+            return call()
+    if HEADER not in request.headers and not policy.required:
+        return _answer_without_key(request, call, policy.using, is_atomic)
     if not _is_of_rest_framework(request):
         return _answer_once(request, call, policy)
     response = _answer_once(request, lambda: compat.finalize(request, call()), policy)
     compat.skip_finalizing(request, response)
     return response
+
+
+def _answer_without_key(
+    request: HttpRequest, call: Callable[[], Any], alias: str, is_atomic: bool
+) -> Any:
+    connection = connections[alias]
+    if not uses_sql(connection):
+        return call()
+    # With ATOMIC_REQUESTS, Django lets a view call set_rollback() and still report success.
+    may_be_undone = _wants_transaction(alias, is_atomic or connection.in_atomic_block)
+    with transaction.atomic(using=alias):
+        return _run_view(request, call, alias, may_be_undone=may_be_undone)
 
 
 def _answer_once(
@@ -456,7 +468,7 @@ def _answer_once(
         return reserved
     _reserved_in(request).add(policy.using)
     try:
-        return _handle(reserved, call, policy)
+        return _handle(request, reserved, call, policy)
     finally:
         _reserved_in(request).discard(policy.using)
 
@@ -474,9 +486,7 @@ def _reserved_in(request: HttpRequest) -> set[str]:
 
 def _is_exempt(request: HttpRequest, policy: IdempotencyPolicy) -> bool:
     # One decorated view may call another, as partial_update() calls update(). The outer decorator covers both.
-    if request.method not in policy.methods or policy.using in _reserved_in(request):
-        return True
-    return HEADER not in request.headers and not policy.required
+    return request.method not in policy.methods or policy.using in _reserved_in(request)
 
 
 def _wants_transaction(alias: str, is_atomic: bool) -> bool:
@@ -484,15 +494,14 @@ def _wants_transaction(alias: str, is_atomic: bool) -> bool:
 
 
 def _handle(
-    reservation: Reservation, call: Callable[[], Any], policy: IdempotencyPolicy
+    request: HttpRequest,
+    reservation: Reservation,
+    call: Callable[[], Any],
+    policy: IdempotencyPolicy,
 ) -> HttpResponseBase:
-    database = database_for(policy.using)
     try:
         with transaction.atomic(using=policy.using):
-            effect = database.begin_effect()
-            response = _rendered(call())
-            if response.status_code < HTTPStatus.BAD_REQUEST:
-                database.refuse_undone(effect)
+            response: HttpResponseBase = _run_view(request, lambda: _rendered(call()), policy.using)
             is_stored = _store(reservation, response, policy)
     except _LeaseLost:
         return _in_progress()
@@ -504,17 +513,38 @@ def _handle(
     return response
 
 
+def _run_view(
+    request: HttpRequest, call: Callable[[], Any], alias: str, *, may_be_undone: bool = False
+) -> Any:
+    """Call the view in the open transaction, and mark that for rollback if the view has failed.
+
+    A view has failed if its status is 500 or above, or if its framework has converted an exception
+    into the response. Unless ``may_be_undone`` is true, raise ``EffectUndone`` if the view reports
+    success although its changes cannot be committed.
+    """
+    database = database_for(alias)
+    effect = database.begin_effect()
+    from_exceptions = converted.watch(request)
+    response = call()
+    # Without a key, the view may leave it to its framework to build the response.
+    status = response.status_code if isinstance(response, HttpResponseBase) else HTTPStatus.OK
+    # Compare the status, because a response may be replaced on its way here, and because a view may
+    # recover from the failure of another view that it has called.
+    has_raised = any(each.status_code == status for each in from_exceptions)
+    if has_raised or status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        transaction.set_rollback(True, using=alias)
+    elif status < HTTPStatus.BAD_REQUEST and not may_be_undone:
+        database.refuse_undone(effect)
+    return response
+
+
 def _store(reservation: Reservation, response: HttpResponseBase, policy: IdempotencyPolicy) -> bool:
     """Store the response in the view's transaction, and return True.
 
     Return False without storing it if its status is not final or the transaction will be rolled
-    back. A status of 500 or above marks the transaction for rollback. Raise ``ResponseNotStorable``
-    for a streaming response.
+    back. Raise ``ResponseNotStorable`` for a streaming response.
     """
     __traceback_hide__ = True  # The body may contain personal data.
-    if response.status_code >= 500:
-        # A retry will run the view again, so the changes of this request must be rolled back.
-        transaction.set_rollback(True, using=policy.using)
     if not can_be_stored(response) or transaction.get_rollback(using=policy.using):
         return False
     if not isinstance(response, HttpResponse):

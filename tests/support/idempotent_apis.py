@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from asgiref.sync import sync_to_async
 from django.http import JsonResponse
 from django.urls import path
 from django.utils.decorators import method_decorator
 from django.views import View
 from ninja import NinjaAPI, Router, Schema
 from ninja.decorators import decorate_view
+from ninja.errors import HttpError
 from rest_framework import decorators, exceptions, parsers, routers, views, viewsets
 from rest_framework.response import Response
 
@@ -15,14 +17,23 @@ from django_outbox.consumers import idempotent_request
 from tests.testapp.models import LedgerEntry
 
 
+class Refused(exceptions.APIException, HttpError):
+    """An exception that both frameworks convert into a response with this status."""
+
+    def __init__(self, status):
+        exceptions.APIException.__init__(self)
+        self.status_code = status
+
+
 def book(item):
+    """Book the item. If it is "raise 409", for example, then raise that status."""
     entry = LedgerEntry.objects.create(account="orders", reference="api")
+    if item.startswith("raise "):
+        raise Refused(int(item.removeprefix("raise ")))
     return {"order": entry.pk, "item": item}
 
 
-async def abook(item):
-    entry = await LedgerEntry.objects.acreate(account="orders", reference="api")
-    return {"order": entry.pk, "item": item}
+abook = sync_to_async(book)
 
 
 def place(request):
@@ -68,6 +79,32 @@ class NamedPost(views.APIView):
 @method_decorator(idempotent_request, name="dispatch")
 class Twice(Post):
     pass
+
+
+@method_decorator(idempotent_request, name="dispatch")
+class OwnErrors(views.APIView):
+    def post(self, request):
+        return place(request)
+
+    def handle_exception(self, exc):
+        return Response(status=exc.status_code)
+
+    def finalize_response(self, request, response, *args, **kwargs):
+        return JsonResponse({"data": response.data}, status=response.status_code)
+
+
+def conflict(request):
+    return JsonResponse(book("tea"), status=409)
+
+
+@decorators.api_view(["POST"])
+def refuse(request):
+    raise Refused(404)
+
+
+def recover(request):
+    assert refuse(request).status_code == 404
+    return JsonResponse(book("tea"))
 
 
 class Enveloped(Post):
@@ -202,6 +239,9 @@ def no_response(request, data: Item):
     return book(data.item)
 
 
+api.post("conflict")(decorate_view(idempotent_request)(lambda request: conflict(request)))
+
+
 def order(request, data: Item):
     return book(data.item)
 
@@ -226,6 +266,9 @@ urlpatterns = [
     path("drf/post", Post.as_view()),
     path("drf/named-post", NamedPost.as_view()),
     path("drf/twice", Twice.as_view()),
+    path("drf/own-errors", OwnErrors.as_view()),
+    path("drf/conflict", idempotent_request(decorators.api_view(["POST"])(conflict))),
+    path("drf/recover", idempotent_request(recover)),
     path("drf/enveloped", Enveloped.as_view()),
     path("drf/guarded", Guarded.as_view()),
     path("drf/parsing", idempotent_request(Parsing.as_view())),

@@ -63,7 +63,7 @@ def undone(request: HttpRequest) -> HttpResponse:
 def rolled_back(request: HttpRequest) -> HttpResponse:
     book(request)
     transaction.set_rollback(True)
-    return HttpResponse("refused", status=400)
+    return HttpResponse("refused", status=request.GET.get("status", 400))
 
 
 def streaming(request: HttpRequest) -> HttpResponseBase:
@@ -157,6 +157,7 @@ urlpatterns = [
     path("failing", of(failing)),
     path("rolled-back", of(rolled_back)),
     path("undone", of(undone)),
+    path("non-atomic-undone", of(transaction.non_atomic_requests(lambda request: undone(request)))),
     path("streaming", of(streaming)),
     path("large", of(large, max_body=999)),
     path("without-body", of(order, store_body=False)),

@@ -552,9 +552,46 @@ def test_without_a_key_atomic_requests_hold_as_before(database, atomic_requests)
     assert booked() == 1
 
 
-def test_without_a_key_and_without_atomic_requests_there_is_no_transaction(database):
-    assert post("/in-a-transaction", key=None).json()["open"] is False
-    assert post("/in-a-transaction").json()["open"] is True
+@on_every_database
+@pytest.mark.parametrize("url", ["/in-a-transaction", "/async"])
+def test_without_a_key_the_view_runs_in_a_transaction(database, url):
+    assert post(url, key=None).json()["open"] is True
+    assert booked() == 1
+
+
+@pytest.mark.parametrize(
+    ("url", "kept"),
+    [
+        ("/failing", 0),
+        ("/async-failing", 0),
+        ("/status/503", 0),
+        ("/status/409", 1),
+        ("/streaming", 1),
+    ],
+)
+def test_without_a_key_only_a_failed_view_is_rolled_back(database, url, kept):
+    post(url, key=None)
+    assert booked() == kept
+
+
+@on_every_database
+def test_without_a_key_no_success_is_reported_for_undone_changes(database):
+    Balance.objects.create(account="taken")
+    with pytest.raises(EffectUndone):
+        post("/undone", key=None)
+
+
+def test_a_view_that_is_exempt_from_atomic_requests_reports_undone_changes(
+    database, atomic_requests
+):
+    Balance.objects.create(account="taken")
+    with pytest.raises(EffectUndone):
+        post("/non-atomic-undone", key=None)
+
+
+def test_without_a_key_atomic_requests_still_allow_a_dry_run(database, atomic_requests):
+    assert post("/rolled-back?status=200", key=None).status_code == 200
+    assert booked() == 0
 
 
 def test_on_a_method_under_atomic_requests_it_says_where_it_belongs(database, atomic_requests):

@@ -107,6 +107,54 @@ def test_inside_a_view_an_api_exception_rolls_back_and_frees_the_key():
     assert not StoredResponse.objects.exists()
 
 
+@pytest.mark.parametrize(
+    "url",
+    [
+        "/drf/above",
+        "/drf/below",
+        "/drf/twice",
+        "/drf/own-errors",
+        "/drf/orders/1/above",
+        "/ninja/decorate-view",
+        "/ninja/async-decorate-view",
+        "/ninja/above",
+        "/ninja/async-above",
+        "/ninja/below",
+        "/ninja/async-below",
+        "/ninja/router/order",
+        "/whole-api/order",
+    ],
+)
+def test_an_exception_that_becomes_a_response_is_rolled_back(url):
+    for status in (302, 400, 403, 409, 429):
+        assert post(url, f"raise {status}").status_code == status
+    Client().post(url, {"item": "raise 409"}, content_type="application/json")
+    assert not LedgerEntry.objects.exists()
+    assert not StoredResponse.objects.exists()
+
+
+@pytest.mark.parametrize("url", ["/drf/above", "/drf/own-errors", "/whole-api/order"])
+def test_such_an_exception_is_rolled_back_under_atomic_requests(atomic_requests, url):
+    assert post(url, "raise 409").status_code == 409
+    keyless = Client().post(url, {"item": "raise 409"}, content_type="application/json")
+    assert keyless.status_code == 409
+    assert not LedgerEntry.objects.exists()
+
+
+@pytest.mark.parametrize(
+    ("url", "status"), [("/drf/conflict", 409), ("/ninja/conflict", 409), ("/drf/recover", 200)]
+)
+def test_a_status_that_the_view_returns_itself_is_committed(url, status):
+    assert post(url).status_code == status
+    assert LedgerEntry.objects.count() == 1
+
+
+@pytest.mark.parametrize("url", ["/ninja/no-response", "/ninja/async-above"])
+def test_without_a_key_the_framework_may_build_the_response(url):
+    assert Client().post(url, {"item": "tea"}, content_type="application/json").status_code == 200
+    assert LedgerEntry.objects.count() == 1
+
+
 @pytest.mark.parametrize("url", ["/drf/parsing", "/drf/parsing-inside", "/drf/parsed-early"])
 @pytest.mark.parametrize("is_form", [True, False], ids=["form", "text"])
 def test_the_views_own_parser_reads_the_body(url, is_form):
