@@ -681,7 +681,7 @@ class EncryptedField(models.Field):
         return Erased()  # Serialisers write an erased value as empty text, whatever its type is.
 
     def clean(self, value: Any, model_instance: Any) -> Any:
-        """Validate the plaintext value, including its uniqueness if the blind index is unique."""
+        """Validate the plaintext value."""
         __traceback_hide__ = True
         if isinstance(value, StoredValue | Erased):
             return value
@@ -693,7 +693,6 @@ class EncryptedField(models.Field):
         if is_instance:
             overwrites.refuse_derived(self, model_instance)
             self._forget_tag(model_instance)
-            uniqueness.validate(self, value, model_instance)
             if self.subject is not None:
                 subject_fields.validate(self, value, model_instance)
         return value

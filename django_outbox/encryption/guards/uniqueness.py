@@ -10,7 +10,8 @@ holds plaintext. In those two cases, saving an instance checks the rules first.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
@@ -32,7 +33,7 @@ from django_outbox.encryption.conf import (
     settings_problems,
     writes_plaintext,
 )
-from django_outbox.encryption.masking import SentMask, StoredValue
+from django_outbox.encryption.masking import SentMask, StoredValue, set_to
 from django_outbox.encryption.subjects import Erased
 from django_outbox.encryption.subjects.fields import Owned
 
@@ -237,14 +238,6 @@ def rules_with(field: Any) -> list[UniqueRule]:
     return [rule for rule in rules_of(field.model) if field in rule.encrypted]
 
 
-def validate(field: Any, value: Any, instance: Model) -> None:
-    """Raise ``ValidationError`` if this value of the field would violate a unique blind index."""
-    __traceback_hide__ = True
-    for rule in rules_with(field):
-        if is_duplicate(rule, instance, {field.name: value}):
-            raise rule.error(field)
-
-
 def is_duplicate(rule: UniqueRule, instance: Model, values: dict[str, Any]) -> bool:
     """Return whether saving the instance would violate the unique constraint ``rule``.
 
@@ -298,11 +291,15 @@ def refuse_taken(field: Any, owned: Owned, using: str) -> None:
 
 # Django's own validation.
 
+_in_full_clean: ContextVar[Model | None] = ContextVar("django_outbox_in_full_clean", default=None)
+
 
 def install() -> None:
-    """Make ``validate_unique()`` of models and formsets check constraints on blind indexes."""
+    """Make the validation of models and formsets check constraints on blind indexes."""
     compat.report_unique_fields(_unique_field_names)
-    compat.wrap(Model, "validate_unique", _validate_instance)
+    compat.wrap(Model, "full_clean", _full_clean)
+    compat.wrap(Model, "validate_unique", _validate_unique)
+    compat.wrap(Model, "validate_constraints", _validate_constraints)
     compat.wrap(BaseModelFormSet, "validate_unique", _validate_formset)
 
 
@@ -315,24 +312,61 @@ def _unique_field_names(model: type[Model]) -> list[str]:
     ]
 
 
-def _validate_instance(original: Any, instance: Model, exclude: Any = None) -> None:
-    """Run Django's ``validate_unique()``, and also check the constraints on blind indexes.
+def _full_clean(original: Any, instance: Model, *args: Any, **kwargs: Any) -> None:
+    __traceback_hide__ = True
+    with set_to(_in_full_clean, instance):
+        original(instance, *args, **kwargs)
 
-    ``Field.clean()`` checks those too, but it is not called for blank values or for values that
-    ``Model.clean()`` changed.
-    """
+
+def _validate_unique(original: Any, instance: Model, exclude: Any = None) -> None:
+    """Check every rule, but leave a ``UniqueConstraint`` to its own step of ``full_clean()``."""
+    __traceback_hide__ = True
+    rules = list(rules_of(type(instance)))
+    if _in_full_clean.get() is instance:
+        rules = [rule for rule in rules if rule.constraint is None]
+    _validate(original, instance, rules, set(exclude or ()))
+
+
+def _validate_constraints(original: Any, instance: Model, exclude: Any = None) -> None:
+    __traceback_hide__ = True
+    rules = [rule for rule in rules_of(type(instance)) if rule.constraint is not None]
+    _validate(original, instance, rules, set(exclude or ()))
+
+
+def _validate(
+    original: Any, instance: Model, rules: Iterable[UniqueRule], exclude: set[str]
+) -> None:
+    """Check the rules, run Django's method ``original``, and raise the errors of both."""
     __traceback_hide__ = True
     errors: dict[str, list[ValidationError]] = {}
-    for rule in rules_of(type(instance)):
-        if rule.names.isdisjoint(exclude or ()) and is_duplicate(rule, instance, {}):
-            field = rule.encrypted[0]
-            errors.setdefault(field.name, [rule.error(field)])
+    for rule in rules:
+        fields = _validated_fields(rule, instance, exclude)
+        if fields and is_duplicate(rule, instance, {}):
+            for field in fields:
+                errors.setdefault(field.name, [rule.error(field)])
     try:
-        original(instance, exclude)
+        # Django finds some of these duplicates too, and would report them a second time.
+        original(instance, exclude | errors.keys())
     except ValidationError as error:
         error.update_error_dict(errors)
     if errors:
         raise ValidationError(errors)
+
+
+def _validated_fields(rule: UniqueRule, instance: Model, exclude: Collection[str]) -> list[Any]:
+    """Return the encrypted fields that get an error if the rule is violated.
+
+    Django skips a constraint if a form lacks one of its fields. A rule still applies to each
+    encrypted value that is filled in, and takes the missing values from the instance.
+    """
+    __traceback_hide__ = True
+    if rule.names.isdisjoint(exclude):
+        return list(rule.encrypted)
+    return [
+        field
+        for field in rule.encrypted
+        if field.name not in exclude and getattr(instance, field.attname) not in field.empty_values
+    ]
 
 
 def _validate_formset(original: Any, formset: Any) -> None:

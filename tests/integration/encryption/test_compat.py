@@ -44,6 +44,7 @@ def changed(what, where):
     ("path", "method", "parameters", "where"),
     [
         ("django.db.models.Model", "validate_unique", "exclude", "uniqueness"),
+        ("django.db.models.Model", "validate_constraints", "exclude", "uniqueness"),
         ("django.forms.BaseModelFormSet", "validate_unique", "", "uniqueness"),
         ("django.db.models.QuerySet", "bulk_update", "objs fields batch_size", "overwrites"),
         (

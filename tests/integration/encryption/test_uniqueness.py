@@ -106,6 +106,42 @@ def test_forms_and_serializers_validate_each_kind_of_unique_constraint(
     assert form_class(taken, instance=row).is_valid()
 
 
+def errors_of(instance, **options):
+    try:
+        instance.full_clean(**options)
+    except ValidationError as error:
+        return {name: len(messages) for name, messages in error.message_dict.items()}
+    return {}
+
+
+def test_validate_unique_turns_the_check_of_a_unique_index_off():
+    Customer.objects.create(tax_id="12")
+    assert errors_of(Customer(tax_id="1 2"), validate_constraints=False) == {"tax_id": 1}
+    assert errors_of(Customer(tax_id="1 2"), validate_unique=False) == {}
+    form_class = modelform_factory(Customer, fields=["tax_id"])
+    assert len(form_class({"tax_id": "12"}).errors["tax_id"]) == 1
+    form_class.validate_unique = lambda form: None
+    assert form_class({"tax_id": "12"}).is_valid()
+
+
+def test_validate_constraints_turns_the_check_of_a_unique_constraint_off(contacts):
+    model = contacts(fields=["kind", "phone_index"]).Contact
+    values = {"kind": "a", "phone": "12"}
+    model.objects.create(**values)
+    assert errors_of(model(**values)) == {"phone": 1}
+    assert errors_of(model(**values), validate_unique=False) == {"phone": 1}
+    assert errors_of(model(**values), validate_constraints=False) == {}
+    assert errors_of(model(**values), exclude=["phone"]) == {}
+
+
+def test_a_value_that_the_form_lacks_is_taken_from_the_instance(contacts):
+    model = contacts(fields=["kind", "phone_index"]).Contact
+    model.objects.create(kind="a", phone="12")
+    form_class = modelform_factory(model, fields=["phone"])
+    assert len(form_class({"phone": "12"}, instance=model(kind="a")).errors["phone"]) == 1
+    assert form_class({"phone": "12"}, instance=model(kind="b")).is_valid()
+
+
 def test_a_second_blank_value_violates_a_unique_blind_index(contacts):
     model = contacts(fields=["phone_index"]).Contact
     model.objects.create(phone="")
