@@ -8,6 +8,7 @@ from django.core.management.base import CommandError, CommandParser
 from django.core.management.commands.dumpdata import Command as DumpData
 from django.db import router
 
+from django_outbox.encryption.management.natural_keys import model_with_unusable_key
 from django_outbox.encryption.masking import opened_values, stored_values
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.survey import locations_of
@@ -35,6 +36,12 @@ class Command(DumpData):
         if labels & {_KEYS, SubjectKey._meta.app_label}:
             self.check_keys(options["database"], are_named=_KEYS in labels)
         with opened_values() if plaintext else stored_values():
+            if not plaintext and (model := model_with_unusable_key(labels, options)):
+                raise CommandError(
+                    f"The natural key of {model._meta.label} contains an encrypted value, so the dump"
+                    " could not be loaded. Leave out --natural-primary and --natural-foreign, or"
+                    " pass --plaintext."
+                )
             return super().handle(*app_labels, **options)
 
     def check_keys(self, database: str, *, are_named: bool) -> None:
