@@ -26,7 +26,7 @@ from django_outbox.databases.clock import as_utc
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import AuditEntry, AuditOutcome
 from django_outbox.operations import bulk
-from django_outbox.operations.audit import ACTION_LABELS, Actor, new_entry, now
+from django_outbox.operations.audit import ACTION_LABELS, Actor, new_entry, now, user_name
 from django_outbox.operations.messages.selection import Selection
 
 if TYPE_CHECKING:
@@ -187,7 +187,7 @@ def progress_page(request: HttpRequest, key: UUID, offered: Iterable[BulkAction]
         if not is_permitted or not (is_own or is_cancelled):
             raise PermissionDenied
         if is_cancelled:
-            bulk.end(entry, AuditOutcome.CANCELLED, f"Cancelled by {request.user.get_username()}.")
+            bulk.end(entry, AuditOutcome.CANCELLED, f"Cancelled by {user_name(request.user)}.")
         elif "script" in request.POST:
             problem = action.advance(entry, SECONDS)
             return JsonResponse(_progress(action, entry) | {"problem": problem})

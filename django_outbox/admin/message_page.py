@@ -35,7 +35,7 @@ from django_outbox.logs.times import in_words
 from django_outbox.messages.routing import CALL_KINDS, TASK_CONSUMERS, Kind
 from django_outbox.models import DeadLetterStatus, OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.advice import advice_for
-from django_outbox.operations.audit import Actor, audited
+from django_outbox.operations.audit import Actor, audited, user_name
 from django_outbox.operations.audit import entries as audit_entries
 from django_outbox.operations.audit_trail import ATTEMPTED, FORCED, changes_of
 from django_outbox.operations.messages.causation import cause_of, caused_by
@@ -90,7 +90,7 @@ def timeline(
         )
     ]
     for entry in reversed(entries):
-        by = _("by %(user)s") % {"user": entry.user.get_username()}
+        by = _("by %(user)s") % {"user": user_name(entry.user)}
         past.append(TimelineEntry(entry.action_time, entry.get_change_message(), by, "person"))
     if message.kind == Kind.DEBEZIUM:
         detail = _(

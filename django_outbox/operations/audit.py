@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from django.db import connections, transaction
-from django.db.models import QuerySet
+from django.db.models import Model, QuerySet
 from django.utils import translation
 from django.utils.translation import gettext_lazy as _
 
@@ -96,7 +96,7 @@ class Actor:
     @classmethod
     def of_request(cls, request: HttpRequest) -> Actor:
         """Return an ``Actor`` for the admin user who made this request."""
-        return cls(request.user.get_username(), AuditOrigin.ADMIN, str(request.user.pk))
+        return cls(user_name(request.user), AuditOrigin.ADMIN, str(request.user.pk))
 
     @classmethod
     def of_command(cls) -> Actor:
@@ -110,6 +110,19 @@ class Actor:
         except (KeyError, OSError):  # A container may run with a user id that has no name.
             account = "?"
         return cls(f"{account}@{socket.gethostname()}", AuditOrigin.COMMAND)
+
+
+def user_name(user: Any) -> str:
+    """Return the user's login, or a name such as ``user 7`` if the login may be encrypted."""
+    login = user.get_username()
+    fields = user._meta.concrete_fields if isinstance(user, Model) else ()
+    plain = {field.name for field in fields if not hasattr(field, "is_encrypted")}
+    if len(plain) == len(fields):
+        return str(login)
+    # get_username() may be overridden, and USERNAME_FIELD may name a property.
+    if user.USERNAME_FIELD in plain and login == getattr(user, user.USERNAME_FIELD):
+        return str(login)
+    return f"user {user.pk}"
 
 
 def described(selection: Selection) -> str:
