@@ -24,7 +24,6 @@ from django_outbox.conf import task_backends
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.deliveries.destinations import has_deliveries
-from django_outbox.encryption.conf import INDEX, encryption_settings
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.logs.safety import get_logger
@@ -61,8 +60,14 @@ def people_can_be_searched() -> bool:
     """
     return apps.is_installed("django_outbox.encryption") and (
         any(each.index_by for each in all_event_types())
-        or bool(outbox_mailers() and INDEX in encryption_settings().providers)
+        or bool(outbox_mailers() and _is_mail_indexed())
     )
+
+
+def _is_mail_indexed() -> bool:
+    from django_outbox.mail.recipients import is_indexed  # Only a project with mail needs it.
+
+    return is_indexed()
 
 
 @sensitive_variables("text")

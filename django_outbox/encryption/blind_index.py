@@ -29,7 +29,7 @@ from django.db.models.query_utils import DeferredAttribute
 from django.utils.translation import gettext as _
 
 from django_outbox.encryption import crypto, empty_tag, patches, untagged
-from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
+from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring, require_index
 from django_outbox.encryption.conversion.spellings import stored_spellings
 from django_outbox.encryption.databases import without_like_index
 from django_outbox.encryption.guards.queries import label_of
@@ -98,6 +98,7 @@ class BlindIndexField(models.GeneratedField):
         **kwargs: Any,
     ) -> None:
         patches.use("blind indexes")
+        require_index()
         names = [normalisers] if isinstance(normalisers, str) else normalisers
         self.source_name = source
         self.normalisers = tuple(pinned(name) for name in names)

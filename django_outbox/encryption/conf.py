@@ -8,6 +8,7 @@ keyring is reloaded.
 from __future__ import annotations
 
 import difflib
+import os
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
@@ -65,6 +66,7 @@ _RELOAD_INTERVAL = 30.0
 
 _keyrings: dict[str, LoadedKeys[Keyring]] = {}
 _topic_keys: dict[str, LoadedKeys[tuple[Key, ...]]] = {}
+_is_index_required = False
 #: Callbacks that run whenever the keyrings are replaced. ``fingerprints`` registers one.
 on_change: list[Callable[[], None]] = []
 
@@ -77,6 +79,8 @@ class EncryptionSettings:
     #: For each topic of another service, the provider that loads the keys which that service
     #: exported for it.
     topic_providers: Mapping[str, TopicKeyProvider] = field(default_factory=dict, repr=False)
+    #: Whether the keyring ``index`` comes from ``KEYRINGS_FROM_ENV``, and not from ``KEYRINGS``.
+    is_index_implied: bool = False
     on_error: Literal["raise", "sentinel"] = "raise"
     #: The lower-case contexts (such as ``crm.customer.tax_id``) of columns that may hold plaintext.
     allow_plaintext: frozenset[str] = frozenset()
@@ -149,6 +153,26 @@ def keyring_if_configured() -> Keyring | None:
     return keyring() if DEFAULT in encryption_settings().providers else None
 
 
+def is_index_left_out() -> bool:
+    """Return whether only ``KEYRINGS_FROM_ENV`` implies the keyring ``index``, and its variable is missing."""
+    is_set = bool(os.environ.get(VARIABLES[INDEX], "").strip())
+    return encryption_settings().is_index_implied and not is_set
+
+
+def require_index() -> None:
+    """Note that a model or an event type needs the keyring ``index``."""
+    global _is_index_required
+    _is_index_required = True
+
+
+def required_keyrings() -> list[str]:
+    """Return the names of the configured keyrings, except for an ``index`` that is left out and unused."""
+    names = list(encryption_settings().providers)
+    if is_index_left_out() and not _is_index_required:
+        names.remove(INDEX)
+    return names
+
+
 def topic_keys(topic: str, kid: str | None = None) -> tuple[Key, ...]:
     """Return the keys that another service exported for this topic, as set in ``TOPIC_KEYS``.
 
@@ -190,10 +214,9 @@ def load_keyrings() -> None:
     :raises KeyringError: If a keyring or topic key is invalid or cannot be loaded.
     :raises EncryptionSettingsError: If ``OUTBOX_ENCRYPTION`` is invalid.
     """
-    configured = encryption_settings()
-    for name in configured.providers:
+    for name in required_keyrings():
         keyring(name)
-    for topic in configured.topic_providers:
+    for topic in encryption_settings().topic_providers:
         topic_keys(topic)
 
 
@@ -340,9 +363,12 @@ def _read() -> tuple[EncryptionSettings, tuple[tuple[str, str], ...]]:
     if journal is not None and journal not in list(django_settings.STORAGES):
         problem = 'OUTBOX_ENCRYPTION["ERASURE_JOURNAL"] must be an alias in STORAGES.'
         problems.append((problem, "Add a storage that is not restored with the database."))
-    providers = _from_environment(raw, problems) | _providers(raw, "KEYRINGS", problems)
+    implied = _from_environment(raw, problems)
+    listed = _providers(raw, "KEYRINGS", problems)
+    providers = implied | listed
     parsed = EncryptionSettings(
         providers=providers,
+        is_index_implied=INDEX in implied and INDEX not in listed,
         key_services=_key_services(raw, providers, problems),
         reload_interval=interval,
         erasure_journal=journal,

@@ -150,6 +150,10 @@ def event_type(
             raise InvalidEventType(topic, version, str(error)) from None
         _registered[topic, version] = made
         topic_subjects.pop((topic, version), None)
+        if made.index_by:
+            from django_outbox.encryption.conf import require_index  # Few projects need it.
+
+            require_index()
         if made.subject is not None:
             from django_outbox.encryption import patches  # Few projects need it.
 

@@ -24,9 +24,13 @@ from django.db.models.lookups import Contains
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.encryption import normalisers
-from django_outbox.encryption.conf import INDEX, encryption_settings, keyring
+from django_outbox.encryption.conf import INDEX, encryption_settings, is_index_left_out, keyring
 from django_outbox.encryption.exceptions import KeyDestroyed, UnknownKey
-from django_outbox.encryption.keys.fingerprints import verify_for_searching, verify_for_writing
+from django_outbox.encryption.keys.fingerprints import (
+    known_fingerprints,
+    verify_for_searching,
+    verify_for_writing,
+)
 from django_outbox.encryption.keys.keyrings import Key, blind_tag
 from django_outbox.messages.routing import RECIPIENTS_HEADER
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
@@ -94,9 +98,23 @@ def _forget(address: str) -> int:
 
 def is_indexed() -> bool:
     """Return whether mail gets the tags of its recipients, which requires the keyring ``index``."""
+    return _is_index_configured() and not is_index_left_out()
+
+
+def _is_index_configured() -> bool:
     return (
         apps.is_installed("django_outbox.encryption") and INDEX in encryption_settings().providers
     )
+
+
+def _may_have_tags(using: str) -> bool:
+    """Return whether stored mail may have tags, even if this process lacks the keyring's variable.
+
+    Such a process must raise an error instead of finding or forgetting nothing.
+    """
+    if is_indexed():
+        return True
+    return _is_index_configured() and any(ring == INDEX for ring, _ in known_fingerprints(using))
 
 
 def tags_to_store(addresses: Iterable[str], using: str) -> set[str]:
@@ -108,7 +126,7 @@ def tags_to_store(addresses: Iterable[str], using: str) -> set[str]:
 def tags_to_find(address: str, using: str) -> list[str]:
     """Return the address's tag for each index key that is in use."""
     __traceback_hide__ = True
-    keys = verify_for_searching(keyring(INDEX), using) if is_indexed() else ()
+    keys = verify_for_searching(keyring(INDEX), using) if _may_have_tags(using) else ()
     return sorted(_tags(keys, [address]))
 
 

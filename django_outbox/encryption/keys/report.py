@@ -306,7 +306,7 @@ def key_report(*, count: bool = True, ignore: Collection[str] = ()) -> KeyReport
     """
     rings: dict[str, Keyring] = {}
     problems: list[str] = []
-    for name in conf.encryption_settings().providers:
+    for name in conf.required_keyrings():
         try:
             rings[name] = conf.keyring(name)
         except EncryptionError as error:

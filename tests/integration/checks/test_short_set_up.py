@@ -23,6 +23,7 @@ from django_outbox.encryption import conf as encryption
 from django_outbox.encryption.exceptions import KeyringError
 from django_outbox.messages.routing import DJANGO_TASKS, matches
 from tests.support.pages import section
+from tests.support.small_project import SETTINGS, small_project
 
 APP = f"{__name__}:shop"
 SEND_TO = {"invoices": {"invoice.*": "ledger.book"}}
@@ -214,6 +215,34 @@ def test_a_missing_variable_is_an_empty_keyring(settings, monkeypatch, keyrings)
     with pytest.raises(KeyringError, match="OUTBOX_KEYRING is empty or not set") as raised:
         encryption.keyring_if_configured()
     assert raised.value.cause == "empty"
+
+
+INDEXED_EVENT = """
+from django_outbox.event_types import event_type
+
+@event_type("a", index_by="/a")
+class A:
+    schema = {"properties": {"a": {"type": "string", "x-gdpr-sensitive": True}}}
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "declaration",
+    [
+        "from django_outbox.encryption import BlindIndexField; BlindIndexField('a')",
+        INDEXED_EVENT,
+    ],
+    ids=["field", "event type"],
+)
+def test_the_index_variable_is_required_only_with_an_index(tmp_path, declaration):
+    load = "from django_outbox.encryption import load_keyrings; load_keyrings()"
+    with small_project(tmp_path, "sqlite") as project:
+        project.write("settings.py", SETTINGS + "OUTBOX_ENCRYPTION = {'KEYRINGS_FROM_ENV': True}")
+        project.env |= {"OUTBOX_KEYRING": f"a:primary:{KEY}", "OUTBOX_INDEX_KEYRING": ""}
+        steps = ["$ migrate", "$ outbox_keys status", load, "print('loaded')", declaration, load]
+        printed = project.run(*steps, fails=True)
+    assert "OUTBOX_INDEX_KEYRING is empty" in printed.partition("loaded\n")[2]
 
 
 def test_a_variable_is_read_only_on_request_and_for_an_unlisted_keyring(settings, monkeypatch):

@@ -12,6 +12,8 @@ from django.urls import reverse
 from django.utils import timezone
 
 from django_outbox import enqueue
+from django_outbox.encryption.exceptions import KeyringError
+from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.encryption.rotation import Task, reencrypt
 from django_outbox.mail import find_mail, forget_recipient
 from django_outbox.operations.archive import ArchiveInUse
@@ -175,3 +177,25 @@ def test_a_tenant_finds_and_forgets_only_its_own_mail(smtp, database, settings):
     with tenant("beta"):
         assert found(ADA) == [1]
     assert found(ADA) == [2]
+
+
+def leave_out_index_keyring(settings, monkeypatch):
+    monkeypatch.setenv("OUTBOX_KEYRING", NEW_KEY)
+    monkeypatch.setenv("OUTBOX_INDEX_KEYRING", " ")
+    settings.OUTBOX_ENCRYPTION = {"KEYRINGS_FROM_ENV": True}
+
+
+def test_mail_needs_only_the_default_variable(smtp, settings, monkeypatch):
+    KeyFingerprint.objects.filter(ring="index").delete()
+    leave_out_index_keyring(settings, monkeypatch)
+    send(ADA)
+    assert found(ADA) == []
+    assert forget_recipient(ADA) == 0
+    assert relay().published == 1
+
+
+def test_a_process_without_the_index_variable_refuses_to_forget(smtp, settings, monkeypatch):
+    send(ADA)
+    leave_out_index_keyring(settings, monkeypatch)
+    with pytest.raises(KeyringError, match="OUTBOX_INDEX_KEYRING"):
+        forget_recipient(ADA)
