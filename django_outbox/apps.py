@@ -24,6 +24,7 @@ from django_outbox.conf import (
     task_backends,
 )
 from django_outbox.encryption.query_caches import exclude_from_query_caches
+from django_outbox.libraries.secret_settings import mask_secrets
 from django_outbox.logs import safety as log_safety
 from django_outbox.messages.policies import PublisherConfig
 from django_outbox.messages.routing import Route
@@ -43,6 +44,7 @@ class OutboxConfig(AppConfig):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
+        mask_secrets()
         exclude_from_query_caches()
         # Django loads the project before the command, and only runserver survives an error in that.
         if sys.argv[1:2] == ["outbox_consume"] and "--reload" in sys.argv:

@@ -64,7 +64,12 @@ if SERVICE == "ledger":
     OUTBOX["CELERY"]["RECEIVE_FROM"] = ["example.invoices"]
     OUTBOX["CELERY"]["DURABLE"] = ["#"]
     OUTBOX["AUTODISCOVER_EXCLUDE"] = ["example_project.ledger.consumers"]  # The tasks replace them.
-    OUTBOX_ENCRYPTION["TOPIC_KEYS"] = {"invoice.issued": env.str("INVOICE_KEYS", default="")}
+    OUTBOX_ENCRYPTION["TOPIC_KEYS"] = {
+        "invoice.issued": {
+            "BACKEND": "django_outbox.encryption.providers.EnvironmentKeys",
+            "VARIABLE": "INVOICE_KEYS",
+        },
+    }
 
 LOGGING = {
     "version": 1,

@@ -27,6 +27,7 @@ _ALWAYS: Final = (
     "checks.settings.check_personal_members",
     "checks.settings.check_tasks",
     "checks.tenants.check_hook",
+    "libraries.secret_settings.check_secrets",
 )
 _WITH_VALID_SETTINGS: Final = (
     "checks.settings.check_publishers",

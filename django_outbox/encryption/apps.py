@@ -5,12 +5,13 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from django.apps import AppConfig
+from django.apps import AppConfig, apps
 from django.core.checks import Tags, register
 from django.db.models.signals import post_migrate, pre_migrate, pre_save
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.encryption.query_caches import exclude_from_query_caches
+from django_outbox.libraries.secret_settings import check_secrets, mask_secrets
 from django_outbox.migrating.receiver import install as install_migration_rules
 
 
@@ -24,6 +25,7 @@ class EncryptionConfig(AppConfig):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
+        mask_secrets()
         exclude_from_query_caches()
 
     def ready(self) -> None:
@@ -42,6 +44,8 @@ class EncryptionConfig(AppConfig):
         from django_outbox.encryption.subjects import rotation as subject_rotation
 
         register(checks.check_keyrings, Tags.security)
+        if not apps.is_installed("django_outbox"):  # That app has the same check.
+            register(check_secrets, Tags.security)
         register(checks.check_fingerprints, Tags.database)
         register(checks.check_models, Tags.models)
         register(stored_checks.check_stored, Tags.database)

@@ -36,6 +36,8 @@ admin.site.register(Permission, type("Admin", (BlindSearchMixin, admin.ModelAdmi
 """
 DRF = "With an encrypted field, or an event type with a subject"
 
+SECRETS = "With a secret in the settings, or with Celery"  # The project has keys in its settings.
+
 
 def assert_patches(directory, apps, steps):
     """After each step of code, exactly the patches of its sections have been added."""
@@ -43,7 +45,7 @@ def assert_patches(directory, apps, steps):
     with small_project(directory, "sqlite") as project:
         project.write("settings.py", f"{SETTINGS}INSTALLED_APPS = {DJANGO + apps}")
         printed = project.run(*(each for code, _ in steps for each in (code, report)))
-    listed = set()
+    listed = LISTED[SECRETS]
     for (code, sections), line in zip(steps, re.findall("patched:(.*)", printed), strict=True):
         listed = listed.union(*(LISTED[each] for each in sections))
         found = line.split()
@@ -134,7 +136,7 @@ def test_a_celery_worker(tmp_path):
         project.write("settings.py", f"{SETTINGS}INSTALLED_APPS = {apps}\nOUTBOX = {outbox}")
         project.write("shop.py", WORKER.format(folder=tmp_path))
         [line] = re.findall("patched:(.*)", project.run("import shop; shop.report()"))
-    sections = ["django_outbox", "In a worker", "With OutboxCelery or durable tasks"]
+    sections = ["django_outbox", SECRETS, "In a worker", "With OutboxCelery or durable tasks"]
     assert set(line.split()) == set().union(*(LISTED[each] for each in sections))
 
 
