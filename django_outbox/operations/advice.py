@@ -67,8 +67,8 @@ _ADVICE: dict[str, Promise] = {
     ),
     Cause.UNHANDLED: _(
         "No consumer handles this topic. Declare a consumer or route the topic elsewhere, then requeue"
-        " any dead messages. If a Celery task was renamed, set its consumer_name to the old name before"
-        " you requeue, or replay the events with outbox_replay and discard the dead letters."
+        " any dead messages. If a Celery task was renamed and has no consumer_name, set that to the old"
+        " name before you requeue. Without it, a replay would repeat what the old name has handled."
     ),
     Cause.RAISED: _(
         "The handler raised an exception, and the traceback is in the consumer's log. Fix the handler,"

@@ -319,6 +319,11 @@ def letter_of(
     )
 
 
+def advice_on_rename(task: str) -> str:
+    """Return the end of the reason of a dead letter whose task a worker does not know."""
+    return f"If it was renamed and has no consumer_name, give it consumer_name={task!r} and requeue"
+
+
 def text_of(*values: object) -> str:
     """Return the first value that is a non-empty string, or an empty string if there is none."""
     return next((value for value in values if isinstance(value, str) and value), "")

@@ -100,6 +100,8 @@ def test_every_rejected_message_is_stored_and_takes_effect_once_when_requeued(
     assert (causes["raise"], causes["reject"]) == ("raised", "handler_rejected")
     assert causes["die"] == "crashed"
     assert settings or (causes["renamed"], causes["hook"]) == ("unhandled", "raised")
+    assert "consumer_name='ledger.renamed'" in dead.get(message_id=others["renamed"].id).reason
+    assert "consumer_name" not in dead.get(message_id=fixable["raise"].id).reason
     assert "Lovelace" not in str(list(dead.values())) + worker.text
     assert all("parts" not in row.content for row in dead.all()), "the content is encrypted"
     client = browse("view", "requeue")

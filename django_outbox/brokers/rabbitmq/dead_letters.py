@@ -49,6 +49,7 @@ from django_outbox.transports.dead_letters import (
     SendBack,
     TakenLetter,
     Visit,
+    advice_on_rename,
     letter_of,
     text_of,
 )
@@ -459,10 +460,21 @@ def _letter(delivery: AmqpDelivery) -> DeadLetter:
         partial(from_amqp, properties, delivery.body, routing_key=key),
         broker_id=properties.message_id,
         topic=text_of(properties.type, key),
-        reason=_BROKERS_REASONS.get(text_of(death.get("reason")), ""),
+        reason=_reason_of(death, delivery.headers),
         queue=death.get("queue"),
         time=death.get("time"),
     )
+
+
+def _reason_of(death: Mapping[str, Any], headers: Mapping[str, Any]) -> str:
+    """Describe why RabbitMQ has dead-lettered a message."""
+    code = text_of(death.get("reason"))
+    reason = _BROKERS_REASONS.get(code, "")
+    task = text_of(headers.get("task"))
+    if code == "rejected" and task and "ce-id" in headers:
+        # A rejection cannot carry a reason. A task that has run publishes a copy with one instead.
+        return f"{reason}, which may not know this task. {advice_on_rename(task)}"
+    return reason
 
 
 def _taken(delivery: AmqpDelivery) -> TakenLetter:

@@ -22,6 +22,7 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
+from django_outbox.transports.dead_letters import advice_on_rename
 from django_outbox.transports.headers import POISON
 
 logger = get_logger("django_outbox.consumers.celery")
@@ -86,7 +87,8 @@ def _on_message(consumer: Any, handle: Callable[[Any], Any], message: Any, *, ke
     if not fault:
         if not compat.knows_task(consumer, task):
             # Celery rejects the message, and logs its body and its headers, which show the arguments.
-            explain_rejection(message, "the worker does not know the task", Cause.UNHANDLED)
+            reason = f"the worker does not know the task. {advice_on_rename(task)}"
+            explain_rejection(message, reason, Cause.UNHANDLED)
             message.body = _HIDDEN
             message.headers |= {"argsrepr": "(not shown)", "kwargsrepr": "(not shown)"}
         try:

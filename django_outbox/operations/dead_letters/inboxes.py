@@ -141,7 +141,9 @@ class Inboxes:
 
     @cached_property
     def _tasks(self) -> dict[str, Consumer]:
-        return task_consumers()
+        """The consumers by the name of their task, and by the name that a renamed task has kept."""
+        tasks = task_consumers()
+        return {each.name: each for each in tasks.values()} | tasks
 
     @cached_property
     def _listed(self) -> set[str]:

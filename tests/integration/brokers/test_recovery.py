@@ -243,10 +243,11 @@ def test_code_that_lacks_the_failed_consumer_does_not_end_its_dead_letter(plant,
 
 
 @on_every_database_and_mongodb
-def test_only_its_own_task_ends_the_dead_letter_of_a_task(plant, outbox_settings):
+@pytest.mark.parametrize("name", ["recovery.book", "ledger"], ids=["name", "former name"])
+def test_only_its_own_task_ends_the_dead_letter_of_a_task(plant, outbox_settings, name):
     outbox_settings(PUBLISHERS={"default": CELERY})
     message = order()
-    for task in ("recovery.book", "other.task"):
+    for task in (name, "other.task"):
         plant.call(message, task, plant.dead_letter_queue)
     plant.wait_for_dead(2)
     move(plant)

@@ -312,8 +312,9 @@ def unknown_task(alias: str, task: str, guesses: list[str]) -> checks.Warning:
     return checks.Warning(
         f"{_tasks_setting(alias)} names {task!r}, but this project has no such task, so its"
         " workers would reject the events.",
-        hint=f"{guess}Correct the name, or make Celery import the task's module. If another project's"
-        " workers run the task, silence this warning.",
+        hint=f"{guess}If the task was renamed, keep its old name as consumer_name. Otherwise, correct"
+        " the name, or make Celery import the task's module. If another project's workers run the task,"
+        " silence this warning.",
         id="django_outbox.W192",
     )
 
