@@ -15,14 +15,15 @@ from django_outbox.admin.deliveries import is_name
 from django_outbox.admin.links import Links
 from django_outbox.admin.pause_pages import PauseTermsForm, ResumeForm, create_pause, end_pause
 from django_outbox.admin.pause_scope import ScopedForm
-from django_outbox.admin.steps import KINDS
+from django_outbox.admin.steps import KINDS, Step
 from django_outbox.exceptions import PauseRefused
 from django_outbox.logs.names import shown_name
 from django_outbox.models import Pause, PauseKind
 from django_outbox.operations.messages.task_names import patterns_of_task, task_of
-from django_outbox.operations.monitoring.stats import PauseSeen
+from django_outbox.operations.monitoring.stats import PauseSeen, Stats
 from django_outbox.operations.monitoring.tallies import TASK
 from django_outbox.operations.pauses import active_pauses
+from django_outbox.operations.pauses.celery_messages import celery_queue_of
 from django_outbox.operations.pauses.status import pause_warnings
 from django_outbox.orm.tenancy import confined_tenant
 
@@ -42,6 +43,14 @@ def own_pauses(kind: str, name: str, pauses: Iterable[_P]) -> list[_P]:
     if kind == TASK:
         return [it for it in pauses if it.kind == PauseKind.TOPIC and task_of(it.name) == name]
     return [each for each in pauses if (each.kind, each.name) == (kind, name)]
+
+
+def offer_pauses(steps: Iterable[Step], stats: Stats) -> None:
+    """Set ``can_be_paused`` for the steps that obey a pause, or have one that can be ended."""
+    for step in steps:
+        if step.kind in (PauseKind.CONSUMER, PauseKind.QUEUE, TASK):
+            obeys = not celery_queue_of(step.kind, step.name, stats.consumers)
+            step.can_be_paused = obeys or bool(own_pauses(step.kind, step.name, stats.pauses))
 
 
 def selected_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpResponse:

@@ -16,7 +16,7 @@ from django.utils.translation import gettext_lazy
 from django_outbox.admin import deliveries
 from django_outbox.admin.arguments import may_reveal_arguments
 from django_outbox.admin.base import MessagesAdmin
-from django_outbox.admin.consumer_pauses import may_pause, own_pauses
+from django_outbox.admin.consumer_pauses import may_pause, offer_pauses, own_pauses
 from django_outbox.admin.links import Links
 from django_outbox.admin.lists import SECONDS, query_string
 from django_outbox.admin.problems import problems
@@ -90,6 +90,7 @@ def list_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     counts = {each.state: each.count for each in totals(counted, links)}
     state = state if state in lists else ""
     page = Paginator(lists[state], PER_PAGE).get_page(request.GET.get("page"))
+    offer_pauses(page, stats)
     context = {
         "title": TITLE,
         "page": page,
@@ -141,6 +142,7 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
         text = _("There is no such consumer, task or queue. It may have been removed.")
         return admin.redirect_with_message(request, text, links.page("consumers"))
     step = same[0]
+    offer_pauses([step], stats)
     reader = (CONSUMER, step.run_by) if kind == TASK else (kind, name)
     declared = next((it for it in all_consumers() if (CONSUMER, it.name) == (kind, name)), None)
     patterns = declared.patterns if declared else ()

@@ -108,6 +108,8 @@ class Step(Subject):
     has_deliveries: bool = False
     problems: list[Diagnosis] = field(default_factory=list)
     is_paused: bool = False
+    can_be_paused: bool = False
+    """Whether a page offers to pause or resume the step. ``offer_pauses()`` sets it."""
     processes_url: str = ""
     failures_url: str = ""
     run_by: str = ""
@@ -142,11 +144,6 @@ class Step(Subject):
         """Return the figures that have no column of their own, unless they are 0."""
         found = (self.figures.get(state) for state in ("blocked", "postponed", "paused"))
         return [each for each in found if each and each.number]
-
-    @property
-    def can_be_paused(self) -> bool:
-        """Return whether operators can pause this kind of step."""
-        return self.kind in (CONSUMER, TASK, QUEUE)
 
     def number(self, state: str) -> int:
         """Return the number of messages in this state, or 0 if that is unknown."""
@@ -274,7 +271,7 @@ def _severity(step: Step) -> tuple[int, ...]:
 
 def pauses_of(step: Step, stats: Stats) -> Iterator[PauseSeen]:
     """Yield the pauses that stop all or some of a task's messages, or a whole consumer or queue."""
-    for each in stats.pauses:
+    for each in (it for it in stats.pauses if not it.problem):
         if step.kind == TASK:
             patterns = patterns_of_task(step.name, step.run_by)
             is_held = any(overlap(held, own) for held in each.topics for own in patterns)

@@ -9,7 +9,7 @@ from importlib.util import find_spec
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, consumers_for
 from django_outbox.deliveries.destinations import database_publishers
-from django_outbox.messages.routing import EVENT_KINDS, TASK_CONSUMER, Kind
+from django_outbox.messages.routing import EVENT_KINDS, TASK_CONSUMER, Kind, Route, covers, overlap
 from django_outbox.publishers.base import ConsumersPublisher, InProcessPublisher
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.publishers.registry import all_brokers, publisher_class
@@ -58,6 +58,18 @@ def _called_task(alias: str, topic: str) -> Consumer | None:
     return task_consumers().get(name) if name else None
 
 
+def routes_of(pattern: str) -> list[Route]:
+    """Return the routes that at least one topic matching this pattern would use."""
+    routes = outbox_settings().routes.routes
+    found = []
+    for position, route in enumerate(routes):
+        earlier = [each.pattern for each in routes[:position]]
+        is_hidden = covers(earlier, pattern) or covers(earlier, route.pattern)
+        if overlap(route.pattern, pattern) and not is_hidden:
+            found.append(route)
+    return found
+
+
 def publishers_of(topic: str) -> list[str]:
     """Return the aliases of the publishers in the topic's route."""
     settings = outbox_settings()
@@ -67,20 +79,27 @@ def publishers_of(topic: str) -> list[str]:
 
 def outward_publishers(topic: str) -> list[str]:
     """Return the aliases of the publishers through which events of this topic may reach other services."""
-    settings = outbox_settings()
-    route = settings.routes.route_for(topic)
+    route = outbox_settings().routes.route_for(topic)
     is_task = any(each.name == TASK_CONSUMER for each in consumers_for(topic))
     if route is None or route.kind not in EVENT_KINDS or is_task:
         return []
     if route.kind is Kind.DEBEZIUM:
         return list(route.publishers)
-    return [
-        alias
-        for alias in publishers_of(topic)
-        if not _is_a(InProcessPublisher, alias)
-        # Any service can bind a queue to an exchange.
-        if settings.publishers[alias].options.get("EXCHANGE") or not _called_task(alias, topic)
-    ]
+    return [alias for alias in publishers_of(topic) if is_outward(alias, topic)]
+
+
+def external_publishers() -> list[str]:
+    """Return the aliases of the publishers that send messages out of this process, as to a broker."""
+    return [it for it in outbox_settings().publishers if not _is_a(InProcessPublisher, it)]
+
+
+def is_outward(alias: str, topic: str) -> bool:
+    """Return whether this publisher may take an event of this topic to another service."""
+    if alias not in external_publishers():
+        return False
+    # Any service can bind a queue to an exchange.
+    has_exchange = bool(outbox_settings().publishers[alias].options.get("EXCHANGE"))
+    return has_exchange or not _called_task(alias, topic)
 
 
 def bypasses_deliveries(name: str, topic: str) -> bool:

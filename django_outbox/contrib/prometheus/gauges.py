@@ -86,6 +86,7 @@ def _of_outbox(stats: Stats, publishers: Iterable[str]) -> Iterator[Gauge]:
         {
             (each.kind, each.name): (stats.taken_at - each.paused_at).total_seconds()
             for each in stats.pauses
+            if not each.problem
         },
     )
     yield Gauge(

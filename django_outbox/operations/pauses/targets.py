@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 
 from django.utils.translation import gettext as _
 
-from django_outbox.conf import celery_app_path, outbox_settings
+from django_outbox.conf import celery_app_path
 from django_outbox.consumers.activity import ActivityReport
 from django_outbox.consumers.registry import Consumer, all_consumers, with_reactions
 from django_outbox.databases import is_on_mongodb, outbox_alias
@@ -20,15 +20,16 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox, PauseRefused
 from django_outbox.logs.names import shown_name
 from django_outbox.messages.routing import (
     Kind,
-    Route,
-    covers,
     may_subscribe,
     overlap,
     pattern_regex,
 )
 from django_outbox.models import Delivery, Pause, PauseKind
-from django_outbox.operations.monitoring.flow import consumer_processes
-from django_outbox.operations.receivers import broker_queues, is_local, task_consumers
+from django_outbox.operations.messages.task_names import task_of
+from django_outbox.operations.monitoring.flow import ConsumerSeen, consumer_processes
+from django_outbox.operations.monitoring.tallies import TASK
+from django_outbox.operations.pauses.celery_messages import called_queues, celery_queue_of
+from django_outbox.operations.receivers import broker_queues, is_local, routes_of
 from django_outbox.orm.tenancy import configured
 from django_outbox.publishers.registry import own_transports
 from django_outbox.tenants import current_tenant
@@ -43,12 +44,12 @@ def held_topics(kind: PauseKind, name: str, alias: str) -> tuple[str, ...]:
 
     :raises PauseRefused: If the target is unknown or cannot be paused.
     """
+    processes = _processes_for(kind, name, alias)
+    _refuse_celery(kind, name, processes)
     if kind is PauseKind.TOPIC:
         _check_topic(name)
         return (name,)
-    reports = [
-        report for each in consumer_processes(alias) if each.is_alive for report in each.reports
-    ]
+    reports = [report for each in processes if each.is_alive for report in each.reports]
     if kind is PauseKind.QUEUE:
         _check_queue(name, reports)
         return ()
@@ -56,17 +57,17 @@ def held_topics(kind: PauseKind, name: str, alias: str) -> tuple[str, ...]:
 
 
 def why_ignored(pause: Pause) -> str:
-    """Return why the pause of a consumer or a queue does not stop it under the current settings, or an empty string.
+    """Return why the pause of a task, a consumer or a queue does not stop it under the current settings, or an empty string.
 
-    That happens if the consumer has moved to another transport or service while it was paused.
+    That happens if the consumer has moved to another transport or service while it was paused, or if an
+    earlier release has accepted the pause.
     """
-    if pause.kind == PauseKind.TOPIC:
-        return ""
+    alias = pause._state.db or outbox_alias()
     try:
-        if pause.kind == PauseKind.QUEUE:
-            _refuse_queue_of_tasks(pause.name)
+        _refuse_celery(pause.kind, pause.name, _processes_for(pause.kind, pause.name, alias))
+        if pause.kind != PauseKind.CONSUMER:
             return ""
-        topics = _of_consumer(pause.name, (), pause._state.db or outbox_alias())
+        topics = _of_consumer(pause.name, (), alias)
     except ImproperlyConfiguredOutbox:  # The system checks report it.
         return ""
     except PauseRefused as refusal:
@@ -88,18 +89,6 @@ def queue_names() -> set[str]:
     return own | {queue.name for queue in broker_queues()}
 
 
-def _routes_of(pattern: str) -> list[Route]:
-    """Return the routes that at least one topic matching this pattern would use."""
-    routes = outbox_settings().routes.routes
-    found = []
-    for position, route in enumerate(routes):
-        earlier = [each.pattern for each in routes[:position]]
-        is_hidden = covers(earlier, pattern) or covers(earlier, route.pattern)
-        if overlap(route.pattern, pattern) and not is_hidden:
-            found.append(route)
-    return found
-
-
 def _check_topic(pattern: str) -> None:
     try:
         pattern_regex(pattern)
@@ -107,7 +96,7 @@ def _check_topic(pattern: str) -> None:
         raise PauseRefused("invalid", str(error)) from None
     if pattern.split() != [pattern]:
         raise PauseRefused("invalid", _("A topic has no spaces. Pause one pattern at a time."))
-    routes = _routes_of(pattern)
+    routes = routes_of(pattern)
     if not routes:
         text = _("No route in OUTBOX['ROUTES'] matches '%s', so there is nothing to pause.")
         raise PauseRefused("unknown", text % pattern)
@@ -121,8 +110,6 @@ def _check_topic(pattern: str) -> None:
 
 
 def _check_queue(name: str, reports: Sequence[ActivityReport]) -> None:
-    _refuse_celery(name, [each for each in reports if each.queue == name])
-    _refuse_queue_of_tasks(name)
     known = {*queue_names(), *(each.queue for each in reports if each.transport != "celery")} - {""}
     if name not in known:
         raise _unknown(_("The settings define no queue '%(name)s'. Known: %(known)s."), name, known)
@@ -130,8 +117,6 @@ def _check_queue(name: str, reports: Sequence[ActivityReport]) -> None:
 
 
 def _of_consumer(name: str, reports: Sequence[ActivityReport], alias: str) -> tuple[str, ...]:
-    _refuse_celery(name, [each for each in reports if each.consumer == name])
-    _refuse_called_task(name)
     consumers = all_consumers()
     consumer = next((each for each in consumers if each.name == name), None)
     if consumer is None:
@@ -174,7 +159,7 @@ def _readers(
     for report in reports:
         if report.consumer and report.transport != "database":
             found[report.queue or report.transport].add(report.consumer)
-    of_celery = {queue for _name, queue in _called_tasks()}
+    of_celery = set(called_queues().values())
     declared = {
         # As in outbox_consume, a queue runs a Celery task only if it names the task's consumer.
         queue.name: {
@@ -194,7 +179,7 @@ def _inside_relay(consumer: Consumer, consumers: Sequence[Consumer]) -> tuple[st
     """
     held = []
     for pattern in consumer.patterns:
-        routes = [each for each in _routes_of(pattern) if may_subscribe(pattern, each.pattern)]
+        routes = [each for each in routes_of(pattern) if may_subscribe(pattern, each.pattern)]
         if not any(is_local(alias) for route in routes for alias in route.publishers):
             continue
         others = {
@@ -205,7 +190,7 @@ def _inside_relay(consumer: Consumer, consumers: Sequence[Consumer]) -> tuple[st
         }
         others |= {
             alias
-            for route in _routes_of(pattern)
+            for route in routes_of(pattern)
             for alias in route.publishers
             if not is_local(alias)
         }
@@ -225,42 +210,22 @@ def _inside_relay(consumer: Consumer, consumers: Sequence[Consumer]) -> tuple[st
     return tuple(held)
 
 
-def _refuse_celery(name: str, reports: Sequence[ActivityReport]) -> None:
-    for report in reports:
-        if report.transport == "celery":
-            raise _read_by_celery(name, report.queue)
+def _processes_for(kind: str, name: str, alias: str) -> Sequence[ConsumerSeen]:
+    """Return the consumer processes, or none for a topic of events, whose pause they do not affect."""
+    return () if kind == PauseKind.TOPIC and not task_of(name) else consumer_processes(alias)
 
 
-def _refuse_called_task(name: str) -> None:
-    """Refuse the pause of a task that a ``CeleryPublisher`` calls, even if no worker is running."""
-    if queue := dict(_called_tasks()).get(name):
-        raise _read_by_celery(name, queue)
-
-
-def _refuse_queue_of_tasks(name: str) -> None:
-    if any(queue == name for _name, queue in _called_tasks()):
-        raise _read_by_celery(name, name)
-
-
-def _called_tasks() -> Iterator[tuple[str, str]]:
-    """Yield the consumer's name and the queue of each of our tasks that a ``CeleryPublisher`` calls."""
-    for alias, config in outbox_settings().publishers.items():
-        tasks = config.options.get("TASKS")
-        if not isinstance(tasks, Mapping):
-            continue
-        own = task_consumers()
-        for pattern, task in tasks.items():
-            if task in own and any(alias in each.publishers for each in _routes_of(pattern)):
-                yield own[task].name, config.options.get("QUEUE") or "QUEUE"
-
-
-def _read_by_celery(name: str, queue: str) -> PauseRefused:
-    text = _(
-        "'%(name)s' cannot be paused here, because Celery workers receive its messages. Run 'celery"
-        " control cancel_consumer %(queue)s', and later 'add_consumer', or pause the topic."
-        " A pause by cancel_consumer ends when a worker restarts."
-    )
-    return PauseRefused("celery", text % {"name": name, "queue": queue})
+def _refuse_celery(kind: str, name: str, processes: Sequence[ConsumerSeen]) -> None:
+    if kind == PauseKind.TOPIC:  # That is how the pause of a task is stored.
+        kind, name = TASK, task_of(name)
+    if name and (queue := celery_queue_of(kind, name, processes)):
+        text = _(
+            "'%(name)s' cannot be paused here, because Celery workers receive its messages. Pause their"
+            " topic in the project that sends them, with outbox_pause --topic. To stop those that are"
+            " already in the broker too, run 'celery control cancel_consumer %(queue)s', and later"
+            " 'add_consumer'. A pause by cancel_consumer ends when a worker restarts."
+        )
+        raise PauseRefused("celery", text % {"name": name, "queue": queue})
 
 
 def _gets_deliveries(name: str, alias: str) -> bool:
@@ -268,7 +233,7 @@ def _gets_deliveries(name: str, alias: str) -> bool:
     stored = stored_consumers(alias).filter(name=name).first() if has_deliveries(alias) else None
     if stored is None:
         return False
-    routes = [route for pattern in stored.patterns for route in _routes_of(pattern)]
+    routes = [route for pattern in stored.patterns for route in routes_of(pattern)]
     is_routed = any(each in route.publishers for route in routes for each in database_publishers())
     return is_routed or Delivery.objects.using(alias).filter(destination=stored).open().exists()
 
