@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest
@@ -73,6 +73,7 @@ from django_outbox.operations.messages.forgotten import (
     Include,
     ageing_warning,
     discarded_text,
+    forgotten_deliveries,
     forgotten_text,
     is_ageing,
     partly_text,
@@ -391,8 +392,8 @@ class BulkOnMessages(MessagesBulkAction):
             step.plan["reason"],
             among.filter(pk__in=ids),
         )
+        include = Include.ALL if step.plan.get("include_forgotten") else Include.NONE
         if not action.changes_deliveries or (selection and not selection.outcome):
-            include = Include.ALL if step.plan.get("include_forgotten") else Include.NONE
             action.action.apply(chunk, reason=reason, record=record, include=include)
             return
         skipped = skipped_by(step.plan, action.action.verb)
@@ -402,15 +403,29 @@ class BulkOnMessages(MessagesBulkAction):
             matching = list(chunk.values_list("pk", flat=True))
         # The outbox comes first, so that a message which gets its delivery meanwhile is not missed.
         rows = self.admin.get_queryset(self.request).filter(pk__in=matching)
-        done = action.action.apply(rows, reason=reason, record=lambda it: step.record(it.changed))
+        done = action.action.apply(
+            rows, reason=reason, record=lambda it: step.record(it.changed), include=include
+        )
         deliveries = action.deliveries(rows, selection).exclude(skipped)
         message_ids = dict(deliveries.values_list("id", "message_id"))
+        unsent = set[UUID]()
+        if action.action is not DISCARD and include is Include.NONE:
+            old = deliveries.filter(forgotten_deliveries(deliveries))
+            unsent.update(old.values_list("message_id", flat=True))
 
         def record_deliveries(number: int) -> None:
             changed = min(number, len(set(message_ids.values())))
-            record(Changed(changed, done.in_flight, max(done.others - changed, 0)))
+            others = max(done.others - changed - len(unsent), 0)
+            record(Changed(changed, done.in_flight, others, done.forgotten + len(unsent)))
 
-        change_deliveries(action.action, deliveries, list(message_ids), reason, record_deliveries)
+        change_deliveries(
+            action.action,
+            deliveries,
+            list(message_ids),
+            reason,
+            record_deliveries,
+            include_forgotten=include is Include.ALL,
+        )
 
     def report(self, entry: AuditEntry) -> str:
         """Return a text that tells the user how many messages were changed and skipped."""
@@ -486,6 +501,7 @@ def confirmation_page(
     among = admin.get_queryset(request)
     seen = preview(action, chosen, among, counts_all="count_all" in request.POST)
     selection, overtaken, warnings = chosen.selection, 0, list[str]()
+    forgotten, discarded = Counter[str](), Counter[str]()
     if action.name == REQUEUE.name and not seen.has_rest:
         messages, rows = _messages(among, chosen), None
         overtaken = count_overtaken(messages)
@@ -497,7 +513,8 @@ def confirmation_page(
                 seen = seen.with_questions(action.action.verb, rows)
         with database_for(among.db).reading_many():
             warnings += warnings_about(action.action, messages, rows, max_chunks=2)
-    forgotten, discarded = Counter[str](), Counter[str]()
+            forgotten, unchanged = _not_requeued(action.action, messages, rows)
+        seen = replace(seen, by_topic=seen.by_topic - unchanged)
     if action.action is REPLAY and not seen.has_rest:
         forgotten, discarded, warnings = _not_replayed(action, chosen, among)
         seen = replace(seen, by_topic=seen.by_topic - forgotten - discarded)
@@ -537,6 +554,23 @@ def _count_failed_elsewhere(chosen: Chosen, among: OutboxMessageQuerySet) -> int
     own = chosen.selection.messages(among).filter(is_message_of_letter())
     with database_for(among.db).reading_many():
         return dead_letters().using(among.db).filter(~has_none(own)).count()
+
+
+def _not_requeued(
+    action: Action, messages: OutboxMessageQuerySet, deliveries: QuerySet[Delivery] | None
+) -> tuple[Counter[str], Counter[str]]:
+    """Count by topic the messages that a requeue skips as forgotten, and those of them that no consumer gets."""
+    ids = action.skips(messages, Include.NONE).forgotten
+    dead = messages.dead().values_list("message_id", "topic") if ids else ()
+    topics = {message_id: topic for message_id, topic in dead if message_id in ids}
+    others = set[UUID]()
+    if deliveries is not None:
+        is_forgotten = forgotten_deliveries(deliveries)
+        topics.update(deliveries.filter(is_forgotten).values_list("message_id", "topic"))
+        if topics:
+            others.update(deliveries.exclude(is_forgotten).values_list("message_id", flat=True))
+    unchanged = Counter(topic for message_id, topic in topics.items() if message_id not in others)
+    return Counter(topics.values()), unchanged
 
 
 def _not_replayed(
@@ -590,9 +624,7 @@ def _apply(
     title, selection = str(action.title), chosen.selection
     plan = replace(chosen, last=chosen.last_id(among)).plan(reason)
     plan |= {"action": action.slug, "from_task": _task_of_origin(request)}
-    if action.action is REPLAY:
-        plan["include_forgotten"] = bool(request.POST.get("include_forgotten"))
-    if action.name == REQUEUE.name and action.changes_deliveries:
+    if action.action is not DISCARD:
         plan |= answers_in(request.POST)
     if selection is None:
         named = among.filter(pk__in=chosen.ids).order_by("id")

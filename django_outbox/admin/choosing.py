@@ -162,8 +162,9 @@ class Preview:
 
 
 def answers_in(form: QueryDict) -> dict[str, bool]:
-    """Return, for an action's plan, whether it leaves out interrupted and revoked calls."""
-    return {f"skips_{name}": not form.get(f"with_{name}") for name in _QUESTIONS}
+    """Return, for an action's plan, what it does with interrupted, revoked and forgotten work."""
+    answers = {f"skips_{name}": not form.get(f"with_{name}") for name in _QUESTIONS}
+    return answers | {"include_forgotten": bool(form.get("include_forgotten"))}
 
 
 def skipped_by(plan: Mapping[str, Any], verb: Verb) -> Q:

@@ -23,7 +23,7 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
-from django_outbox.admin.actions import RESTORING
+from django_outbox.admin.actions import INCLUDING, RESTORING
 from django_outbox.admin.audit import audit_selection
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.bulk import MessagesBulkAction
@@ -57,6 +57,7 @@ from django_outbox.operations.messages.deliveries import (
 )
 from django_outbox.operations.messages.delivery_lists import DeliveryList
 from django_outbox.operations.messages.faults import Fault, having_fault, with_fault
+from django_outbox.operations.messages.forgotten import forgotten_deliveries, forgotten_text
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import task_of
 
@@ -233,10 +234,15 @@ class BulkOnDeliveries(MessagesBulkAction):
         action = action_for(self.name, chosen.state).action
         skipped = skipped_by(step.plan, action.verb)
         rows, stored = rows.exclude(skipped), Delivery.objects.using(rows.db).exclude(skipped)
+        include = action is DISCARD or bool(step.plan.get("include_forgotten"))
         while chunk := list(self._rest(rows, step.plan).values_list("id", flat=True)[:CHUNK]):
             ids = list(chosen.of_fault(stored.filter(id__in=chunk)).values_list("id", flat=True))
-            record = partial(self._record, step, len(ids), chunk[-1])
-            change_deliveries(action, stored, ids, step.plan["reason"], record)
+            own = stored.filter(applies_to(action), id__in=ids)
+            forgotten = 0 if include else own.filter(forgotten_deliveries(own)).count()
+            record = partial(self._record, step, len(ids), forgotten, chunk[-1])
+            change_deliveries(
+                action, stored, ids, step.plan["reason"], record, include_forgotten=include
+            )
             if len(chunk) == CHUNK and not step.seconds_left:
                 return False
         return True
@@ -249,17 +255,21 @@ class BulkOnDeliveries(MessagesBulkAction):
         # higher id, so the action has already passed it if it starts with the newest.
         return (rows.filter(id__lt=plan["before"]) if "before" in plan else rows).order_by("-id")
 
-    def _record(self, step: Step, number: int, reached: int, changed: int) -> None:
+    def _record(self, step: Step, number: int, forgotten: int, reached: int, changed: int) -> None:
         position = {"after": reached}
         if ACTIONS[self.name].is_dangerous:
             # The progress bar takes "after" as the number of ids that the action has passed.
             position = {"before": reached, "after": step.plan["last"] - reached}
-        step.record(changed, number - changed, **position)
+        forgotten += step.plan.get("forgotten", 0)
+        step.record(changed, number - changed, forgotten=forgotten, **position)
 
     def report(self, entry: AuditEntry) -> str:
         """Return a text that tells the user how many deliveries were changed and skipped."""
         action = action_for(self.name, (entry.plan or {})["chosen"]["state"])
-        return with_skipped(str(action.done % entry.count), entry.skipped)
+        parts = [str(action.done % entry.count)]
+        if forgotten := (entry.plan or {}).get("forgotten", 0):
+            parts += [_("Skipped:"), forgotten_text(forgotten), str(INCLUDING)]
+        return with_skipped(" ".join(parts), entry.skipped - forgotten)
 
     def origin(self, entry: AuditEntry) -> str:
         """Return the URL of the list from which the action was started."""
@@ -340,8 +350,11 @@ def _preview(
     named = named if len(ids) <= NAMED else []
     events = events_of(admin, links.request, (each.message_id for each in named))
     seen = Preview(chosen, topics, others=max(len(chosen.ids) - len(ids), 0))
+    forgotten = Counter[str]()
     if not action.is_dangerous:
         seen = seen.with_questions(action.action.verb, rows, task_of)
+        forgotten.update(rows.filter(forgotten_deliveries(rows)).values_list("topic", flat=True))
+        seen = replace(seen, by_topic=seen.by_topic - forgotten)
     if seen.is_mixed:
         named = []  # The table of topics has the numbers without the calls that are left out.
     return {
@@ -351,6 +364,7 @@ def _preview(
         "state_label": STATE_LABELS[chosen.state],
         "parts": [] if chosen.ids else list(chosen.filters.parts()),
         "warnings": [] if action.is_dangerous else list(chord_warnings(rows, max_chunks=2)),
+        "forgotten": forgotten and forgotten_text(forgotten.total()),
         "fault": fault,
         "overtaken": 0 if action.is_dangerous else count_passed(rows),
         "named": [(it, links.message(it.message_id), events.get(it.message_id)) for it in named],

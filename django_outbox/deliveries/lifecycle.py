@@ -1119,6 +1119,16 @@ class Lifecycle(DeliveryTable):
         values |= {"last_attempted_at": None, "last_error": note, "last_cause": ""}
         return self._update(deliveries, is_discardable() & ~Q(succeeded_at=None), values)
 
+    def finish_replayed(self, deliveries: QuerySet[Delivery]) -> int:
+        """Mark a publisher's deliveries as done, because a replay has sent their messages through it.
+
+        Those that a relay is publishing are left to that relay.
+        """
+        applies = _NOT_RUNNING | may(Verb.RESEND, Delivery) & ~State.DONE.condition
+        values = {**_ENDED, "status": DeliveryStatus.DONE, "last_error": "", "last_cause": ""}
+        values["started_at"] = Coalesce("started_at", DatabaseNow())  # It is too late to cancel.
+        return self._update(deliveries, applies, values)
+
     def retry_now(self, deliveries: QuerySet[Delivery]) -> int:
         """Make retrying and postponed deliveries due now. They keep their attempts.
 

@@ -18,6 +18,7 @@ from django.db import InterfaceError, OperationalError, connections
 from django.db.models import Q
 
 from django_outbox.databases import outbox_alias
+from django_outbox.databases.base import chunks
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_denied, is_transient, is_unmigrated
 from django_outbox.exceptions import OutboxError
@@ -29,9 +30,9 @@ from django_outbox.messages.routing import fitting_topic, pattern_regex
 from django_outbox.models import AuditEntry, Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.messages.changes import Action, Changed, Progress
-from django_outbox.operations.messages.forgotten import discarded_text, forgotten_text
+from django_outbox.operations.messages.forgotten import Include, discarded_text, forgotten_text
 from django_outbox.operations.messages.search import MessageSearch
-from django_outbox.operations.messages.selection import YEARS, Selection
+from django_outbox.operations.messages.selection import YEARS, Selection, every_message
 
 
 @contextmanager
@@ -324,6 +325,8 @@ class ActionCommand(OutboxCommand):
     action: Action
     done: ClassVar[str]
     reason_help: ClassVar[str] = "A note for the audit log. Do not include personal data."
+    including: ClassVar[str] = "To accept a repeat, select the messages with --id."
+    """How to send the messages that are skipped because an inbox may have forgotten them."""
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)
@@ -387,7 +390,9 @@ class ActionCommand(OutboxCommand):
 
     def apply(self, search: MessageSearch, progress: Progress, options: dict[str, Any]) -> Changed:
         """Apply the action to the messages that the search finds."""
-        return self.action.apply(search, reason=options.get("reason", ""), progress=progress)
+        return self.action.apply(
+            search, reason=options.get("reason", ""), progress=progress, include=_included(options)
+        )
 
     def groups(
         self, found: Counter[MessageGroup], options: dict[str, Any]
@@ -401,13 +406,16 @@ class ActionCommand(OutboxCommand):
 
     def skipped(self, ids: list[int], options: dict[str, Any]) -> tuple[set[int], set[int]]:
         """Return those of these primary keys that ``Changed`` would count as forgotten, and as discarded."""
-        return set(), set()
+        forgotten = set[int]()
+        for chunk in chunks(ids):
+            rows = every_message().filter(id__in=chunk)
+            found = self.action.skips(rows, _included(options)).forgotten
+            forgotten.update(rows.filter(message_id__in=found).values_list("id", flat=True))
+        return forgotten, set()
 
     def _say_skipped(self, verb: str, forgotten: int, discarded: int) -> None:
         if forgotten:
-            self.stdout.write(
-                f"{verb} {forgotten_text(forgotten)} To accept a repeat, add --include-forgotten."
-            )
+            self.stdout.write(f"{verb} {forgotten_text(forgotten)} {self.including}")
         if discarded:
             self.stdout.write(f"{verb} {discarded_text(discarded)}")
 
@@ -450,6 +458,10 @@ class ActionCommand(OutboxCommand):
         if Status.DEAD in selection.statuses:
             text += " For messages that failed in a consumer, use outbox_dead_letters."
         self.stdout.write(text)
+
+
+def _included(options: dict[str, Any]) -> Include:
+    return Include.UNSEEN if options["message_ids"] else Include.NONE
 
 
 class ProgressLine(AbstractContextManager["ProgressLine"]):

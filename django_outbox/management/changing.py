@@ -152,15 +152,18 @@ class ChangingCommand(ActionCommand):
         with audited(f"messages.{self.action.name}", logged, reason=reason) as entry:
             count = progress.counting_in(entry)
             # The outbox comes first, so that a call which gets its delivery meanwhile is not missed.
-            first = self.action.apply(calls, reason=reason, progress=count) if calls else Changed()
+            first = self.apply(calls, count, options) if calls else Changed()
             done = selected.apply(reason, lambda number: count(first.changed + number))
             entry.count = first.changed + done.changed
-            entry.skipped = first.in_flight + done.in_flight
+            in_flight = first.in_flight + done.in_flight
+            forgotten = first.forgotten + done.forgotten
+            entry.skipped = in_flight + forgotten
         progress.end()
         self.stdout.write(f"{self.done} {self._in_words(entry.count)} {which}.")
+        self._say_skipped("Skipped", forgotten, 0)
         if first.in_flight:
             raise CommandError(
-                f"Skipped {self._in_words(entry.skipped)} that a relay or a worker has taken. Run"
+                f"Skipped {self._in_words(in_flight)} that a relay or a worker has taken. Run"
                 " this command again in a moment.",
                 returncode=LEFT_ALONE,
             )
@@ -170,7 +173,7 @@ class ChangingCommand(ActionCommand):
                 " fails, run this command again. To interrupt it, use outbox_stop.",
                 returncode=LEFT_ALONE,
             )
-        if not entry.count and not options["status"]:
+        if not (entry.count or forgotten) and not options["status"]:
             self.stdout.write("To select waiting deliveries, add --status pending.")
 
     def _action_for(self, selection: Selection) -> Action:
@@ -214,6 +217,7 @@ class ChangingCommand(ActionCommand):
         self.stdout.write(f"Would {self.action.name} {self._in_words(groups.total())} {which}.")
         for line in largest_groups(groups):
             self.stdout.write(line)
+        self._say_skipped("Would skip", selected.forgotten(), 0)
         if running := selected.running():
             self.stdout.write(f"Would skip {self._in_words(running)} that a handler is running.")
 

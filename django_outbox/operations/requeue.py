@@ -21,6 +21,8 @@ class Requeued:
 
     They are published, discarded or paused, or are still waiting for their first attempt.
     """
+    forgotten: int = 0
+    """The number of old messages skipped because another service may have handled and forgotten them."""
 
 
 def requeue(
@@ -30,7 +32,8 @@ def requeue(
 
     Dead messages become pending again, and their attempt count is reset. Retrying and postponed
     messages keep their attempt count. All other messages are skipped, and so are retrying messages
-    in the state ``paused``, and revoked calls.
+    in the state ``paused``, revoked calls, and old messages that another service may have handled and
+    forgotten. To send one of those, use ``outbox_requeue --id``.
 
     Only the outbox is changed. A message or a task that has failed in a worker is already published,
     so requeue it with ``call_command("outbox_dead_letters", "--requeue", …)``.
@@ -39,8 +42,8 @@ def requeue(
     :param chunk: The number of messages to change per transaction.
     :param progress: A function that is called after each chunk with the number of messages
         inspected so far.
-    :returns: An object with three counts: ``requeued``, ``in_flight`` (skipped because a relay is
-        publishing them) and ``not_failed`` (skipped for any other reason).
+    :returns: An object with four counts: ``requeued``, ``in_flight`` (skipped because a relay is
+        publishing them), ``forgotten`` and ``not_failed`` (skipped for any other reason).
     """
     done = REQUEUE.apply(messages, chunk=chunk, progress=progress)
-    return Requeued(done.changed, done.in_flight, done.others)
+    return Requeued(done.changed, done.in_flight, done.others, done.forgotten)

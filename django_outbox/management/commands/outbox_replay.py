@@ -63,6 +63,7 @@ class Command(ActionCommand):
         " Durable tasks run again only with --consumer celery-tasks --force."
     )
     action, done = REPLAY, "Replayed"
+    including = "To accept a repeat, add --include-forgotten."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)

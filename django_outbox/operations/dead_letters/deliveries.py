@@ -24,7 +24,9 @@ from django_outbox.operations.dead_letters.actions import (
     groups_of,
     log_change,
     page_of,
+    unsent_of,
 )
+from django_outbox.operations.inbox_retention import Memory
 from django_outbox.operations.messages.changes import CHUNK, DISCARD, REQUEUE
 from django_outbox.operations.messages.deliveries import (
     change_deliveries,
@@ -32,6 +34,7 @@ from django_outbox.operations.messages.deliveries import (
     operable_destinations,
 )
 from django_outbox.operations.messages.delivery_lists import filtered
+from django_outbox.operations.messages.forgotten import forgotten_deliveries
 from django_outbox.operations.messages.loading import messages_of
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.recovery.rules import Verb
@@ -99,10 +102,11 @@ class DeadDeliveries:
             messages = {each.id: each for each in messages_of(wanted)}
         groups = groups_of(matching, error="last_error", dead_at="finished_at")
         total = sum(each.number for each in groups) if len(groups) < GROUPS else matching.count()
+        forgotten = _count_forgotten(matching) if asks_inboxes else 0
         return FoundLetters(
             queue,
             tuple(_letter(row, messages.get(row.message_id)) for row in rows),
-            Visit(total, seen=total),
+            Visit(total, seen=total, forgotten=forgotten),
             groups=groups,
             matching=total,
             next_after=next_after,
@@ -123,16 +127,21 @@ class DeadDeliveries:
 
         They are changed in chunks, each in its own transaction. After each chunk, ``progress`` is
         called with the number of deliveries read so far. No further chunk starts once ``seconds``
-        have passed. None is skipped as forgotten, because a dead delivery has not been handled.
+        have passed. Only a publisher's deliveries can be skipped as forgotten.
         """
         visit, dead = (
             Visit(total=0, last=selection.after),
             Delivery.objects.using(self.alias).dead(),
         )
+        include = Memory.FORGOTTEN not in unsent_of(selection, include_forgotten)
         for ids in chunks_of(self.matching(queue, selection), CHUNK, visit, seconds):
             if decision is Decision.REQUEUE:
                 wanted = dead.exclude(left_out(Verb.REQUEUE, selection))
-                visit.requeued += change_deliveries(REQUEUE, wanted, ids, reason)
+                if not include:
+                    visit.forgotten += _count_forgotten(wanted.filter(id__in=ids))
+                visit.requeued += change_deliveries(
+                    REQUEUE, wanted, ids, reason, include_forgotten=include
+                )
             elif decision is Decision.DISCARD:
                 visit.discarded += change_deliveries(DISCARD, dead, ids, reason)
             progress(visit.seen)
@@ -155,6 +164,10 @@ def queue_of(destination: Destination) -> str:
     ``consumer:ledger``.
     """
     return f"{destination.kind}:{destination.name}"
+
+
+def _count_forgotten(rows: QuerySet[Delivery]) -> int:
+    return rows.filter(forgotten_deliveries(rows)).count()
 
 
 def _letter(delivery: Delivery, message: Message | None) -> DeadLetter:

@@ -19,7 +19,12 @@ from django_outbox.deliveries.replay import clear_for_replay
 from django_outbox.messages.routing import CELERY_TASKS, EVENT_KINDS, INCOMING_WEBHOOKS, MAIL, Kind
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.audit_trail import note_changes
-from django_outbox.operations.messages.forgotten import Include, Skipped, skipped_among
+from django_outbox.operations.messages.forgotten import (
+    Include,
+    Skipped,
+    skipped_among,
+    skipped_by_requeue,
+)
 from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.task_names import is_call
@@ -53,9 +58,9 @@ class Changed:
     others: int = 0
     """The number of messages skipped because the operation does not apply to their state."""
     forgotten: int = 0
-    """The number of old messages that a replay skipped because an inbox may have forgotten them.
+    """The number of old messages that were skipped because an inbox may have forgotten them.
 
-    They are still delivered to the consumers that have failed on them or were added later.
+    A replay still delivers them to the consumers that have failed on them or were added later.
     """
     discarded: int = 0
     """The number of messages that a replay skipped because of their discard."""
@@ -186,8 +191,8 @@ class Action:
     reruns_tasks: bool = False
     """Whether the action runs a Celery task again. Task messages are not deduplicated by an inbox.
     """
-    relies_on_inbox: bool = False
-    """Whether the action would repeat effects that an inbox has forgotten, and so skips their messages."""
+    skips: Callable[[OutboxMessageQuerySet, Include], Skipped] = lambda rows, include: Skipped()
+    """A function that finds the messages of one chunk that must not be sent again."""
 
     def takes_from(self, selection: Selection) -> Q:
         """Return the condition for the messages of this selection that the action changes.
@@ -222,8 +227,8 @@ class Action:
         ``reason`` is stored only by a discard. ``record`` is called with each chunk's counts inside
         its transaction, and ``progress`` after it with the number of messages inspected so far.
         Locks are held only briefly, and an interruption does not undo completed chunks. If the
-        database aborts a transaction, the chunk is retried. ``include`` says which old messages a
-        replay sends although an inbox may have forgotten them.
+        database aborts a transaction, the chunk is retried. ``include`` says which old messages
+        are sent although an inbox may have forgotten them.
         """
         changed = in_flight = forgotten = discarded = partly = seen = 0
         database = database_for(every_message().db)
@@ -245,11 +250,7 @@ class Action:
 
         for ids in id_chunks(messages, chunk):
             rows = every_message().filter(id__in=ids)
-            skipped = (
-                skipped_among(rows.filter(self.takes), include)
-                if self.relies_on_inbox
-                else Skipped()
-            )
+            skipped = self.skips(rows.filter(self.takes), include)
             done = database.retrying(partial(change, ids, skipped))
             skipped.deliver_owed(database.alias)
             changed += done.changed
@@ -277,6 +278,7 @@ REQUEUE = Action(
     (ruled(Verb.REQUEUE, OutboxMessage, Rule.YES) | _IN_FLIGHT) & lifecycle.CAN_REQUEUE,
     (*UNPUBLISHED, Status.DISCARDED),
     is_for_tried=True,
+    skips=skipped_by_requeue,
 )
 #: The requeue of messages whose ids the operator has given.
 REQUEUE_NAMED = replace(REQUEUE, change=_requeue_named, takes=REQUEUE.takes | IF_NAMED)
@@ -303,5 +305,5 @@ REPLAY = Action(
     may(Verb.REPLAY, OutboxMessage) & ~Q(kind=Kind.DURABLE_TASK),
     (Status.PUBLISHED,),
     reruns_tasks=True,
-    relies_on_inbox=True,
+    skips=skipped_among,
 )

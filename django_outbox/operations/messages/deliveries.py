@@ -36,7 +36,7 @@ from django_outbox.operations.messages.changes import (
     Changed,
     id_chunks,
 )
-from django_outbox.operations.messages.forgotten import consumer_or_default
+from django_outbox.operations.messages.forgotten import consumer_or_default, forgotten_deliveries
 from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.recovery.marks import note_for
@@ -116,13 +116,18 @@ def change_deliveries(
     ids: Sequence[int],
     reason: str,
     record: Callable[[int], object] = lambda changed: None,
+    *,
+    include_forgotten: bool = False,
 ) -> int:
     """Requeue or discard those of the ``selected`` deliveries that have these ids, in one transaction.
 
     A requeue makes waiting deliveries due now. Return the number of changed deliveries, with which
-    ``record`` is called inside the transaction.
+    ``record`` is called inside the transaction. Old messages for another service are not sent again,
+    unless ``include_forgotten`` is true.
     """
     store, rows = store_for(selected.db), selected.filter(applies_to(action), id__in=ids)
+    if action is not DISCARD and not include_forgotten:
+        rows = rows.exclude(forgotten_deliveries(rows))
 
     def named() -> Iterator[tuple[UUID, str]]:
         yield from rows.values_list("message_id", "destination__name")
@@ -163,7 +168,17 @@ class SelectedDeliveries:
 
     def changeable(self) -> QuerySet[Delivery]:
         """Return the selected deliveries that the action changes."""
-        return self.applicable().exclude(left_out(self.action.verb, self.selection))
+        rows = self.applicable().exclude(left_out(self.action.verb, self.selection))
+        return rows.exclude(self._is_forgotten())
+
+    def forgotten(self) -> int:
+        """Return how many selected deliveries are skipped because an inbox may have forgotten them."""
+        return self.applicable().filter(self._is_forgotten()).count()
+
+    def _is_forgotten(self) -> Q:
+        if self.action is DISCARD or self.selection.message_ids:
+            return Q(pk__in=[])
+        return forgotten_deliveries(self.applicable())
 
     def applicable(self) -> QuerySet[Delivery]:
         """Return ``changeable()``, and the deliveries that would have to be named."""
@@ -180,10 +195,11 @@ class SelectedDeliveries:
     def apply(self, reason: str, progress: Callable[[int], object]) -> Changed:
         """Apply the action in chunks, and call ``progress`` with the number changed after each."""
         rows, changed = self.changeable(), 0
+        is_named = bool(self.selection.message_ids)
         for ids in id_chunks(rows):
-            changed += change_deliveries(self.action, rows, ids, reason)
+            changed += change_deliveries(self.action, rows, ids, reason, include_forgotten=is_named)
             progress(changed)
-        return Changed(changed, self.running())
+        return Changed(changed, self.running(), forgotten=self.forgotten())
 
     def _matching(self) -> QuerySet[Delivery]:
         selection, alias = self.selection, outbox_alias()

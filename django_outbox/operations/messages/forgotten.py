@@ -1,7 +1,10 @@
-"""Keep a replay from repeating an effect that an inbox may have forgotten, and from undoing a discard.
+"""Keep replays and requeues from repeating what an inbox may have forgotten, and replays from undoing a discard.
 
 A broker sends a message to all of its consumers or to none. So if it must not reach one of them, the
 replay skips it, and only renews the deliveries for which that is safe.
+
+A failed delivery to a publisher does not prove that another service lacks the message, because a replay
+may have brought it there.
 """
 
 from __future__ import annotations
@@ -14,9 +17,10 @@ from enum import Enum, auto
 from functools import cache
 from uuid import UUID
 
-from django.db.models import Q, QuerySet
+from django.db.models import OuterRef, Q, QuerySet
 from django.utils.translation import gettext, ngettext
 
+from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import remembered
 from django_outbox.consumers.registry import Consumer, consumer_named, consumers_for, is_registered
@@ -26,6 +30,7 @@ from django_outbox.deliveries.destinations import (
     has_deliveries,
     stored_consumers,
 )
+from django_outbox.deliveries.lifecycle import State, has_none
 from django_outbox.deliveries.replay import deliver_again
 from django_outbox.messages import Message
 from django_outbox.messages.routing import TASK_CONSUMER, subscribes
@@ -42,16 +47,22 @@ from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.receivers import (
     bypasses_deliveries,
     called_tasks,
+    external_publishers,
+    is_outward,
     outward_publishers,
     publishers_of,
 )
 from django_outbox.recovery.rules import Verb, may
 
 _STAYS_DISCARDED = Q(~may(Verb.REPLAY, Delivery), status=DeliveryStatus.DISCARDED)
+#: The dead messages of the outbox that a broker may have received all the same.
+_MAY_HAVE_LEFT = ~Q(replayed_at=None) | Q(
+    last_cause__in=(Cause.UNCONFIRMED.value, Cause.ABANDONED.value)
+)
 
 
 class Include(Enum):
-    """Which of the messages that an inbox may have forgotten a replay sends anyway."""
+    """Which of the messages that an inbox may have forgotten are sent anyway."""
 
     NONE = auto()
     UNSEEN = auto()
@@ -61,7 +72,7 @@ class Include(Enum):
 
 @dataclass(slots=True)
 class Skipped:
-    """The ids of the messages that a replay must not publish again."""
+    """The ids of the messages that an action must not publish again."""
 
     forgotten: set[UUID] = field(default_factory=set)
     """Old messages that a consumer may have handled, although no inbox is known to record them."""
@@ -88,7 +99,7 @@ class Skipped:
 
 
 def forgotten_text(number: int) -> str:
-    """Return the number of messages that a replay skips because of their age, with the reason."""
+    """Return the number of messages that an action skips because of their age, with the reason."""
     text = ngettext(
         "%d message older than OUTBOX['RETENTION']['processed'], or nearly so. A consumer here or in another service"
         " may have handled it although its inbox has no record, and would repeat the effect. Consumers"
@@ -156,8 +167,10 @@ def skipped_among(rows: OutboxMessageQuerySet, include: Include = Include.NONE) 
         ]
         for kind, name, consumer in places:
             stored = history.stored.get((kind, name))
-            if history.may_have_handled(stored, message):
-                if consumer or include is Include.NONE:
+            if consumer is None and include is Include.NONE:
+                unproven[None].append(message)
+            elif history.may_have_handled(stored, message):
+                if consumer:
                     unproven[consumer].append(message)
             elif consumer is None and message.id in found.discarded:
                 continue  # This broker would take it to the consumer for which it was discarded.
@@ -178,6 +191,37 @@ def forgotten_among(rows: OutboxMessageQuerySet, consumer: Consumer | None) -> s
     stored = history.stored.get((DestinationKind.CONSUMER, consumer.name)) if consumer else None
     unproven = [each for each in history.messages if history.may_have_handled(stored, each)]
     return _forgotten(consumer, unproven, rows.db)
+
+
+def skipped_by_requeue(rows: OutboxMessageQuerySet, include: Include = Include.NONE) -> Skipped:
+    """Find the dead messages in one chunk of the outbox that another service may have forgotten."""
+    if include is not Include.NONE or not external_publishers():
+        return Skipped()
+    old = rows.dead().filter(_is_old(), _MAY_HAVE_LEFT).values_list("message_id", "topic")
+    outward = cache(outward_publishers)
+    return Skipped(forgotten={message_id for message_id, topic in old if outward(topic)})
+
+
+def forgotten_deliveries(deliveries: QuerySet[Delivery]) -> Q:
+    """Return a filter for the dead and discarded ones of the deliveries that another service may have forgotten."""
+    aliases = external_publishers()
+    if not aliases or unseen_retention() is None:
+        return Q(pk__in=[])
+    has_ended = State.DEAD.condition | State.DISCARDED.condition
+    own = deliveries.filter(
+        has_ended, destination__kind=DestinationKind.PUBLISHER, destination__name__in=aliases
+    ).order_by()
+    topics = defaultdict[int, list[str]](list)
+    for pk, name, topic in own.values_list(
+        "destination_id", "destination__name", "topic"
+    ).distinct():
+        if is_outward(name, topic):
+            topics[pk].append(topic)
+    if not topics:
+        return Q(pk__in=[])
+    places = (Q(destination_id=pk, topic__in=its) for pk, its in topics.items())
+    old = OutboxMessage.objects.filter(_is_old(), message_id=OuterRef("message_id"))
+    return has_ended & Q(*places, _connector=Q.OR) & ~has_none(old)
 
 
 def _is_old() -> Q:

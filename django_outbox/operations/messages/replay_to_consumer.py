@@ -35,6 +35,7 @@ from django_outbox.deliveries.destinations import (
     stored_consumers,
 )
 from django_outbox.deliveries.replay import deliver_again
+from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import NoQueueOfConsumer, ReplayStopped, UnknownConsumer
 from django_outbox.messages import Message
 from django_outbox.messages.routing import (
@@ -44,7 +45,7 @@ from django_outbox.messages.routing import (
     Kind,
     subscribes,
 )
-from django_outbox.models import Delivery, OutboxMessageQuerySet
+from django_outbox.models import Delivery, DestinationKind, OutboxMessageQuerySet
 from django_outbox.operations.audit_trail import FORCED, note_changes
 from django_outbox.operations.messages.changes import CHUNK, Messages, Progress, id_chunks
 from django_outbox.operations.messages.deliveries import recall_successes
@@ -83,7 +84,7 @@ def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destina
         return nullcontext(Destination(partial(_deliver, name), partial(_subscribes, patterns)))
     if alias := _publisher_of_task(name, queue):
         tasks = outbox_settings().publishers[alias].options["TASKS"]
-        return nullcontext(Destination(publisher_for(alias).publish, partial(_calls, tasks, name)))
+        return nullcontext(Destination(partial(_publish, alias), partial(_calls, tasks, name)))
     return configured_brokers()[0].destination(name, queue)
 
 
@@ -200,6 +201,19 @@ def _deliver(name: str, messages: Sequence[Message]) -> list[Receipt]:
         else Receipt(each.id, Outcome.REJECTED, "the message has just been pruned")
         for each in messages
     ]
+
+
+def _publish(alias: str, messages: Sequence[Message]) -> list[Receipt]:
+    """Send the messages with this publisher, and end its deliveries of them, which would send them again."""
+    receipts = list(publisher_for(alias).publish(messages))
+    if has_deliveries(using := outbox_alias()):
+        own = Delivery.objects.using(using).filter(
+            destination__kind=DestinationKind.PUBLISHER,
+            destination__name=alias,
+            message_id__in=[it.message_id for it in receipts if it.outcome is Outcome.CONFIRMED],
+        )
+        store_for(using).finish_replayed(own)
+    return receipts
 
 
 def _calls(tasks: Mapping[str, str], name: str, topic: str) -> bool:
