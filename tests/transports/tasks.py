@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from celery import Task, shared_task
-from celery.exceptions import Reject
+from celery.exceptions import Ignore, Reject
 from django.db import transaction
 
 from django_outbox import Message
@@ -105,10 +105,14 @@ class BookInvoice(ConsumerMixin, Task):  # type: ignore[misc, type-arg]
 
 
 class Clumsy(ConsumerTask):
-    """Its code around the handler raises, wherever the payload says."""
+    """Its code around the handler raises or returns, wherever the payload says."""
 
     def __call__(self, event: Any) -> Any:
         self._stumble("before __call__", event)
+        if event["data"]["where"] == "locked" and not self.request.retries:
+            return None
+        if event["data"]["where"] == "ignored":
+            raise Ignore
         result = super().__call__(event)
         self._stumble("after __call__", event)
         return result

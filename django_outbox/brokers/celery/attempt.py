@@ -15,6 +15,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import cache, cached_property, partial, wraps
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from celery import states
 from celery.app.task import Context
@@ -24,6 +25,7 @@ from django.db import connections
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.hooks import (
     ROLLED_BACK,
+    HandlerSkipped,
     call_hook,
     exception_info,
     log_error,
@@ -52,6 +54,9 @@ from django_outbox.tenants import UnknownTenant, in_tenant_of, unscoped
 #: How long a delivery waits after ``Reject(requeue=True)``.
 _REQUEUE_DELAY: Final = timedelta(seconds=1)
 
+#: The attempts that have called their task, by its name and the ``id()`` of their ``Message``.
+_attempts: Final[WeakValueDictionary[tuple[str, int], CeleryAttempt]] = WeakValueDictionary()
+
 
 class _SoftTimeLimit(SoftTimeLimitExceeded, TimeLimitExceeded):
     """Lets ``retry_on`` and ``fail_on`` match a soft time limit by either class. It is never raised."""
@@ -76,7 +81,10 @@ class CeleryAttempt(Attempt):
         """Whether ``self.retry()`` has raised the handler's error, because no retries are left."""
         self.ending: Processed | Retry | None = None
         """The handler's outcome, if it is final: it has committed, or has called ``self.retry()``."""
-        self._outcome: Processed | BaseException = Processed.HANDLED
+        self.has_run_elsewhere = False
+        """Whether the task's class has run the handler in another thread, outside this attempt."""
+        self._identified = self.message
+        self._outcome: Processed | BaseException | None = None
         self._uncommitted: Processed | None = None
         """The handler's outcome, if it has run inside a transaction of the task's class."""
         self._around_handler = 0
@@ -88,9 +96,10 @@ class CeleryAttempt(Attempt):
         return self.is_in_handler and open_transactions() > self._around_handler
 
     def apply(self, message: Message) -> Processed:
-        """Call the task. If its class never calls ``run``, the message counts as handled."""
+        """Call the task. If its class never calls ``run``, the attempt fails."""
         __traceback_hide__ = True
         self._identified = message
+        _attempts[self._task.name, id(message)] = self
         _intercept_run(self._task)
         self._transactions = open_transactions()
         try:
@@ -107,7 +116,18 @@ class CeleryAttempt(Attempt):
         # The class may have caught the error, but the handler's changes were rolled back.
         if isinstance(self._outcome, BaseException):
             raise self._outcome
-        return self._outcome
+        return self.without_handler() if self._outcome is None else self._outcome
+
+    def without_handler(self) -> Processed:
+        """End an attempt whose handler the task's class has not called.
+
+        :raises HandlerSkipped: The handler has not processed the message in any other way.
+        """
+        if self.has_run_elsewhere:
+            return Processed.HANDLED
+        if self.is_recorded():
+            return Processed.DUPLICATE
+        raise HandlerSkipped
 
     def handle(self, _message: object = None, /, *args: Any, **kwargs: Any) -> str:
         """Run the handler in its transaction, in place of ``run``, with any arguments that the class added."""
@@ -212,9 +232,13 @@ def _intercept_run(task: Any) -> None:
     def intercepted(*args: Any, **kwargs: Any) -> Any:
         __traceback_hide__ = True
         attempt = getattr(task.request, "outbox_attempt", None)
-        if attempt is None or attempt.is_in_handler:
-            return original(*args, **kwargs)
-        return attempt.handle(*args, **kwargs)
+        if attempt is not None and not attempt.is_in_handler:
+            return attempt.handle(*args, **kwargs)
+        result = original(*args, **kwargs)
+        # Another thread has no request. A retry would repeat what the handler has done there.
+        if attempt is None and args and (caller := _attempts.get((task.name, id(args[0])))):
+            caller.has_run_elsewhere = True
+        return result
 
     vars(intercepted)["is_intercepted"] = True
     task.run = intercepted
@@ -278,7 +302,7 @@ class EventAttempt(CeleryAttempt):
         # The errors' frames refer to this attempt, and the frame of retry() refers to its own error.
         if (self._is_retried or self.is_out_of_retries) and not self._request.is_eager:
             forget_frames(self._error, self.ending if isinstance(self.ending, Retry) else None)
-        self._error, self.ending, self._outcome = None, None, Processed.HANDLED
+        self._error, self.ending, self._outcome = None, None, None
 
     def _call_hooks(self, disposition: Disposition) -> None:
         call = self._request.id, self._request.args, self._request.kwargs

@@ -42,6 +42,15 @@ _LATER_HOOKS: Final = ("on_success", "on_retry", "on_failure", "after_return")
 _FINAL_WRITES: Final = frozenset({"mark_as_done", "mark_as_retry", "mark_as_failure"})
 
 
+class HandlerSkipped(RetryMessage):
+    """The task's class has returned without calling the handler, for example because a lock is taken."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            reason="the __call__() of its class has not called the handler. To drop an event, raise Ignore"
+        )
+
+
 def guard_hooks(cls: Any, mixin: Any) -> None:
     """Wrap the hooks and the result backend of a task class that inherits from ``mixin``."""
     for name in _LATER_HOOKS:
@@ -121,7 +130,8 @@ def _before_start(task: Any, hook: Any, /, *args: Any, **kwargs: Any) -> None:
 def _own_call(mixin: Any, task: Any, call: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Run a ``__call__`` that overrides the mixin's, and end the task as the mixin has decided.
 
-    An error that precedes the mixin, or that rolls its work back, is passed to the mixin.
+    An error that precedes the mixin, or that rolls its work back, is passed to the mixin. Skipping the
+    mixin is such an error.
     """
     request = task.request
     if request.called_directly:
@@ -135,9 +145,7 @@ def _own_call(mixin: Any, task: Any, call: Any, /, *args: Any, **kwargs: Any) ->
         error = _confirm_commit(request, error)
     ending = ending_of(request)
     if ending is None:
-        if error is None:
-            return result  # The class has skipped the mixin.
-        request.outbox_error_before_start = error
+        request.outbox_error_before_start = error or error_before_start(request) or HandlerSkipped()
         return mixin.__call__(task, *args, **kwargs)
     if error is not None and error is not ending:
         log_error(task, "its __call__()", error)

@@ -1,12 +1,13 @@
 """What Celery does for each call, it does for each event of a consumer task."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 
 import pytest
 from celery import Task, current_task
 from celery.exceptions import Ignore, MaxRetriesExceededError, Reject, WorkerLostError
-from django.db import DatabaseError, close_old_connections, connection, transaction
+from django.db import DatabaseError, close_old_connections, connection, connections, transaction
 from django.utils import translation
 
 from django_outbox.consumers.celery import ConsumerMixin, ConsumerTask
@@ -175,6 +176,40 @@ def test_an_error_that_a_custom_task_class_swallows_still_fails_the_attempt(shop
     send(1)
     shop.work()
     assert states() == [("pending", 1)]
+
+
+class Locked(Task):
+    def __call__(self, *args):
+        return super().__call__(*args) if self.request.retries else None
+
+
+@pytest.mark.parametrize("bases", [(ConsumerMixin, Locked), (Locked, ConsumerTask)])
+def test_an_event_that_a_custom_task_class_skips_is_retried(shop, bases):
+    shop.task(base=type("EventTask", bases, {}))(book)
+    send(1)
+    shop.work()
+    assert states() == [("pending", 1)]
+    assert "Ignore" in Delivery.objects.get().last_error
+    run_retries(shop, 1)
+    assert (states(), booked()) == ([("done", 2)], [1])
+
+
+class InThread(Task):
+    def __call__(self, *args):
+        call = partial(super().__call__, *args)
+        with ThreadPoolExecutor(1) as pool:
+            try:
+                return pool.submit(call).result()
+            finally:
+                pool.submit(connections.close_all)
+
+
+@pytest.mark.parametrize("bases", [(ConsumerMixin, InThread), (InThread, ConsumerTask)])
+def test_a_handler_that_its_class_runs_in_another_thread_is_not_repeated(shop, bases):
+    shop.task(base=type("EventTask", bases, {}))(book)
+    send(1)
+    run_retries(shop, 1)
+    assert (states(), booked()) == ([("done", 1)], [1])
 
 
 class Hooked(ConsumerTask):

@@ -28,7 +28,12 @@ from django_outbox.brokers.celery.events.republishing import (
     requeuing,
     sending,
 )
-from django_outbox.brokers.celery.hooks import ending_of, error_before_start, reason_of
+from django_outbox.brokers.celery.hooks import (
+    HandlerSkipped,
+    ending_of,
+    error_before_start,
+    reason_of,
+)
 from django_outbox.brokers.celery.state import (
     attempt_number,
     count_repeats,
@@ -171,7 +176,10 @@ class TaskMessage:
         if is_from_broker(self._task.request):
             self._task.request.outbox_is_recorded = attempt.is_recorded
         try:
-            if early := error_before_start(self._task.request):
+            early = error_before_start(self._task.request)
+            if isinstance(early, HandlerSkipped):
+                return attempt.without_handler(), None, message
+            if early:
                 raise early
             if may_be_poison(self._task.request):
                 return attempt.apply_outage_on(self._process_recorded(attempt)), None, message
