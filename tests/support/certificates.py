@@ -28,16 +28,17 @@ _SIGNS_CERTIFICATES = x509.KeyUsage(
 class Authority:
     """Issues certificates into a folder, as PEM files; ``<name>.pem`` and ``<name>.key``."""
 
-    def __init__(self, folder: Path, name: str = "ca") -> None:
+    def __init__(self, folder: Path, name: str = "ca", *, has_key_usage: bool = True) -> None:
         self.folder = folder
         self._name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"outbox test {name}")])
         self._key = ec.generate_private_key(ec.SECP256R1())
-        made = (
-            self._builder(self._name, self._key.public_key())
-            .add_extension(_SIGNS_CERTIFICATES, critical=True)
-            .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-            .sign(self._key, hashes.SHA256())
+        builder = self._builder(self._name, self._key.public_key())
+        builder = builder.add_extension(
+            x509.BasicConstraints(ca=True, path_length=0), critical=True
         )
+        if has_key_usage:
+            builder = builder.add_extension(_SIGNS_CERTIFICATES, critical=True)
+        made = builder.sign(self._key, hashes.SHA256())
         self.path = folder / f"{name}.pem"
         self.path.write_bytes(made.public_bytes(serialization.Encoding.PEM))
 

@@ -1,6 +1,8 @@
 """The relay connects to the broker that the URL of a Celery app names."""
 
 import socket
+import ssl
+from contextlib import closing
 
 import pytest
 from celery import Celery
@@ -8,6 +10,7 @@ from celery import Celery
 from django_outbox.brokers.celery.events.publisher import connection_options
 from django_outbox.brokers.rabbitmq.connection import Connection
 from django_outbox.brokers.rabbitmq.options import read_connection_options
+from tests.support.certificates import Authority
 
 
 def addresses(broker):
@@ -69,6 +72,21 @@ def test_a_url_in_the_settings_means_what_it_means_to_celery(broker):
     connection, problems = read_connection_options({"URL": broker}, "test")
     assert problems == []
     assert connection.addresses == addresses(broker)
+
+
+@pytest.mark.parametrize("is_context", [False, True])
+def test_the_relay_trusts_an_authority_without_a_key_usage_as_celery_does(tmp_path, is_context):
+    authority = Authority(tmp_path, has_key_usage=False)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(*authority.issue("broker", "127.0.0.1"))
+    ca = str(authority.path)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(30)
+        app = Celery(broker=f"amqp://127.0.0.1:{server.getsockname()[1]}", set_as_current=False)
+        app.conf.broker_use_ssl = {"context": {"cafile": ca}} if is_context else {"ca_certs": ca}
+        connection = Connection(read_connection_options(connection_options(app), "test")[0], "test")
+        with closing(connection), tls.wrap_socket(server.accept()[0], server_side=True) as client:
+            assert client.recv(4) == b"AMQP"
 
 
 def test_a_semicolon_in_a_password_does_not_separate_urls():

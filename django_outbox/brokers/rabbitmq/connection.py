@@ -406,6 +406,8 @@ def _address(connection: Any) -> str:
 # Readable descriptions of pika's errors. They never contain a password or a payload value.
 
 _MAX_REPLY: Final = 300
+#: OpenSSL's codes for a certificate that lacks the host's name or its IP address.
+_NAME_MISMATCHES: Final = (62, 64)
 #: Matches the broker's reply inside pika's error for a connection that was refused while opening.
 _QUOTED_REPLY = re.compile(r"\((\d{3})\) (['\"])(.*?)\2")
 
@@ -439,6 +441,11 @@ def _meaning(error: BaseException) -> str:
             return "the broker kept the connection blocked (memory or disk alarm)"
         case exceptions.IncompatibleProtocolError():
             return "the server at this address does not speak AMQP 0-9-1"
+        case ssl.SSLCertVerificationError() if error.verify_code in _NAME_MISMATCHES:
+            return (
+                "the broker's certificate is not trusted, because it is for another name than the"
+                " URL's. Set server_hostname in broker_use_ssl or the option TLS"
+            )
         case ssl.SSLCertVerificationError():
             return f"the broker's certificate is not trusted: {error.verify_message}"
         case ssl.SSLError():

@@ -59,6 +59,8 @@ class TlsOptions:
         Raise ``OSError`` or ``ssl.SSLError`` if a file cannot be used.
         """
         made = ssl.create_default_context(cafile=self.ca)
+        # Python 3.13 sets this flag, which refuses a CA from "openssl req -x509". Celery does not.
+        made.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if not self.verify:
             made.check_hostname = False
             made.verify_mode = ssl.CERT_NONE

@@ -63,7 +63,7 @@ def test_an_untrusted_certificate_authority_is_an_outage_whose_reason_says_so(ov
 
 def test_a_certificate_for_another_name_is_an_outage_unless_the_name_is_given(over_tls):
     make, node, _ = over_tls
-    assert "not trusted" in make("127.0.0.1", ca=node.authority.path).probe()
+    assert "server_hostname" in make("127.0.0.1", ca=node.authority.path).probe()
     named = make("127.0.0.1", ca=node.authority.path, server_hostname="localhost")
     assert named.probe() == ""
 

@@ -171,6 +171,8 @@ def connection_options(app: Celery) -> dict[str, Any]:
         named = {"ca": "ca_certs", "cert": "certfile", "key": "keyfile"}
         named["server_hostname"] = "server_hostname"
         given = {ours: connection.ssl.get(theirs) for ours, theirs in named.items()}
+        if context := connection.ssl.get("context"):  # The arguments of create_default_context().
+            given["ca"] = context.get("cafile")
         options["TLS"] = {name: value for name, value in given.items() if value}
         options["TLS"]["verify"] = connection.ssl.get("cert_reqs") != ssl.CERT_NONE
     return options
