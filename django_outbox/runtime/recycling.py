@@ -29,6 +29,8 @@ class Quota:
 
     messages: int | None = None
     megabytes: int | None = None
+    least_messages: int = 0
+    """How many messages a process handles before its memory counts."""
     is_replaced_at_once: bool = False
     """Whether a supervisor starts the next process as soon as this one takes no new work."""
     reached: str = ""
@@ -50,7 +52,7 @@ class Quota:
         if self.messages is not None and count >= self.messages:
             self.reached = f"the limit of {self.messages} messages"
         elif self.megabytes is not None and count > self._measured[0]:
-            if monotonic() < self._measured[1] + _MEASURE_EVERY:
+            if count < self.least_messages or monotonic() < self._measured[1] + _MEASURE_EVERY:
                 return False
             self._measured = count, monotonic()
             if _resident_bytes() > self.megabytes * 2**20:

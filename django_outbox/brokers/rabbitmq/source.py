@@ -34,8 +34,6 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox, MalformedMessag
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.amqp import DEBEZIUM_HEARTBEAT_PREFIX, from_amqp
-from django_outbox.runtime.board import Flag
-from django_outbox.runtime.limits import process
 from django_outbox.transports import (
     Incoming,
     Source,
@@ -316,16 +314,13 @@ class RabbitMQSource(Source):
 
     def close(self) -> None:
         """Send the collected acks and disconnect. RabbitMQ redelivers the unsettled messages."""
-        if self._subscription and not self._subscription.is_closed and process.has(Flag.MUST_END):
-            with suppress(SourceUnavailable):
-                self._reset_counts(self._subscription)
         self._unsubscribe()
         self._republisher.close()
 
     def _reset_counts(self, subscription: Subscription) -> None:
         """Replace the prefetched messages that have been returned before with copies.
 
-        Each interrupted process returns them, so they would reach the delivery limit without being tried.
+        Each restart and each pause returns them, so they would reach the delivery limit without being tried.
         """
         for each in subscription.unsettled.copy().values():
             returned = each.headers.get("x-delivery-count")
@@ -352,6 +347,9 @@ class RabbitMQSource(Source):
     def _unsubscribe(self) -> None:
         if self._subscription:
             self._has_received |= self._subscription.was_receiving
+            if not self._subscription.is_closed:
+                with suppress(SourceUnavailable):
+                    self._reset_counts(self._subscription)
             self._subscription.close()
         self._subscription, self._must_resubscribe = None, False
 

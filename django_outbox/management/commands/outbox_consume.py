@@ -330,6 +330,14 @@ def _workers(
             f" OUTBOX['PUBLISHERS']. To receive from a broker, pass --queue. {error}"
         ) from error
     prefetch = _prefetch(first, options)
+    if _counts_ordered_messages(first):
+        # A copy would reset a message's count, but break the order. So a process handles at least
+        # as many messages as it prefetches.
+        quota.least_messages = _least_prefetched(first, options)
+        if quota.messages is not None:
+            quota.messages = max(quota.messages, quota.least_messages)
+        if quota.megabytes is not None:
+            prefetch = 1
     workers = [first if prefetch == options["prefetch"] else receiver(prefetch)]
     threads = 1 if options["once"] and _has_rabbitmq_partitions(first) else options["concurrency"]
     workers += [receiver(prefetch) for _ in range(threads - 1)]
@@ -344,6 +352,12 @@ def _has_rabbitmq_partitions(worker: Worker) -> bool:
     """
     source = worker.source
     return source.transport == "rabbitmq" and any(q.is_ordered for q in source.queues.values())
+
+
+def _counts_ordered_messages(worker: Worker) -> bool:
+    """Return whether the worker reads a partitioned RabbitMQ queue that has a delivery limit."""
+    queues = worker.source.queues.values()
+    return any(each.is_ordered and getattr(each, "kind", "") == "quorum" for each in queues)
 
 
 def _loses_nothing_by_exiting(worker: Worker) -> bool:
@@ -367,8 +381,7 @@ def _prefetch(worker: Worker, options: Mapping[str, Any]) -> int:
     if most is None or worker.source.transport != "rabbitmq":
         return wanted
     subscriptions: int = len(worker.source.queues) * options["concurrency"]
-    # The source prefetches at least two batches from each queue.
-    least = 2 * subscriptions * max((each.batch or 1 for each in worker.consumers), default=1)
+    least = _least_prefetched(worker, options)
     if least > _MOST_RETURNED * most:
         raise CommandError(
             f"--max-messages must be at least {ceil(least / _MOST_RETURNED)}. This process prefetches"
@@ -376,6 +389,12 @@ def _prefetch(worker: Worker, options: Mapping[str, Any]) -> int:
             " delivery limit."
         )
     return min(wanted, max(most // subscriptions, 1))
+
+
+def _least_prefetched(worker: Worker, options: Mapping[str, Any]) -> int:
+    """Return the process's lowest prefetch on RabbitMQ, which is two batches for each queue and thread."""
+    subscriptions: int = len(worker.source.queues) * options["concurrency"]
+    return 2 * subscriptions * max((each.batch or 1 for each in worker.consumers), default=1)
 
 
 class _BrokerWorkers(Workers):

@@ -4,6 +4,7 @@ import threading
 from dataclasses import replace
 from datetime import datetime, timedelta
 from io import StringIO
+from itertools import cycle
 from unittest import mock
 
 import pytest
@@ -92,6 +93,31 @@ def test_repeated_runs_with_max_messages_do_not_dead_letter_waiting_messages(pla
         assert plant.broker.count(plant.dead_letter_queue) == 0
         consume(plant.queue, "--once", "--max-messages", "1")
         assert len(booked()) == count
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("limit", "partitions"), [("--max-memory", 0), ("--max-memory", 2), ("--max-messages", 2)]
+)
+def test_recycling_does_not_dead_letter_waiting_messages(
+    rabbitmq, outbox_settings, limit, partitions
+):
+    consumer("#", name="ledger")(book)
+    plant = Plant(rabbitmq, DELIVERY_LIMIT=3, **({"PARTITIONS": partitions} if partitions else {}))
+    outbox_settings(**plant.outbox)
+    try:
+        queues = cycle(plant.topology.work_queue(plant.queue).names)
+        # The shared broker lacks the plugin that routes to partitions.
+        plant.send = lambda body, properties, _: plant.send_to_queue(body, properties, next(queues))
+        publish(plant, 12)
+        for _ in range(30):
+            consume(plant.queue, "--once", limit, "1")
+            assert plant.broker.count(plant.dead_letter_queue) == 0
+            if len(booked()) == 12:
+                break
+        assert sorted(booked()) == list(range(12))
+    finally:
+        plant.remove()
 
 
 def test_max_messages_far_below_the_smallest_prefetch_is_refused(plant):
