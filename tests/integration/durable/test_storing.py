@@ -2,7 +2,9 @@
 
 import asyncio
 import json
+import pickle
 from base64 import b64decode
+from contextlib import suppress
 
 import pytest
 from celery import Task, group
@@ -15,7 +17,12 @@ from django_outbox import Replace, Unique
 from django_outbox.consumers import consumer
 from django_outbox.contrib.celery import cancel_task, send_through_outbox, send_with_key
 from django_outbox.deliveries.destinations import store_consumers
-from django_outbox.exceptions import CallNotCommitted, MessageTooLarge, NotInTransaction
+from django_outbox.exceptions import (
+    CallNotCommitted,
+    InvalidPayload,
+    MessageTooLarge,
+    NotInTransaction,
+)
 from django_outbox.keys import Cancellation
 from django_outbox.models import Delivery, OutboxMessage
 from tests.support.celery_apps import no_app_stays
@@ -180,6 +187,22 @@ def test_without_a_keyring_a_call_is_stored_in_plaintext(durable, task, settings
     assert b64decode(json.loads(OutboxMessage.objects.get().payload["call"])["body"])[:4] == b"[[7]"
     durable.work()
     assert booked() == [7]
+
+
+@pytest.mark.parametrize("wrap", [lambda it: [it], lambda it: {"child": it}], ids=["list", "dict"])
+def test_a_call_is_refused_only_if_a_worker_could_not_pickle_it(durable, wrap):
+    task = durable.task("shop.walk")(lambda tree: None)
+    tree = None
+    for _ in range(200):
+        tree = wrap(tree)
+    task.delay(tree)
+    with suppress(RecursionError):
+        while pickle.dumps(tree):
+            for _ in range(500):
+                tree = wrap(tree)
+    with pytest.raises(InvalidPayload, match=r"shop\.walk"):
+        task.delay(tree=tree)
+    assert OutboxMessage.objects.count() == 1
 
 
 def test_a_call_that_is_too_large_is_refused_and_leaves_the_transaction_usable(

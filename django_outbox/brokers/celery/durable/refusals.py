@@ -1,7 +1,8 @@
-"""Decide which durable calls are too large, and which may not bypass the outbox."""
+"""Decide which durable calls are too large or too deep, and which may not bypass the outbox."""
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
@@ -15,11 +16,14 @@ from django_outbox.brokers.celery.calls.storing import ORDER_KEY, NewCall
 from django_outbox.brokers.celery.durable.envelopes import outbox_in
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
-from django_outbox.exceptions import MessageTooLarge
+from django_outbox.exceptions import InvalidPayload, MessageTooLarge
 from django_outbox.producer.packed import ALWAYS_FITS, refuse_unstorable
 
 #: PostgreSQL's ``jsonb`` holds 256 MiB.
 _LARGEST_ROW: Final = 250 * 1024 * 1024
+#: The levels of nesting that a worker needs for its own stack, and for what it puts around a call.
+_SPARE_LEVELS: Final = 50
+_CONTAINERS: Final = (dict, list, tuple)
 
 
 def may_be_sequel(app: Any, *, is_in_stored_call: bool) -> bool:
@@ -33,6 +37,43 @@ def may_be_sequel(app: Any, *, is_in_stored_call: bool) -> bool:
     if state.is_resending() or task.name.startswith("celery."):
         return True
     return not is_in_stored_call and state.is_from_broker(task.request)
+
+
+def refuse_too_deep(topic: str, message: Any) -> None:
+    """Raise ``InvalidPayload`` if a worker could not pickle the call for its pool, which would stop it.
+
+    The limit depends on Python's version, so this function tries an empty list of the same depth.
+    """
+    __traceback_hide__ = True
+    depth = _depth_of([message.headers, message.body])
+    if depth < _SPARE_LEVELS:
+        return
+    nested: list[Any] = []
+    for _ in range(depth + _SPARE_LEVELS):
+        nested = [nested]
+    try:
+        pickle.dumps(nested)
+    except RecursionError:
+        problem = "is nested too deeply for a Celery worker. Flatten its arguments."
+        raise InvalidPayload(topic, "the call", problem) from None
+
+
+def _depth_of(value: Any) -> int:
+    """Return the levels of lists and dicts in the value. With pickle, they may contain themselves."""
+    __traceback_hide__ = True
+    depth = 0
+    level = {id(value): value}
+    seen: set[int] = set()
+    while level:
+        depth += 1
+        seen.update(level)
+        level = {
+            id(member): member
+            for each in level.values()
+            for member in (each.values() if isinstance(each, dict) else each)
+            if isinstance(member, _CONTAINERS) and id(member) not in seen
+        }
+    return depth
 
 
 def fits_database(new: NewCall) -> bool:

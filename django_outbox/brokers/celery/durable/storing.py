@@ -109,6 +109,7 @@ def store_if_durable(*arguments: Any) -> bool:
 
     :param arguments: The fields of an ``Outgoing``.
     :raises MessageTooLarge: The call exceeds the size limit. Nothing is stored.
+    :raises InvalidPayload: The call is nested too deeply. Nothing is stored.
     :raises CallNotStored: The call can neither be stored nor bypass the outbox.
     """
     outgoing, run = Outgoing(*arguments), current_run.get()
@@ -130,6 +131,7 @@ def _store_if_durable(outgoing: Outgoing) -> bool:
     is_retry = run is not None and run.is_retried_by(name, message)
     if not is_retry and name != CHORD_TASK and not is_durable(app, name):
         return False
+    refusals.refuse_too_deep(topic_of_task(name, Kind.DURABLE_TASK), message)
     is_held = run is not None and (is_retry or run.holds_calls)
     keyed = outgoing.options.get(KEY_OPTION)
     reason = None
