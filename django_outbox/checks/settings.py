@@ -26,6 +26,7 @@ from django_outbox.conf import (
     task_backend_options,
     task_backends,
 )
+from django_outbox.consumers.options import takes_arguments
 from django_outbox.consumers.registry import all_consumers, registry_problems
 from django_outbox.databases import is_on_mongodb, outbox_alias
 from django_outbox.deliveries.destinations import delivering_publishers
@@ -76,7 +77,12 @@ def _check_publisher(alias: str, config: PublisherConfig) -> Iterator[CheckMessa
     if missing or not isinstance(backend, type):
         yield not_a_publisher(alias, config.backend, missing)
         return
-    for problem, hint in backend.check(alias, config.options):
+    if not takes_arguments(backend, 2):
+        yield wrong_publisher_signature(alias, "__init__(self, alias, options)")
+    if not takes_arguments(backend.check, 2):
+        yield wrong_publisher_signature(alias, "the class method check(cls, alias, options)")
+        return
+    for problem, hint in backend.check(alias, config.options) or ():
         yield wrong_publisher_option(problem, hint)
 
 
@@ -147,6 +153,14 @@ def not_a_publisher(alias: str, backend: str, missing: Sequence[str]) -> Error:
         f"publisher.{lacks}",
         hint="Use a class that implements django_outbox.publishers.base.Publisher.",
         id="django_outbox.E003",
+    )
+
+
+def wrong_publisher_signature(alias: str, method: str) -> checks.Warning:
+    return checks.Warning(
+        f"The class in OUTBOX['PUBLISHERS'][{alias!r}]['BACKEND'] lacks {method}.",
+        hint="Define it as django_outbox.publishers.base.Publisher does.",
+        id="django_outbox.W353",
     )
 
 

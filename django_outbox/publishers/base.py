@@ -111,7 +111,7 @@ class Publisher(Protocol):
     supports_concurrent_publish: ClassVar[bool]
     """Whether the relay may call ``publish()`` from several worker threads at the same time.
 
-    If it is False, the relay makes one call at a time, in its own thread.
+    If it is False or missing, the relay makes one call at a time, in its own thread.
     """
 
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None: ...
@@ -150,6 +150,11 @@ class Publisher(Protocol):
             ``OUTBOX['PUBLISHERS'][alias]`` and the invalid option.
         """
         ...
+
+
+def is_concurrent(publisher: object) -> bool:
+    """Return whether several threads may call the publisher's ``publish()`` at the same time."""
+    return getattr(publisher, "supports_concurrent_publish", False)
 
 
 def creates_deliveries(publisher: object) -> bool:

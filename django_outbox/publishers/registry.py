@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from django.core.signals import setting_changed
@@ -67,7 +68,12 @@ def lease_problems(
     """
     found = []
     for alias, publisher in publishers.items():
-        if isinstance(publisher, Bounded) and publisher.longest_publish > settings.lease / 2:
+        if not isinstance(publisher, Bounded):
+            continue
+        if not isinstance(cast("object", publisher.longest_publish), timedelta):
+            problem = f"longest_publish of the publisher {alias!r} is not a timedelta."
+            found.append((problem, "Make it a property that returns a timedelta, or remove it."))
+        elif publisher.longest_publish > settings.lease / 2:
             longest = publisher.longest_publish.total_seconds()
             problem = (
                 f"OUTBOX['LEASE'] is {settings.lease.total_seconds():g} s, and publishing through"

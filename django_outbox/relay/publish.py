@@ -37,6 +37,7 @@ from django_outbox.publishers.base import (
     Publisher,
     Receipt,
     creates_deliveries,
+    is_concurrent,
     own_retry_policies,
     unexpected_error,
 )
@@ -172,7 +173,7 @@ class InFlightBatches:
                             refusal.cause,
                             is_permanent=True,
                         )
-            if alias is None or not self._publishers[alias].supports_concurrent_publish:
+            if alias is None or not is_concurrent(self._publishers[alias]):
                 # Releasing a suspect row could take back the only attempt that keeps it ahead of
                 # the later rows of its aggregate.
                 part.waiting.update(
@@ -315,7 +316,7 @@ class InFlightBatches:
         self, alias: str, part: InFlightBatch, claimed: Sequence[Claimed]
     ) -> None:
         publisher = self._publishers[alias]
-        is_inline = not publisher.supports_concurrent_publish
+        is_inline = not is_concurrent(publisher)
         is_atomic = creates_deliveries(publisher)
         size = INLINE_ROUND if is_inline and not is_atomic else len(claimed)
         half_time = part.batch.half_time

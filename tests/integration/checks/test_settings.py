@@ -20,6 +20,20 @@ class NoPublisher:
         return []
 
 
+class WithoutOptions(LocMemPublisher):
+    def __init__(self):
+        pass
+
+
+class ChecksAsInstance(LocMemPublisher):
+    def check(self, alias, options):
+        return []
+
+
+class BoundedBySeconds(LocMemPublisher):
+    longest_publish = 5
+
+
 def function_publisher(alias, options):
     return LocMemPublisher(alias, options)
 
@@ -149,6 +163,15 @@ def test_a_class_that_is_no_publisher_is_reported(name, what, outbox_settings, r
     (message,) = run_checks()
     assert message.id == "django_outbox.E003"
     assert what in message.msg
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [("WithoutOptions", "W353"), ("ChecksAsInstance", "W353"), ("BoundedBySeconds", "E006")],
+)
+def test_a_publisher_that_the_relay_cannot_use_is_reported(name, expected, outbox_settings, ids):
+    outbox_settings(PUBLISHERS=publishers(f"{__name__}.{name}"))
+    assert ids() == [f"django_outbox.{expected}"]
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ import time
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from django.db import connection, transaction
@@ -61,6 +62,13 @@ def test_a_committed_message_is_published_and_marked_as_published(database):
     row.refresh_from_db()
     assert (row.status, row.attempts, row.lease_token) == (Status.PUBLISHED, 1, None)
     assert row.published_at >= row.created_at
+
+
+def test_a_publisher_needs_only_its_methods(database):
+    enqueued()
+    scripted = ScriptedPublisher()
+    bare = SimpleNamespace(publish=scripted.publish, probe=scripted.probe, close=scripted.close)
+    assert relay_to(bare).run_once() == Totals(claimed=1, published=1)
 
 
 @on_every_database
