@@ -183,14 +183,14 @@ def test_a_consumer_task_on_sqs(project, found):
 def test_tasks_and_consumers_that_get_deliveries_are_not_reported(
     project, found, with_deliveries, broker, warning
 ):
-    app = project({"user.*": "elsewhere", "user.created": "crm"}, broker)
+    app = project({"user.created": "crm"}, broker)
     add_task(app, "crm", topics=["user.created"])
     consumer("user.*", name="mailer")(lambda message: None)
-    assert set(found()) == {"django_outbox.W191", "django_outbox.W194", warning}
+    assert set(found()) == {"django_outbox.W194", warning}
     with_deliveries()
     assert found() == {}
-    project({"user.*": "elsewhere", "user.created": "crm"}, broker, own=["crm"])
-    assert set(found()) == {"django_outbox.W191", warning}
+    project({"user.created": "crm"}, broker, own=["crm"])
+    assert set(found()) == {warning}
 
 
 @pytest.mark.parametrize(

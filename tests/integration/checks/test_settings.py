@@ -167,11 +167,15 @@ def test_a_class_that_is_no_publisher_is_reported(name, what, outbox_settings, r
 
 @pytest.mark.parametrize(
     ("name", "expected"),
-    [("WithoutOptions", "W353"), ("ChecksAsInstance", "W353"), ("BoundedBySeconds", "E006")],
+    [
+        ("WithoutOptions", "django_outbox.W353"),
+        ("ChecksAsInstance", "django_outbox.W353"),
+        ("BoundedBySeconds", "django_outbox.E006"),
+    ],
 )
 def test_a_publisher_that_the_relay_cannot_use_is_reported(name, expected, outbox_settings, ids):
     outbox_settings(PUBLISHERS=publishers(f"{__name__}.{name}"))
-    assert ids() == [f"django_outbox.{expected}"]
+    assert ids() == [expected]
 
 
 @pytest.mark.parametrize(

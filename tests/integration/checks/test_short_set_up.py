@@ -5,12 +5,14 @@ from ast import literal_eval
 from doctest import DocTestParser
 from io import StringIO
 from itertools import combinations_with_replacement, product
+from types import SimpleNamespace
 
 import pytest
 from celery import Celery
 from django.core.management import call_command
 
 from django_outbox import conf
+from django_outbox.brokers.celery.events import checks as event_checks
 from django_outbox.brokers.celery.events.publisher import CeleryOptions, address_of
 from django_outbox.brokers.celery.events.queues import add_received_queues
 from django_outbox.brokers.celery.task import ConsumerTask
@@ -133,6 +135,46 @@ def test_a_consumer_that_is_left_out_is_refused_until_the_hint_is_pasted(
     assert publishers_of("parcel.sent") == ["parcels", "default"]
     remaining = [each.id for each in (*check_consumers(), *check_routes())]
     assert remaining == (["django_outbox.E218"] if has_own_task else [])
+
+
+@pytest.mark.parametrize(
+    ("send_to", "topics", "expected"),
+    [
+        ({"q": {"invoice.*": "book", "invoice.paid": "pay"}}, [], ["django_outbox.W191"]),
+        ({"q": {"invoice.paid": "pay", "invoice.*": "book"}}, ["invoice.paid"], []),
+        ({"q": {"ledger.book": "invoice.*"}}, [], ["django_outbox.W350"]),
+        ({"q": {"ledger.book": "#"}}, [], ["django_outbox.W350"]),
+        ({"q": {"ledger.book": "invoice.paid"}}, ["invoice.paid"], ["django_outbox.W350"]),
+        ({"invoice.*": {"q": "ledger.book"}}, [], ["django_outbox.W350"]),
+        ({"q": {"invoice.paid": "invoice.paid"}}, ["invoice.paid"], []),
+        ({"q": {"*": "book"}}, [], ["django_outbox.W351"]),
+        ({"q": {"*": "book"}}, ["ping", "invoice.paid"], ["django_outbox.W351"]),
+        ({"q": {"*": "book"}}, ["ping"], []),
+        ({"q": {"invoice.*": "book"}}, ["invoice.line.added"], ["django_outbox.W352"]),
+        ({"q": {"invoices.#": "book"}}, ["invoice.paid"], ["django_outbox.W352"]),
+        ({"q": {"invoice.isued": "book"}}, ["invoice.issued"], ["django_outbox.W352"]),
+        ({"q": {"parcel.*": "ship", "invoice.sent": "book"}}, ["invoice.paid"], []),
+        ({"q": {"#": "book"}}, ["invoice.paid"], []),
+    ],
+)
+def test_an_entry_that_misses_its_events_is_a_warning_without_deploy(
+    configure, monkeypatch, run_checks, send_to, topics, expected
+):
+    declared = [SimpleNamespace(topic=each) for each in topics]
+    monkeypatch.setattr(event_checks, "all_event_types", lambda: declared)
+    configure({"SEND_TO": send_to})
+    found = [each for each in run_checks() if "SEND_TO" in each.msg]
+    assert [each.id for each in found] == expected
+    assert not any(each.is_serious() for each in found)
+
+
+def test_a_hidden_entry_is_no_problem_for_a_task_that_gets_deliveries(configure, app):
+    def pay(message):
+        pass
+
+    app.task(pay, base=ConsumerTask, name="pay", topics=["invoice.paid"], shared=False)
+    configure({"SEND_TO": {"q": {"invoice.*": "book", "invoice.paid": "pay"}}})
+    assert not list(event_checks.check_publishers())
 
 
 def test_the_default_publisher_is_added_only_for_a_written_route(configure):

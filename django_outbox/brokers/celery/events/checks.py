@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from difflib import get_close_matches
+from fnmatch import fnmatchcase
 from typing import Any, Final
 
 from django.apps import apps
@@ -20,8 +21,9 @@ from django_outbox.brokers.celery.checks import outbox_app
 from django_outbox.brokers.celery.ignored_options import check_task
 from django_outbox.conf import DATABASE_PUBLISHER, celery_app_path, outbox_settings
 from django_outbox.consumers.registry import InvalidConsumer, all_consumers, registry_problems
+from django_outbox.event_types.registry import all_event_types
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.messages.routing import EVENT_KINDS, covers, overlap
+from django_outbox.messages.routing import EVENT_KINDS, covers, matches, overlap
 from django_outbox.publishers.registry import all_brokers, is_own_transport
 from django_outbox.startup.parts import has_celery_publisher
 
@@ -119,10 +121,10 @@ def _driver_of(app: Any) -> str:
 
 
 def check_publishers(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn about patterns in ``TASKS`` that are never used, unread queues, refused JSON and eager mode."""
+    """Warn about entries of ``TASKS`` that get no events, unread queues, refused JSON and eager mode."""
     for publisher in _publishers():
-        if not celery_app_path():  # Otherwise, this depends on the tasks. See check_tasks().
-            yield from _hidden_patterns(publisher, {})
+        yield from _hidden_patterns(publisher)
+        yield from _mistaken_entries(publisher)
         if publisher.refuses_json:
             yield json_refused(publisher.alias)
         if publisher.app is not None and publisher.seems_local:
@@ -132,13 +134,53 @@ def check_publishers(**kwargs: Any) -> Iterator[CheckMessage]:
                 yield eager_mode_ignored(publisher.alias)
 
 
-def _hidden_patterns(publisher: _Publisher, tasks: Mapping[str, Any]) -> Iterator[CheckMessage]:
+def _hidden_patterns(publisher: _Publisher) -> Iterator[CheckMessage]:
     earlier: dict[str, str] = {}
     for pattern, name in publisher.tasks.items():
         rivals = [each for each, it in earlier.items() if it != name and overlap(each, pattern)]
-        if rivals and covers(earlier, pattern) and not _gets_deliveries(tasks.get(name)):
+        if rivals and covers(earlier, pattern) and not _has_own_topics(name):
             yield pattern_never_used(publisher.alias, pattern, name, rivals[0])
         earlier[pattern] = name
+
+
+def _has_own_topics(task: str) -> bool:
+    """Return whether the named task gets deliveries, and so needs no publisher."""
+    return not registry_problems() and any(each.task_name == task for each in all_consumers())
+
+
+def _mistaken_entries(publisher: _Publisher) -> Iterator[CheckMessage]:
+    """Warn about entries that are swapped, or whose pattern misses the topics that it seems to mean.
+
+    A topic needs no event type, so it is not enough that a pattern matches no declared topic.
+    """
+    topics = sorted({each.topic for each in all_event_types()})
+    for pattern, name in publisher.tasks.items():
+        is_used = any(matches(pattern, topic) for topic in topics)
+        if _has_wildcard(name) or (name in topics and not is_used):
+            yield entry_swapped(publisher.alias, pattern, name)
+        elif _has_wildcard(publisher.queue) and not (is_used or _has_wildcard(pattern)):
+            yield entry_swapped(publisher.alias, pattern, publisher.queue)
+        elif pattern == "*":
+            if not is_used or any("." in topic for topic in topics):
+                yield star_misses_topics(publisher.alias)
+        elif not is_used and (meant := [each for each in topics if _resembles(pattern, each)]):
+            yield pattern_misses_topic(publisher.alias, pattern, meant[0])
+
+
+def _has_wildcard(name: str) -> bool:
+    return not {"*", "#"}.isdisjoint(name.split("."))
+
+
+def _resembles(pattern: str, topic: str) -> bool:
+    """Return whether the pattern would match if ``*`` crossed dots, or if a typo were corrected."""
+    if fnmatchcase(topic, pattern):
+        return True
+    words = topic.split(".")
+    corrected = [
+        next(iter(get_close_matches(word, words, n=1, cutoff=0.8)), word)
+        for word in pattern.split(".")
+    ]
+    return matches(".".join(corrected), topic)
 
 
 def check_consumers(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -185,7 +227,6 @@ def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
     for publisher in publishers:
         tasks = _loaded_tasks(publisher.app or _current_app())
         if celery_app_path():
-            yield from _hidden_patterns(publisher, tasks)
             yield from _called_twice(publisher, tasks)
         consumers = {name: task for name, task in tasks.items() if _is_consumer(task)}
         former_names = {task.consumer_name for task in consumers.values()}
@@ -299,11 +340,42 @@ def _tasks_setting(alias: str) -> str:
 
 
 def pattern_never_used(alias: str, pattern: str, task: str, earlier: str) -> checks.Warning:
+    cure = _CURE
+    if alias in outbox_settings().celery.send_to:
+        cure = "give each task a queue of its own."
     return checks.Warning(
         f"The pattern {pattern!r} in {_tasks_setting(alias)} never sends an event to {task!r},"
         f" because only the first matching pattern is used, and {earlier!r} comes before it.",
-        hint=f"If only {task!r} should get these events, move its pattern up. If both tasks should, {_CURE}",
+        hint=f"If only {task!r} should get these events, move its pattern up. If both tasks should, {cure}",
         id="django_outbox.W191",
+    )
+
+
+def entry_swapped(alias: str, pattern: str, name: str) -> checks.Warning:
+    return checks.Warning(
+        f"{_tasks_setting(alias)} uses {pattern!r} as a topic pattern, and {name!r} as the name of a"
+        " task or queue. They seem to be swapped, so this entry gets no events.",
+        hint="Write a queue's entries as {topic pattern: task name}.",
+        id="django_outbox.W350",
+    )
+
+
+def star_misses_topics(alias: str) -> checks.Warning:
+    return checks.Warning(
+        f"The pattern '*' in {_tasks_setting(alias)} matches only topics of one word, and none such"
+        " as 'invoice.issued'.",
+        hint="Write '#' to send every event.",
+        id="django_outbox.W351",
+    )
+
+
+def pattern_misses_topic(alias: str, pattern: str, topic: str) -> checks.Warning:
+    return checks.Warning(
+        f"The pattern {pattern!r} in {_tasks_setting(alias)} matches no declared event type. Did you"
+        f" mean it to match {topic!r}?",
+        hint="Check the spelling. '*' matches one word, and '#' any number of words. If the pattern is"
+        " correct, declare an event type for one of its topics.",
+        id="django_outbox.W352",
     )
 
 
