@@ -35,12 +35,13 @@ def test_errors_of_hooks_and_the_result_backend_neither_lose_nor_repeat_a_messag
         (event("before __call__"), [2]),
         (event("locked"), [2]),
         (event("ignored"), []),
+        (event("around the mixin"), [1]),
         (event("after __call__"), [1]),
         (event("later", failures=1), [1, 2]),
         (hopeless, [1, 2]),
     ]
     send(redis_server.url, "ledger", *(call_of(each, "ledger.clumsy") for each, _ in expected))
-    wait_until(lambda: LedgerEntry.objects.count() == 6 and dead.exists(), "all have ended")
+    wait_until(lambda: LedgerEntry.objects.count() == 7 and dead.exists(), "all have ended")
     wait_until(lambda: not redis_server.client.exists("unacked", "ledger", "ledger.dead"), "idle")
     assert worker.stop() == 0
     for message, attempts in expected:

@@ -10,6 +10,7 @@ from celery.exceptions import Ignore, Reject
 from django.db import transaction
 
 from django_outbox import Message
+from django_outbox.brokers.celery.events.format import from_celery
 from django_outbox.consumers.celery import ConsumerMixin, ConsumerTask
 from tests.testapp.models import LedgerEntry
 from tests.transports import behaviour
@@ -111,6 +112,8 @@ class Clumsy(ConsumerTask):
         self._stumble("before __call__", event)
         if event["data"]["where"] == "locked" and not self.request.retries:
             return None
+        if event["data"]["where"] == "around the mixin":
+            return self.run(from_celery(event, headers={}, task_id="", task=self.name, attempt=1))
         if event["data"]["where"] == "ignored":
             raise Ignore
         result = super().__call__(event)

@@ -100,7 +100,7 @@ class CeleryAttempt(Attempt):
         __traceback_hide__ = True
         self._identified = message
         _attempts[self._task.name, id(message)] = self
-        _intercept_run(self._task)
+        intercept_run(self._task)
         self._transactions = open_transactions()
         try:
             with self._in_request():
@@ -219,7 +219,7 @@ def open_transactions() -> int:
     )
 
 
-def _intercept_run(task: Any) -> None:
+def intercept_run(task: Any) -> None:
     """Wrap ``task.run``, so that calling it during an attempt begins the attempt's transaction.
 
     A base class cannot do that, because many ``__call__`` methods call ``run`` and not ``super()``.
@@ -235,8 +235,10 @@ def _intercept_run(task: Any) -> None:
         if attempt is not None and not attempt.is_in_handler:
             return attempt.handle(*args, **kwargs)
         result = original(*args, **kwargs)
-        # Another thread has no request. A retry would repeat what the handler has done there.
-        if attempt is None and args and (caller := _attempts.get((task.name, id(args[0])))):
+        # The class has gone around the mixin, or to another thread. A retry would repeat the handler.
+        if not task.request.called_directly:
+            task.request.outbox_has_run = True
+        elif args and (caller := _attempts.get((task.name, id(args[0])))):
             caller.has_run_elsewhere = True
         return result
 

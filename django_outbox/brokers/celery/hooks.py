@@ -30,6 +30,7 @@ from django_outbox.exceptions import RetryMessage
 from django_outbox.logs import Traceback, class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.runtime.isolation import own_context, run_for_caller
+from django_outbox.startup.lazy import on_use
 
 logger = get_logger("django_outbox.consumers.celery")
 
@@ -131,11 +132,12 @@ def _own_call(mixin: Any, task: Any, call: Any, /, *args: Any, **kwargs: Any) ->
     """Run a ``__call__`` that overrides the mixin's, and end the task as the mixin has decided.
 
     An error that precedes the mixin, or that rolls its work back, is passed to the mixin. Skipping the
-    mixin is such an error.
+    handler is such an error.
     """
     request = task.request
     if request.called_directly:
         return call(*args, **kwargs)
+    on_use("brokers.celery.attempt.intercept_run")(task)
     result, error = None, None
     try:
         result = call(*args, **kwargs)
@@ -145,6 +147,8 @@ def _own_call(mixin: Any, task: Any, call: Any, /, *args: Any, **kwargs: Any) ->
         error = _confirm_commit(request, error)
     ending = ending_of(request)
     if ending is None:
+        if error is None and hasattr(request, "outbox_has_run"):
+            return result  # The class has called run() itself.
         request.outbox_error_before_start = error or error_before_start(request) or HandlerSkipped()
         return mixin.__call__(task, *args, **kwargs)
     if error is not None and error is not ending:
