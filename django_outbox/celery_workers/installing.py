@@ -84,7 +84,8 @@ def _install(worker: Any) -> None:
 def _bootsteps(app: Any) -> Iterator[tuple[str, str]]:
     """Yield the blueprint and the path of each bootstep that the app's worker needs."""
     yield "worker", "forking:ForksSafely"
-    if _has_consumer_tasks(app):
+    # The sender of events may be deployed before the receiver has its first task.
+    if _has_consumer_tasks(app) or app in state.receiving_apps:
         yield "consumer", "events.worker:LoseNoMessage"
     if not _is_in_project():
         return
@@ -115,6 +116,8 @@ def _has_tasks(app: Any) -> bool:
 
 def has_messages_in_broker(app: Any) -> bool:
     """Return whether the app's queues may hold events or task calls, and not only wake-ups."""
+    if app in state.receiving_apps:
+        return True
     return _has_tasks(app) and (
         not celery_app_path()
         or uses_outbox(app)

@@ -142,6 +142,12 @@ class ActivityReport:
     """For each topic pattern that the worker has tried to bind to the queue, whether it could."""
     is_cancelled: bool = False
     """Whether a Celery worker has stopped reading the queue, as after ``cancel_consumer``."""
+    fault: str = ""
+    """What a Celery worker has found to be missing for the queue, or to differ from the settings."""
+    refusal: str = ""
+    """Why a Celery worker could not declare the queue, or something that it needs."""
+    held: int = 0
+    """The number of messages that a Celery worker holds, because RabbitMQ refuses their copies."""
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> ActivityReport:

@@ -77,6 +77,10 @@ MESSAGE_GUARD: Final = Feature(
     "a malformed or rejected task message may be lost, or may stop the worker",
     {_CONSUMER: "create_task_handler on_decode_error strategies"},
 )
+OWN_QUEUES: Final = Feature(
+    "a rejected message that came through an exchange may be lost, and a missing queue needs a restart",
+    {_CONSUMER: "task_consumer", "kombu.messaging:Consumer": "_active_tags"},
+)
 RECONNECTING: Final = Feature(
     "an error of the broker may stop the worker",
     {_CONSUMER: "connection_errors channel_errors"},
@@ -119,6 +123,7 @@ CELERY: Final = (
     WORKER_REPORTS,
     QUEUE_LENGTHS,
     MESSAGE_GUARD,
+    OWN_QUEUES,
     RECONNECTING,
     WORKER_STATE,
     TASK_DISCOVERY,

@@ -48,7 +48,7 @@ def without_task(body: bytes, **properties: Any) -> Any:
     return body, pika.BasicProperties(headers={"id": str(uuid4())}, **properties)
 
 
-#: Rejected by the worker before it has a task: the broker's own note is all that they have.
+#: Rejected by the worker before it has a task.
 REJECTED = ""
 
 
@@ -109,9 +109,9 @@ def test_each_ends_in_the_dead_letter_queue_and_the_next_good_one_is_handled(
             assert dead.headers["x-outbox-queue"] == plant.queue
             assert dead.headers["argsrepr"] == ARGS_REPR
         else:
-            assert reason_of(dead) == REJECTED, what
+            assert reason_of(dead), what
             assert kept == body, what
-            assert dead.headers["x-death"][0]["reason"] == "rejected"
+            assert dead.headers["x-outbox-queue"] == plant.queue
     assert worker.is_alive
     assert LedgerEntry.objects.count() == len(bad)
     assert plant.is_empty()

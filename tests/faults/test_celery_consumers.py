@@ -173,7 +173,7 @@ def test_the_wait_that_a_task_asks_for_is_kept_however_long(
         plant.remove()
 
 
-def test_a_retry_that_the_broker_does_not_take_is_put_back_and_tells_no_values(
+def test_a_retry_that_the_broker_does_not_take_is_sent_later_and_tells_no_values(
     database: Database, plant: Plant, workers: Workers
 ) -> None:
     plant.broker.channel.queue_delete(f"{plant.queue}.retry.1s")

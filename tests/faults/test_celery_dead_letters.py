@@ -99,7 +99,7 @@ def test_every_rejected_message_is_stored_and_takes_effect_once_when_requeued(
     causes = {name: dead.get(message_id=each.id).cause for name, each in messages.items()}
     assert (causes["raise"], causes["reject"]) == ("raised", "handler_rejected")
     assert causes["die"] == "crashed"
-    assert settings or (causes["renamed"], causes["hook"]) == ("unhandled", "raised")
+    assert (causes["renamed"], causes["hook"]) == ("unhandled", "raised")
     assert "consumer_name='ledger.renamed'" in dead.get(message_id=others["renamed"].id).reason
     assert "consumer_name" not in dead.get(message_id=fixable["raise"].id).reason
     assert "Lovelace" not in str(list(dead.values())) + worker.text

@@ -101,6 +101,18 @@ def test_a_redis_channel_has_a_pool_and_a_key_prefix():
     assert channel.global_keyprefix == "", changed("Channel.global_keyprefix")
 
 
+def test_the_queue_of_a_message_is_found_and_a_queue_can_be_skipped(app):
+    with app.connection_for_read() as connection:
+        reading = kombu.Consumer(connection, [kombu.Queue(name) for name in "abc"])
+        consumer = SimpleNamespace(task_consumer=reading)
+        compat.skip_queue(consumer, "a")
+        reading.consume()
+        tags = {queue: tag for tag, queue in reading.channel._tag_to_queue.items()}
+    assert set(tags) == {"b", "c"}, changed("Consumer.cancel_by_queue()")
+    message = SimpleNamespace(delivery_info={"consumer_tag": tags["c"]})
+    assert compat.queue_of_message(consumer, message) == "c", changed("Consumer._active_tags")
+
+
 def test_a_retry_forgets_its_cause():
     retry = Retry(exc=ValueError("Lovelace"), when=1)
     compat.replace_retry_cause(retry, "ValueError")

@@ -26,6 +26,7 @@ from django_outbox.libraries.names import (
     BUSY_WORKERS,
     LATE_SUBSCRIPTION,
     MESSAGE_GUARD,
+    OWN_QUEUES,
     QUEUE_LENGTHS,
     RATE_LIMITS,
     RECONNECTING,
@@ -308,6 +309,22 @@ def guard_consumer(
     create = consumer.create_task_handler
     consumer.create_task_handler = lambda: partial(on_message, create())
     consumer.on_decode_error = on_decode_error
+
+
+@needs(OWN_QUEUES, otherwise=lambda _, message: str(message.delivery_info.get("routing_key")))
+def queue_of_message(consumer: Any, message: Any) -> str:
+    """Return the name of the RabbitMQ queue that has delivered a message, which AMQP does not report."""
+    delivery = message.delivery_info
+    for name, tag in consumer.task_consumer._active_tags.items():
+        if tag == delivery.get("consumer_tag"):
+            return str(name)
+    return str(delivery.get("routing_key"))  # The worker has just stopped reading the queue.
+
+
+@needs(OWN_QUEUES, otherwise=lambda consumer, name: consumer.cancel_task_queue(name))
+def skip_queue(consumer: Any, name: str) -> None:
+    """Keep a worker from reading a queue until it connects again."""
+    consumer.task_consumer.cancel_by_queue(name)
 
 
 @needs(RECONNECTING, otherwise=skip)

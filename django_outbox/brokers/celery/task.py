@@ -299,7 +299,8 @@ class ConsumerMixin:
 
         If the message was sent directly to a queue in ``OUTBOX["TOPOLOGY"]`` that has retry queues,
         it spends the delay in one of those instead of in the worker's memory. If the new message
-        cannot be sent, the original is requeued.
+        cannot be sent, the worker holds the original if its queue is in that setting, and otherwise
+        requeues it.
 
         This method always raises, even with ``throw=False``, because returning would mark the
         message as processed. If ``exc`` is an error that does not count as an ordinary failure,
@@ -332,7 +333,8 @@ class ConsumerMixin:
             ):
                 return parent.retry(*args, **{**options, "throw": True})
         except Reject as error:
-            raise republishing.requeuing(reason_of(error)) from None
+            again = attempt_number(self.request), wait
+            raise republishing.requeuing(reason_of(error), again) from None
         except Retry as error:
             error.when = wait  # For the log. The real countdown is 0 if a wait queue is used.
             raise

@@ -16,9 +16,14 @@ from django_outbox.brokers.celery.events.redis_dead_letters import (
     explain_rejection,
     keeps_dead_letters,
 )
-from django_outbox.brokers.celery.events.republishing import DeadLettered, rejection_of
+from django_outbox.brokers.celery.events.republishing import (
+    DeadLettered,
+    NotRepublished,
+    rejection_of,
+)
 from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.causes import Cause
+from django_outbox.celery_workers.events.queues import KeepsQueues, Rejection
 from django_outbox.conf import outbox_settings
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
@@ -45,6 +50,8 @@ class LoseNoMessage(bootsteps.Step):
     On Redis, it also keeps the rejected messages of consumer tasks if ``DEAD_LETTERS_IN`` is
     ``"table"``, and makes the worker reconnect instead of exiting if Redis refuses writes.
     """
+
+    requires = (KeepsQueues,)
 
     def __init__(self, consumer: Any, **kwargs: Any) -> None:
         super().__init__(consumer, **kwargs)
@@ -81,6 +88,8 @@ def _keep_if_rejected(consumer: Any, message: Any) -> None:
 def _on_message(consumer: Any, handle: Callable[[Any], Any], message: Any, *, keeps: bool) -> Any:
     """Pass a received task message to Celery, or reject it if it is malformed."""
     _follow_renaming(consumer, message)
+    if not consumer.outbox_queues.receive(message):
+        return None
     if keeps:
         _keep_if_rejected(consumer, message)
     task, fault = _task_and_fault(message)
@@ -156,6 +165,8 @@ def _fault_of_body(body: object) -> str:
 
 
 def _on_decode_error(consumer: Any, message: Any, error: Exception, *, keeps: bool) -> None:
+    if not consumer.outbox_queues.receive(message):
+        return
     if keeps:
         _keep_if_rejected(consumer, message)
     fault = _fault_of_decoding(error)
@@ -199,6 +210,8 @@ class ConsumerRequest(compat.IgnoresStoredSuccess, Request):
         error = getattr(exc_info.exception, "exc", exc_info.exception)
         if isinstance(error, DeadLettered):
             self.acknowledge()  # A copy is already in the dead-letter queue.
+        if isinstance(error, NotRepublished) and isinstance(self.message.reject, Rejection):
+            self.message.reject.next_attempt = error.next_attempt
         explain_rejection(self.message, *rejection_of(error))
         return super().on_failure(exc_info, *args, **kwargs)
 

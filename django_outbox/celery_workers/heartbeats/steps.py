@@ -141,7 +141,8 @@ class WritesHeartbeats(bootsteps.StartStopStep):
 class FollowsConnection(bootsteps.StartStopStep):
     """A Celery bootstep that tells the heartbeat and the keeper whether the broker is connected."""
 
-    requires = ("celery.worker.consumer.tasks:Tasks",)
+    # The queues must be declared before their topics are bound.
+    requires = ("django_outbox.celery_workers.events.queues:KeepsQueues",)
 
     def start(self, consumer: Any) -> None:
         consumer.controller.outbox_heartbeats.set_connected(consumer, is_connected=True)

@@ -82,6 +82,13 @@ class TaskActivity(Activity):
         self._tags = set(messages)
         return {self.queues.get(each, each) for each in compat.consumed_queues(consumer)}
 
+    def _faults_of(self, queue: str) -> dict[str, Any]:
+        """Return the fields of a report that say what is wrong with a queue on RabbitMQ."""
+        keeper = getattr(self.consumer, "outbox_queues", None)
+        if keeper is None or (declared := keeper.declared.get(queue)) is None:
+            return {}
+        return {"fault": declared.fault, "refusal": declared.refusal, "held": keeper.held()[queue]}
+
     def count_result(self, *result: Any) -> None:
         """Count a result that the pool has reported."""
         routing_key, name, cause, error, message, delay, seconds = result
@@ -124,6 +131,7 @@ class TaskActivity(Activity):
             replace(
                 each,
                 **longest.get((each.queue, each.consumer), {}),
+                **({} if each.consumer else self._faults_of(each.queue)),
                 is_cancelled=not (each.consumer or consumed is None or each.queue in consumed),
                 prefetched=0 if each.consumer else self._held[each.queue],
                 busy_for=round(now - (self._busy_from or now), 3),

@@ -41,6 +41,7 @@ CONDITIONS: tuple[Condition, ...] = (
     publishing.mail_refused,
     publishing.broker_unreachable,
     consuming.queue_missing,
+    consuming.queue_misconfigured,
     consuming.subscription_missing,
     consuming.no_consumer,
     durable.queue_unread,

@@ -69,6 +69,42 @@ def queue_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             )
 
 
+def queue_misconfigured(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each queue that a Celery worker cannot declare, or whose failed messages it must hold."""
+    reports = [it for each in stats.consumers if each.is_alive for it in each.reports]
+    for row in stats.flow:
+        if row.kind != QUEUE or row.is_missing:
+            continue
+        own = [each for each in reports if each.queue == row.name]
+        fault = next((each.fault for each in own if each.fault), "")
+        refusal = next((each.refusal for each in own if each.refusal), "")
+        held = sum(each.held for each in own)
+        advice = _(
+            "Run manage.py outbox_topology, which says what to do, and check the permissions of the"
+            " broker's user."
+        )
+        if held:
+            level = Level.ERROR
+            summary = ngettext(
+                "Workers hold %(number)s message of '%(name)s', because RabbitMQ refuses its retry"
+                " or dead letter.",
+                "Workers hold %(number)s messages of '%(name)s', because RabbitMQ refuses their"
+                " retries or dead letters.",
+                held,
+            )
+        elif fault:
+            level = Level.WARNING
+            summary = _("The queue '%(name)s' is not set up as the settings describe it.")
+        elif refusal:
+            level = Level.INFO
+            summary = _("The workers cannot check the set-up of the queue '%(name)s'.")
+        else:
+            continue
+        summary %= {"name": row.name, "number": held}
+        details = "; ".join(filter(None, (fault, refusal)))
+        yield Diagnosis("queue_misconfigured", level, row.name, summary, advice, details=details)
+
+
 def subscription_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report each queue or consumer that does not receive a topic which the code lists for it."""
     for row in stats.flow:

@@ -10,7 +10,7 @@ from celery.exceptions import Reject, Retry, SoftTimeLimitExceeded
 from kombu import pools
 
 from django_outbox.brokers.celery.events.format import to_celery
-from django_outbox.brokers.celery.events.republishing import DeadLettered
+from django_outbox.brokers.celery.events.republishing import DeadLettered, NotRepublished
 from django_outbox.brokers.rabbitmq.topology import declare
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.exceptions import RejectMessage
@@ -21,12 +21,12 @@ pytestmark = pytest.mark.usefixtures("database")
 
 
 @pytest.fixture
-def plant(request, rabbitmq, outbox_settings, monkeypatch):
+def plant(rabbitmq, outbox_settings, monkeypatch):
     monkeypatch.setattr(
         "django_outbox.brokers.celery.events.task_message.count_repeats", lambda: None
     )
     monkeypatch.setattr("django_outbox.brokers.celery.events.republishing._REQUEUE_DELAY", 0)
-    made = Plant(rabbitmq, TYPE=getattr(request, "param", "classic"))
+    made = Plant(rabbitmq, TYPE="classic")
     outbox_settings(**made.outbox)
     yield made
     made.remove()
@@ -67,17 +67,17 @@ def deliver(plant):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("queue", "error", "success"),
-    [("dead", RejectMessage("no"), DeadLettered), ("retry.1s", ValueError(), Retry)],
+    ("queue", "error", "failure", "success"),
+    [
+        ("dead", RejectMessage("no"), RejectMessage, DeadLettered),
+        ("retry.1s", ValueError(), NotRepublished, Retry),
+    ],
 )
-def test_a_message_is_requeued_while_its_retry_or_dead_letter_queue_is_missing(
-    plant, deliver, queue, error, success
+def test_a_message_is_left_to_the_main_process_while_the_queue_for_its_copy_is_missing(
+    plant, deliver, queue, error, failure, success
 ):
     plant.broker.channel.queue_delete(f"{plant.queue}.{queue}")
-    endings = [deliver(error) for _ in range(3)]
-    assert [(type(each), getattr(each, "requeue", None)) for each in endings] == [
-        (Reject, True)
-    ] * 3
+    assert [type(deliver(error)) for _ in range(3)] == [failure] * 3
     list(declare(plant.topology, plant.connection))
     assert type(deliver(error)) is success
 
@@ -92,22 +92,16 @@ def test_a_late_confirm_does_not_count_for_the_next_dead_letter(plant, deliver):
 
     channels = []
     with mock.patch.object(Channel, "wait", wait):
-        assert deliver(RejectMessage("no")).requeue
+        assert type(deliver(RejectMessage("no"))) is RejectMessage
         assert type(deliver(RejectMessage("no"))) is DeadLettered
     assert channels[0] is not channels[1]
 
 
-def test_a_message_is_requeued_if_the_dead_letter_exchange_is_missing(plant, deliver):
-    plant.broker.channel.exchange_delete(plant.topology.dead_letter_exchange)
-    assert deliver(RejectMessage("no")).requeue
-
-
-@pytest.mark.parametrize("plant", ["quorum"], indirect=True)
-def test_on_a_quorum_queue_the_message_is_rejected_if_the_dead_letter_queue_is_missing(
+def test_a_message_is_left_to_the_main_process_if_the_dead_letter_exchange_is_missing(
     plant, deliver
 ):
-    plant.broker.channel.queue_delete(plant.dead_letter_queue)
-    assert [type(deliver(RejectMessage("no"))) for _ in range(2)] == [RejectMessage] * 2
+    plant.broker.channel.exchange_delete(plant.topology.dead_letter_exchange)
+    assert type(deliver(RejectMessage("no"))) is RejectMessage
 
 
 @pytest.mark.parametrize("header", [object(), "x" * 140_000], ids=["unencodable", "too large"])

@@ -12,8 +12,11 @@ from celery.utils.quorum_queues import detect_quorum_queues
 
 from django_outbox.brokers.celery.events import queues
 from django_outbox.brokers.celery.monitor import celery_monitor
+from django_outbox.brokers.rabbitmq.topology import topology
+from django_outbox.celery_workers.events.declaring import Declared, declare_queue
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.contrib.celery import add_consumer_queue
+from django_outbox.logs.pika import quiet_own_connections
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring import status
 from django_outbox.operations.monitoring.backlog import close_monitors
@@ -60,21 +63,30 @@ def events(caplog):
     return [each.event for each in caplog.records if each.name == queues.logger.name]
 
 
-def test_a_missing_queue_is_created_with_its_dead_letter_queue(start, name, rabbitmq, caplog):
-    assert set(start("classic").amqp.queues.consume_from) == {"celery", name}
-    assert rabbitmq.count(name) == rabbitmq.count(f"{name}.dead") == 0
-    assert events(caplog) == []
+def declared(app, name):
+    return declare_queue(app, topology(), topology().work_queue(name))
 
 
-def test_a_worker_that_reads_only_the_consumer_queue_creates_it_too(start, name, rabbitmq):
-    start("classic", [name])
-    assert rabbitmq.count(name) == 0
+@pytest.mark.parametrize("kind", ["classic", "quorum"])
+def test_a_missing_queue_is_created_with_its_other_queues(start, name, kind):
+    app = start(kind)
+    assert declared(app, name) == Declared(created=(f"{name}.dead", name, f"{name}.retry.1s"))
+    assert declared(app, name) == Declared()
 
 
-def test_a_queue_that_cannot_be_created_does_not_stop_the_other_tasks(start, rabbitmq, caplog):
-    app = start("classic", url=f"{rabbitmq.url}-missing")
-    assert set(app.amqp.queues.consume_from) == {"celery"}
-    assert events(caplog) == ["queue_left_out"]
+def test_queues_that_cannot_be_created_are_found_missing(start, name, rabbitmq):
+    found = declared(start("classic", url=f"{rabbitmq.url}-missing"), name)
+    assert set(found.missing) == {name, f"{name}.dead", f"{name}.retry.1s"}
+    assert found.refusal
+    assert found.drops_rejected
+
+
+@pytest.mark.parametrize(("end", "drops"), [("", True), (".retry.1s", False)])
+def test_a_queue_with_other_arguments_is_a_fault(start, name, rabbitmq, end, drops):
+    rabbitmq.channel.queue_declare(name + end, durable=True)
+    found = declared(start("classic"), name)
+    assert name + end in found.fault
+    assert found.drops_rejected is drops
 
 
 @pytest.mark.parametrize(
@@ -126,9 +138,10 @@ def test_dead_letters_that_are_still_on_redis_are_counted(
     assert any(each.code == "dead_letters" for each in diagnose(stats)) is bool(number)
 
 
-def test_pikas_log_lines_from_declaring_queues_stay_out_of_the_workers_log(start, caplog):
+def test_pikas_log_lines_from_declaring_queues_stay_out_of_the_workers_log(start, name, caplog):
     caplog.set_level("INFO")
-    start("classic")
+    quiet_own_connections()
+    declared(start("classic"), name)
     logging.getLogger("pika.channel").info("of the project")
     ours = [each for each in caplog.records if each.name.startswith("pika.")]
     assert [each.message for each in ours if "Thread" not in each.threadName] == []

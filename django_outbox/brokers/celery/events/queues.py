@@ -16,11 +16,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
-from amqp.exceptions import NotFound
 from celery import Celery, signals
 from celery.app.amqp import AMQP
 from kombu import Exchange, Queue
@@ -30,7 +29,6 @@ from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.state import receiving_apps
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.logs.pika import quiet_own_connections
 
 if TYPE_CHECKING:
     from django_outbox.brokers.rabbitmq.topology import Topology
@@ -114,8 +112,6 @@ def use_topology_queues(app: Celery, *, default: str = "") -> None:
     Prefer ``add_consumer_queue``, because this function affects the app's other tasks. Workers stop
     reading the default queue unless ``task_queues`` lists it, and a quorum queue lets tasks with a
     ``countdown`` block a worker. System checks report these effects.
-
-    Celery does not create these queues. Create them with the ``outbox_topology`` command.
 
     :param app: The project's Celery app.
     :param default: The name of the queue for tasks that have no route. If it is empty, the app's
@@ -218,7 +214,6 @@ def choose_queues(app: Any) -> None:
     """Leave out the queues that would harm the worker's other tasks."""
     if app not in receiving_apps:
         return
-    quiet_own_connections()
     changes, queues = added[app], app.amqp.queues
     others = sorted(set(queues.consume_from) - changes.needed)
     for name in sorted(changes.on_request & set(queues.consume_from)):
@@ -242,39 +237,6 @@ def choose_queues(app: Any) -> None:
                 ", ".join(others),
                 extra={"event": "quorum_queue_shared", "queue": name},
             )
-    for name in sorted(changes.needed & set(queues.consume_from)):
-        # A worker exits if one of its queues is missing, and Celery does not create this one.
-        if queues[name].no_declare and not _create_if_missing(app, name) and others:
-            queues.deselect([name])
-            logger.error(
-                "This worker does not read the queue %r, because it is missing and could not be"
-                " created. Run manage.py outbox_topology, and restart the worker.",
-                name,
-                extra={"event": "queue_left_out", "queue": name},
-            )
-
-
-def _create_if_missing(app: Celery, name: str) -> bool:
-    """Create a missing queue as ``outbox_topology`` would. Return False if it is still missing."""
-    from django_outbox.brokers.rabbitmq.topology import configured_connection, declare, topology
-    from django_outbox.publishers.broker import BrokerUnavailable
-
-    if not _is_missing(app, name):
-        return True
-    with suppress(BrokerUnavailable, ImproperlyConfiguredOutbox):
-        planned = topology()
-        list(declare(replace(planned, queues=(planned.work_queue(name),)), configured_connection()))
-    return not _is_missing(app, name)
-
-
-def _is_missing(app: Any, name: str) -> bool:
-    try:
-        with app.connection_for_read() as connection:
-            connection.connect()
-            connection.channel().queue_declare(name, passive=True)
-    except Exception as error:  # If the broker is down, the worker reports that and waits for it.
-        return isinstance(error, NotFound)
-    return False
 
 
 # The tasks that beat sends.

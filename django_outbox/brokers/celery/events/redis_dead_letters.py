@@ -122,7 +122,7 @@ class KeptWhenRejected:
 
 def explain_rejection(message: Any, reason: str, cause: str) -> None:
     """Set the reason and the ``Cause`` that are kept if the worker rejects this message."""
-    if isinstance(message.reject, KeptWhenRejected):
+    if hasattr(message.reject, "reason"):  # It has been replaced, on Redis or on RabbitMQ.
         message.reject.reason, message.reject.cause = reason, cause
 
 

@@ -45,6 +45,17 @@ class DeadLettered(RejectMessage):
     """Tells the worker to acknowledge a message that was copied to the dead-letter queue."""
 
 
+class NotRepublished(Reject):
+    """Says that the message's retry could not be published.
+
+    If the queue is in ``OUTBOX["TOPOLOGY"]``, the worker's main process takes over. Otherwise, the
+    message is requeued.
+    """
+
+    next_attempt: tuple[int, float]
+    """The retry's header ``retries``, and its delay in seconds."""
+
+
 def rejection_of(error: BaseException) -> tuple[str, str]:
     """Return the reason and the ``Cause`` of a message whose task has ended with this exception."""
     cause = Cause.HANDLER_REJECTED if isinstance(error, Reject) else Cause.RAISED
@@ -150,24 +161,17 @@ def dead_letter(task: Any, reason: str, cause: str = "") -> bool:
     return True
 
 
-def requeuing(reason: str) -> Reject:
-    """Sleep briefly to avoid a busy loop, and return a ``Reject`` that requeues the message."""
+def requeuing(reason: str, next_attempt: tuple[int, float]) -> NotRepublished:
+    """Sleep briefly to avoid a busy loop, and return the exception that gives the message back."""
     with contextlib.suppress(SoftTimeLimitExceeded):
         time.sleep(_REQUEUE_DELAY)
-    return Reject(f"the message could not be sent again: {reason}", requeue=True)
+    error = NotRepublished(f"the message could not be sent again: {reason}", requeue=True)
+    error.next_attempt = next_attempt
+    return error
 
 
-def must_requeue(request: Any, error: BaseException) -> bool:
-    """Return whether to requeue a message after ``dead_letter()`` failed with this error.
-
-    The alternative is to reject the message, so that RabbitMQ dead-letters it without a reason.
-    That is safe on a quorum queue, but a classic queue loses the message if the dead-letter queue
-    is unavailable. The result is therefore True only for a configured classic queue and an error
-    that may be temporary.
-    """
-    work_queue = _work_queue(request)
-    if work_queue is None or work_queue.kind == "quorum":
-        return False
+def may_pass(error: BaseException) -> bool:
+    """Return whether a copy whose publishing has raised this error may be accepted later."""
     if isinstance(error, OperationalError):  # kombu wraps some errors of py-amqp.
         error = error.__cause__ or error
     if isinstance(error, AMQPError):

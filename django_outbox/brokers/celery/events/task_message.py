@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from functools import cache
 from typing import Any, Final, NoReturn
@@ -21,10 +22,10 @@ from django_outbox.brokers.celery.events.format import from_celery
 from django_outbox.brokers.celery.events.queues import is_on_rabbitmq
 from django_outbox.brokers.celery.events.republishing import (
     DeadLettered,
+    NotRepublished,
     copied_headers,
     dead_letter,
     may_be_poison,
-    must_requeue,
     requeuing,
     sending,
 )
@@ -189,6 +190,8 @@ class TaskMessage:
             self._store_retry(message, error)
             self._keep_for_hooks(error.exc)
             raise _without_values(error) from None
+        except NotRepublished as error:
+            raise error from None
         except Reject as error:
             raise Reject(reason_of(error), requeue=error.args[1]) from None
         except Ignore as error:
@@ -336,7 +339,7 @@ class TaskMessage:
                 )
                 signature.apply_async()
         except Exception as error:
-            raise requeuing(class_name(error)) from None
+            raise requeuing(class_name(error), (self._task.request.retries, countdown)) from None
         raise Retry(f"Postponed for {countdown:.1f} s", sig=signature)
 
     def _dead_letter(self, reason: str, cause: str, error: Exception | None) -> Exception:
@@ -361,20 +364,10 @@ class TaskMessage:
         result = printable(reason)
         if details not in result:
             result += f": {details}"
-        try:
+        # If the copy fails, the main process tries again, and holds the message if it must.
+        with suppress(Exception):
             if dead_letter(self._task, reason, cause):
                 return DeadLettered(result)
-        except Exception as publish_error:  # Each kombu transport raises its own errors.
-            if must_requeue(self._task.request, publish_error):
-                return requeuing(class_name(publish_error))
-            logger.warning(
-                "%s: message %r is rejected without its reason, because publishing a copy to the"
-                " dead-letter queue raised %s",
-                self._consumer.name,
-                self._id,
-                type(publish_error).__name__,
-                extra=self._extra("delivery_rejected", reason),
-            )
         rejection = RejectMessage(result)
         vars(rejection)["outbox_failure"] = reason, str(cause)  # rejection_of() reads it.
         return rejection

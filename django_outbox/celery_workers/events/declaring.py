@@ -1,0 +1,98 @@
+"""Declare a queue of ``OUTBOX["TOPOLOGY"]`` for a Celery worker, and find out what is still wrong with it.
+
+Nothing here raises if RabbitMQ refuses an item or is down, because the worker must keep reading.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any
+
+from amqp.exceptions import ChannelError, NotFound
+
+from django_outbox.brokers.rabbitmq.topology import (
+    Binding,
+    Exchange,
+    Item,
+    Queue,
+    Topology,
+    WorkQueue,
+    configured_connection,
+    declare,
+)
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
+
+
+@dataclass(frozen=True, slots=True)
+class Declared:
+    """The result of declaring a work queue with its wait queues and its dead-letter queue."""
+
+    created: tuple[str, ...] = ()
+    """The names of the queues that were missing, and exist now."""
+    missing: tuple[str, ...] = ()
+    """The names of the queues that are still missing."""
+    fault: str = ""
+    """What is missing or differs from the settings."""
+    refusal: str = ""
+    """Why something could not be declared, and so could not be compared with the settings."""
+    drops_rejected: bool = False
+    """Whether there is a sign that RabbitMQ would delete a rejected message."""
+
+
+def declare_queue(app: Any, topology: Topology, queue: WorkQueue) -> Declared:
+    """Create what the queue needs and does not have, as ``outbox_topology`` does."""
+    planned = replace(topology, queues=(queue,))
+    own = [Queue(name, planned.arguments_of(queue)) for name in queue.names]
+    # Declaring partitions that are in use could move aggregates. Only outbox_topology may do that.
+    dry_run = queue.is_ordered and not any(_missing(app, own))
+    findings: list[Finding[Item]] = []
+    try:
+        findings += declare(planned, configured_connection(), dry_run=dry_run)
+    except (BrokerUnavailable, ImproperlyConfiguredOutbox) as error:
+        refusal = str(error)
+    else:
+        refusal = next((it.reason for it in findings if it.state is State.REFUSED), "")
+    created = [it.item for it in findings if it.state is State.CREATED]
+    conflicts = [it for it in findings if it.state is State.CONFLICT]
+    missing = list(_missing(app, planned.items()))
+    faults = [it.reason for it in conflicts]
+    if missing:
+        faults.append("Missing: " + ", ".join(it.name for it in missing))
+    for_dead = {queue.dead_letter_queue, planned.dead_letter_exchange}
+    return Declared(
+        created=tuple(it.name for it in created if isinstance(it, Queue)),
+        missing=tuple(it.name for it in missing if isinstance(it, Queue)),
+        fault="; ".join(faults),
+        refusal=refusal,
+        drops_rejected=any(it.item in own for it in conflicts)
+        or any(it.name in for_dead for it in missing),
+    )
+
+
+def _missing(app: Any, items: Iterable[Item]) -> Iterator[Exchange | Queue]:
+    """Yield the queues and exchanges that the app's broker does not have.
+
+    This uses the app's connection, because that of ``TOPOLOGY`` may fail or lead elsewhere.
+    """
+    connection = app.connection_for_read()
+    # If the broker is down, the worker reports that and waits for it.
+    with suppress(*connection.connection_errors), connection:
+        connection.connect()
+        for item in items:
+            if not isinstance(item, Binding) and _is_missing(connection, item):
+                yield item
+
+
+def _is_missing(connection: Any, item: Exchange | Queue) -> bool:
+    try:
+        with connection.channel() as channel:
+            if isinstance(item, Queue):
+                channel.queue_declare(item.name, passive=True)
+            else:
+                channel.exchange_declare(item.name, item.kind, passive=True)
+    except ChannelError as error:
+        return isinstance(error, NotFound)
+    return False
