@@ -79,7 +79,7 @@ MESSAGE_GUARD: Final = Feature(
 )
 OWN_QUEUES: Final = Feature(
     "a rejected message that came through an exchange may be lost, and a missing queue needs a restart",
-    {_CONSUMER: "task_consumer", "kombu.messaging:Consumer": "_active_tags"},
+    {_CONSUMER: "task_consumer call_soon", "kombu.messaging:Consumer": "_active_tags"},
 )
 RECONNECTING: Final = Feature(
     "an error of the broker may stop the worker",

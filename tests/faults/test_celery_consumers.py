@@ -176,9 +176,9 @@ def test_the_wait_that_a_task_asks_for_is_kept_however_long(
 def test_a_retry_that_the_broker_does_not_take_is_sent_later_and_tells_no_values(
     database: Database, plant: Plant, workers: Workers
 ) -> None:
-    plant.broker.channel.queue_delete(f"{plant.queue}.retry.1s")
     failing = order(do="raise", name="Lovelace")
     worker = start(workers, plant)
+    plant.broker.channel.queue_delete(f"{plant.queue}.retry.1s")
     plant.call(failing, "ledger.autoretry")
     worker.wait_for_line("sent again: amqp.exceptions.ChannelError")
     workers.diary.wait_for("handling", failing.id, times=2)

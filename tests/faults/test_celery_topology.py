@@ -125,18 +125,23 @@ def test_deleted_retry_and_dead_letter_queues_cost_no_event_and_no_attempt(plant
         assert attempts(workers, message) == expected
 
 
-def test_a_dead_letter_is_held_while_its_queue_is_full(plant, start, workers):
+def test_a_wait_queue_that_returns_nothing_and_a_full_dead_letter_queue_lose_no_event(
+    plant, start, workers
+):
     channel, full = plant.broker.channel, {"x-max-length": 0, "x-overflow": "reject-publish"}
+    channel.queue_delete(f"{plant.queue}.retry.1s")
+    channel.queue_declare(f"{plant.queue}.retry.1s", durable=True)
     channel.queue_delete(plant.dead_letter_queue)
     channel.queue_declare(plant.dead_letter_queue, durable=True, arguments=full)
     start()
-    plant.call(message := order(do="reject"), BOOK)
+    plant.call(message := order(do="raise"), BOOK)
     wait_for_problem("error")
     plant.broker.channel.queue_delete(plant.dead_letter_queue)
+    plant.broker.channel.queue_delete(f"{plant.queue}.retry.1s")
     wait_for_problem(None)
     [(dead, _)] = plant.dead_letters(at_least=1)
-    assert "closed" in reason_of(dead)
-    assert attempts(workers, message) == [1]
+    assert reason_of(dead) == "ValueError, attempt 3 of 3"
+    assert attempts(workers, message) == [1, 2, 3]
 
 
 def has_dead_letter(plant):

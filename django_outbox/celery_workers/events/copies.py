@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from amqp import Message
 
+from django_outbox.brokers.celery.events.republishing import NO_WAIT_QUEUES
 from django_outbox.brokers.rabbitmq.topology import WorkQueue
 from django_outbox.messages.amqp import is_broker_header
 from django_outbox.transports.headers import (
@@ -25,8 +26,8 @@ from django_outbox.transports.headers import (
 
 #: Seconds to wait for a confirmation. The worker's main loop does nothing else meanwhile.
 _CONFIRM_TIMEOUT: Final = 5.0
-#: kombu has already decompressed the body.
-_DROPPED_HEADERS: Final = (STILL_TO_WAIT, "compression")
+#: The headers that describe one delivery. kombu has already decompressed the body.
+_DROPPED_HEADERS: Final = (STILL_TO_WAIT, NO_WAIT_QUEUES, "compression")
 #: RabbitMQ refuses the name of another user, and a dead letter must not expire.
 _DROPPED_PROPERTIES: Final = ("user_id", "expiration")
 

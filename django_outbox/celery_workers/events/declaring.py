@@ -5,10 +5,11 @@ Nothing here raises if RabbitMQ refuses an item or is down, because the worker m
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Final
 
 from amqp.exceptions import ChannelError, NotFound
 
@@ -25,6 +26,9 @@ from django_outbox.brokers.rabbitmq.topology import (
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
 
+#: The arguments with which a wait queue returns its messages. RabbitMQ names the first that differs.
+_RETURNING: Final = re.compile("'x-(message-ttl|dead-letter-exchange|dead-letter-routing-key)'")
+
 
 @dataclass(frozen=True, slots=True)
 class Declared:
@@ -40,12 +44,14 @@ class Declared:
     """Why something could not be declared, and so could not be compared with the settings."""
     drops_rejected: bool = False
     """Whether there is a sign that RabbitMQ would delete a rejected message."""
+    drops_retries: bool = False
+    """Whether a wait queue may not return its messages to the work queue."""
 
 
 def declare_queue(app: Any, topology: Topology, queue: WorkQueue) -> Declared:
     """Create what the queue needs and does not have, as ``outbox_topology`` does."""
     planned = replace(topology, queues=(queue,))
-    own = [Queue(name, planned.arguments_of(queue)) for name in queue.names]
+    own = [Queue(name) for name in queue.names]
     # Declaring partitions that are in use could move aggregates. Only outbox_topology may do that.
     dry_run = queue.is_ordered and not any(_missing(app, own))
     findings: list[Finding[Item]] = []
@@ -62,13 +68,15 @@ def declare_queue(app: Any, topology: Topology, queue: WorkQueue) -> Declared:
     if missing:
         faults.append("Missing: " + ", ".join(it.name for it in missing))
     for_dead = {queue.dead_letter_queue, planned.dead_letter_exchange}
+    lacks_dead_letters = any(it.name in for_dead for it in missing)
+    differing = {it.item.name: it.reason for it in conflicts if isinstance(it.item, Queue)}
     return Declared(
         created=tuple(it.name for it in created if isinstance(it, Queue)),
         missing=tuple(it.name for it in missing if isinstance(it, Queue)),
         fault="; ".join(faults),
         refusal=refusal,
-        drops_rejected=any(it.item in own for it in conflicts)
-        or any(it.name in for_dead for it in missing),
+        drops_rejected=lacks_dead_letters or any(name in differing for name in queue.names),
+        drops_retries=any(_RETURNING.search(differing.get(it, "")) for _, it in queue.wait_queues),
     )
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from time import monotonic
 from typing import Any, Final
@@ -21,7 +22,7 @@ from celery.worker.consumer import Tasks
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.events.queues import is_on_rabbitmq
-from django_outbox.brokers.celery.events.republishing import may_pass
+from django_outbox.brokers.celery.events.republishing import NO_WAIT_QUEUES, may_pass
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.rabbitmq.checks import DEAD_LETTER_ARGUMENT, valid_topology
 from django_outbox.brokers.rabbitmq.topology import Topology, WorkQueue
@@ -92,7 +93,9 @@ class KeepsQueues(bootsteps.StartStopStep):
             return
         quiet_own_connections()
         names = set(consumer.app.amqp.queues.consume_from)
-        missing = {it for queue in self._work_queues(names) for it in self._declare(queue).missing}
+        missing: set[str] = set()
+        for queue in self._work_queues(names):
+            missing.update(self._declare(queue.name).missing)
         # A worker exits if one of its queues is missing. That is right only if it has no other.
         self._left_out = names & missing if names - missing else set()
         for name in sorted(self._left_out):
@@ -129,6 +132,9 @@ class KeepsQueues(bootsteps.StartStopStep):
         queue = self._topology.queue_of(name)
         if queue is None:
             return True
+        if self.declared.get(queue.name, Declared()).drops_retries:
+            queue = replace(queue, retry_delays=())
+            message.headers[NO_WAIT_QUEUES] = 1
         original = Original(message, name, queue)
         message.reject = Rejection(self, message, original)
         if original.is_redelivered and (known := self._returned.pop(original.identity, None)):
@@ -145,7 +151,7 @@ class KeepsQueues(bootsteps.StartStopStep):
             if destination not in self._refusing:
                 if self._try(rejection, decision, None):
                     return
-                if self._try(rejection, decision, self._declare(original.queue)):
+                if self._try(rejection, decision, self._declare(original.queue.name)):
                     return
                 self._refusing.add(destination)
             self._held[rejection] = decision
@@ -163,7 +169,7 @@ class KeepsQueues(bootsteps.StartStopStep):
         with self._lock:
             faulty = {name for name, each in self.declared.items() if each.fault}
             for queue in self._work_queues({*faulty, *self.held()}):
-                missing = self._declare(queue).missing
+                missing = self._declare(queue.name).missing
                 for name in self._left_out.intersection(queue.names).difference(missing):
                     self._left_out.remove(name)
                     self._consumer.add_task_queue(name)
@@ -245,8 +251,9 @@ class KeepsQueues(bootsteps.StartStopStep):
     def _work_queues(self, names: set[str]) -> list[WorkQueue]:
         return [it for it in self._topology.queues if names & {it.name, *it.names}]
 
-    def _declare(self, queue: WorkQueue) -> Declared:
+    def _declare(self, name: str) -> Declared:
         """Declare the queue, and log what has changed since the last time."""
+        queue = self._topology.work_queue(name)
         before = self.declared.get(queue.name)
         found = declare_queue(self._consumer.app, self._topology, queue)
         self.declared[queue.name] = found

@@ -26,7 +26,7 @@ from django_outbox.brokers.rabbitmq.topology import WorkQueue, topology
 from django_outbox.causes import Cause
 from django_outbox.exceptions import RejectMessage
 from django_outbox.logs import class_name
-from django_outbox.messages.amqp import is_broker_header
+from django_outbox.messages.amqp import OWN_PREFIX, is_broker_header
 from django_outbox.transports.headers import (
     POISON,
     STILL_TO_WAIT,
@@ -34,6 +34,9 @@ from django_outbox.transports.headers import (
     has_poison_mark,
 )
 
+#: The header with which a worker's main process tells a task that the wait queues would lose its
+#: retry. Celery's own countdown is used instead. The header is never published.
+NO_WAIT_QUEUES: Final = f"{OWN_PREFIX}no-wait-queues"
 #: The AMQP reply codes for a copy that is too large or invalid, or that the user may not publish.
 _NEVER_COPIED: Final = (311, 403, 406, 501, 502)
 #: How many seconds to wait before requeuing a message that could not be republished. The broker
@@ -75,14 +78,14 @@ def may_be_poison(request: Any) -> bool:
 def copied_headers(request: Any) -> dict[str, Any]:
     """Return the headers to use when the running task's message is republished.
 
-    Two kinds of header are removed: the one that holds the rest of a long retry delay, and those
+    Two kinds of header are removed: those that apply only to this delivery, and those
     that the broker added, because RabbitMQ drops a message whose ``x-death`` header looks like a
     cycle. If the message was ever redelivered, a header is added to remember that.
     """
     headers = {
         name: value
         for name, value in (request.headers or {}).items()
-        if name != STILL_TO_WAIT and not is_broker_header(name)
+        if name not in (STILL_TO_WAIT, NO_WAIT_QUEUES) and not is_broker_header(name)
     }
     return {**headers, POISON: 1} if may_be_poison(request) else headers
 
@@ -197,6 +200,8 @@ def _visibility_options(connection: Any, options: dict[str, Any]) -> dict[str, A
 def _wait_options(request: Any, options: dict[str, Any]) -> dict[str, Any]:
     work_queue, countdown = _work_queue(request), options.get("countdown")
     if not countdown or work_queue is None or not work_queue.wait_queues:
+        return {}
+    if NO_WAIT_QUEUES in (request.headers or {}):
         return {}
     wait = work_queue.wait_for(timedelta(seconds=countdown))
     rest = {STILL_TO_WAIT: wait.left} if wait.left else {}
