@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from time import monotonic
@@ -34,6 +34,8 @@ from django_outbox.logs.pika import quiet_own_connections
 
 #: The seconds after which a faulty queue is declared again, and held messages are tried again.
 _INTERVAL: Final = 10.0
+#: The seconds for which the worker recognises a held message that RabbitMQ has got back.
+_MEMORY: Final = 3600.0
 
 
 class Rejection:
@@ -82,7 +84,7 @@ class KeepsQueues(bootsteps.StartStopStep):
         self._refusing: set[str] = set()
         """The queues that have refused a copy since the last check."""
         self._returned: dict[object, tuple[DeadLetter | NextAttempt, float]] = {}
-        """The decisions about held messages that RabbitMQ has got back, and when that happened."""
+        """The decisions about held messages that RabbitMQ has got back, and when to forget them."""
         self._connection: Any = None
         self._timer: Any = None
         self._lock = threading.RLock()  # With gevent, each task's greenlet rejects its own message.
@@ -106,8 +108,7 @@ class KeepsQueues(bootsteps.StartStopStep):
                 name,
                 extra={"event": "queue_left_out", "queue": name},
             )
-        check = partial(consumer.call_soon, self._check)
-        self._timer = consumer.timer.call_repeatedly(_INTERVAL, check)
+        self._plan_check()
 
     def stop(self, consumer: Any) -> None:
         """Stop holding messages, because they return to their queue when the connection ends."""
@@ -164,9 +165,18 @@ class KeepsQueues(bootsteps.StartStopStep):
             extra={"event": "deliveries_held", "queue": original.name, "count": 1},
         )
 
+    def _plan_check(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        check = partial(self._consumer.call_soon, self._check)
+        self._timer = self._consumer.timer.call_after(_INTERVAL, check)
+
     def _check(self) -> None:
         """Declare the faulty queues again, and go on with whatever has waited for them."""
-        with self._lock:
+        with self._lock, ExitStack() as stack:
+            # The interval begins afterwards, so that slow checks cannot take all of the worker's time.
+            stack.callback(self._plan_check)
+            stack.callback(self._disconnect)
             faulty = {name for name, each in self.declared.items() if each.fault}
             for queue in self._work_queues({*faulty, *self.held()}):
                 missing = self._declare(queue.name).missing
@@ -174,13 +184,12 @@ class KeepsQueues(bootsteps.StartStopStep):
                     self._left_out.remove(name)
                     self._consumer.add_task_queue(name)
             self._retry_held()
-            self._disconnect()
 
     def _retry_held(self) -> None:
         # RabbitMQ closes the channel, which ends the worker, if a message is held for too long.
         timeout = outbox_settings().consumers.consumer_timeout.total_seconds()
         long_ago = monotonic() - timeout / 2
-        self._returned = {key: it for key, it in self._returned.items() if it[1] > long_ago}
+        self._returned = {key: it for key, it in self._returned.items() if it[1] > monotonic()}
         self._refusing.clear()
         for each, decision in list(self._held.items()):
             destination = each.original.copy_for(decision).queue
@@ -237,7 +246,7 @@ class KeepsQueues(bootsteps.StartStopStep):
         self._consumer.qos.decrement_eventually()
 
     def _remember(self, rejection: Rejection) -> None:
-        self._returned[rejection.original.identity] = self._held[rejection], monotonic()
+        self._returned[rejection.original.identity] = self._held[rejection], monotonic() + _MEMORY
 
     def _disconnect(self, *, is_broken: bool = False) -> None:
         connection, self._connection = self._connection, None
