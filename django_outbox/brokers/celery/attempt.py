@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, cached_property, partial, wraps
+from time import monotonic
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
@@ -31,6 +32,7 @@ from django_outbox.brokers.celery.hooks import (
     log_error,
     reason_of,
 )
+from django_outbox.brokers.celery.log import logger
 from django_outbox.consumers.attempt import Attempt, report_failure
 from django_outbox.consumers.inbox import failure_of, inbox_alias, inbox_for, inbox_name
 from django_outbox.consumers.options import MAX_ATTEMPTS
@@ -259,6 +261,7 @@ class EventAttempt(CeleryAttempt):
         super().__init__(task, partial(_own_call(type(task)), task), *args)
         self._error: BaseException | None = None
         self._is_retried = False
+        self._began = monotonic()
 
     def apply(self, message: Message) -> Processed:
         """Call the task. As in Celery, ``Ignore`` ends the message without a failure."""
@@ -291,6 +294,26 @@ class EventAttempt(CeleryAttempt):
             delay = result.delay or timedelta(0)
             return RetryLater(delay, result.reason, result.cause.value, result.details)
         return super().decide(result)
+
+    def record(self, result: Result, disposition: Disposition) -> None:
+        """Also log a success as Celery does, because its own lines are about the wake-up."""
+        super().record(result, disposition)
+        if isinstance(result, Processed):
+            seconds = monotonic() - self._began
+            logger.info(
+                "Task %s[%s] succeeded in %.3fs: %r",
+                self._task.name,
+                self.message.id,
+                seconds,
+                result.name.lower(),
+                extra={
+                    "event": "task_succeeded",
+                    "consumer": self.consumer.name,
+                    "message_id": str(self.message.id),
+                    "topic": self.message.topic,
+                    "seconds": seconds,
+                },
+            )
 
     def call_hooks(self, disposition: Disposition) -> None:
         """Call the task's hooks for the disposition, in the message's tenant."""
