@@ -228,6 +228,11 @@ def has_receive_setting() -> bool:
     return bool(celery_app_path() and django_settings.OUTBOX["CELERY"].get("RECEIVE_FROM"))
 
 
+def has_durable_inbox() -> bool:
+    """Return whether ``OUTBOX["CELERY"]`` turns the durable inbox on, even if it is invalid."""
+    return has_receive_setting() and django_settings.OUTBOX["CELERY"].get("DURABLE_INBOX") is True
+
+
 def task_backends() -> dict[str, Mapping[str, Any]]:
     """Return the ``OPTIONS`` of each outbox backend in Django's ``TASKS`` setting, by alias.
 
@@ -864,6 +869,7 @@ def _celery(reader: SettingsReader) -> CelerySettings:
         KEEP_CONNECTIONS=flag,
         SEND_TO=_tasks_by_queue,
         RECEIVE_FROM=_queue_names,
+        DURABLE_INBOX=flag,
     )
     reader.find_unknown()
     return CelerySettings(**given)
@@ -917,6 +923,19 @@ def _find_contradictions(reader: SettingsReader, parsed: OutboxSettings) -> None
             "SEND_TO and RECEIVE_FROM need OUTBOX['CELERY']['APP'], whose broker has the queues.",
             'Add the import path of your Celery app, as in "APP": "shop.celery:app".',
         )
+    if parsed.celery.durable_inbox and not parsed.celery.receive_from:
+        reader.add(
+            "OUTBOX['CELERY']['DURABLE_INBOX'] needs OUTBOX['CELERY']['RECEIVE_FROM'].",
+            'List the queues whose events it stores, as in "RECEIVE_FROM": ["invoices"].',
+        )
+    for queue in parsed.celery.stored_queues:
+        if queue in parsed.celery.send_to:
+            reader.add(
+                f"OUTBOX['CELERY']['DURABLE_INBOX'] would store the queue {queue!r}, to which this"
+                " project's own SEND_TO sends.",
+                "Remove the queue from SEND_TO and RECEIVE_FROM. A task with topics gets the"
+                " project's own events without a queue.",
+            )
     for route in parsed.routes.routes:
         for alias in sorted(set(route.publishers) - parsed.publishers.keys()):
             reader.add(

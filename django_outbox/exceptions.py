@@ -101,13 +101,18 @@ class InvalidMessageId(RefusedMessage):
 class DuplicateMessageId(RefusedMessage):
     """The message id is already in the outbox. Nothing was written; the transaction can continue."""
 
-    def __init__(self, topic: str, message_id: UUID) -> None:
-        super().__init__(
-            topic,
-            "message_id",
-            f"{message_id} is already in the outbox. Each event needs its own message id. If you"
-            ' expect to enqueue the same event again, pass on_conflict="ignore".',
-        )
+    def __init__(self, topic: str, message_id: UUID, *, is_received: bool = False) -> None:
+        if is_received:
+            reason = (
+                f"{message_id} is the id of an event that was received from another service. Derive"
+                ' another id from it, as in uuid.uuid5(message.id, "reply").'
+            )
+        else:
+            reason = (
+                f"{message_id} is already in the outbox. Each event needs its own message id. If you"
+                ' expect to enqueue the same event again, pass on_conflict="ignore".'
+            )
+        super().__init__(topic, "message_id", reason)
         self.message_id = message_id
 
 

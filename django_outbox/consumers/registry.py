@@ -29,6 +29,7 @@ from django_outbox.event_types.instances import typed_message
 from django_outbox.event_types.registry import event_types_of
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, UnknownConsumer
 from django_outbox.messages import Message, TypedMessage
+from django_outbox.messages.received import ReceivedMessage
 from django_outbox.messages.routing import (
     DURABLE_CONSUMER,
     TASK_CONSUMER,
@@ -244,6 +245,17 @@ class Consumer:
         return any(subscribes(pattern, topic) for pattern in self.patterns)
 
     takes = handles  # The released name.
+
+    def accepts(self, message: Message) -> bool:
+        """Return whether the consumer runs its delivery of this message, which was loaded from the outbox.
+
+        A task needs no patterns for a received event that names it. A plain call of a task, as from
+        ``send_task()``, has the consumer's name as its topic.
+        """
+        is_named = not self.patterns or message.topic == self.name
+        if is_named and isinstance(message, ReceivedMessage):
+            return True
+        return self.handles(message.topic)
 
 
 _registered: dict[str, list[Consumer]] = {}

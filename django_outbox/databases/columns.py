@@ -18,8 +18,10 @@ from django_outbox.databases.mysql_json import JSONText
 if TYPE_CHECKING:
     _CharField = CharField[str, str]
     _TextField = TextField[str, str]
+    _OptionalTextField = TextField[str | None, str | None]
 else:
     _CharField, _TextField = CharField, TextField  # They are generic only in the type stubs.
+    _OptionalTextField = TextField
 
 
 def exact_collation(connection: BaseDatabaseWrapper) -> str:
@@ -56,10 +58,21 @@ class UnicodeTextField(_TextField):
     """A ``TextField`` that stores every Unicode character, whatever MySQL's default charset is."""
 
     def db_parameters(self, connection: BaseDatabaseWrapper) -> Any:
-        parameters: dict[str, Any] = dict(super().db_parameters(connection))
-        if connection.vendor == "mysql":
-            parameters["type"] += " CHARACTER SET utf8mb4"
-        return parameters
+        return _with_all_characters(super().db_parameters(connection), connection)
+
+
+class OptionalTextField(_OptionalTextField):
+    """The same as ``UnicodeTextField``, for a column that may be NULL."""
+
+    def db_parameters(self, connection: BaseDatabaseWrapper) -> Any:
+        return _with_all_characters(super().db_parameters(connection), connection)
+
+
+def _with_all_characters(given: Any, connection: BaseDatabaseWrapper) -> dict[str, Any]:
+    parameters: dict[str, Any] = dict(given)
+    if connection.vendor == "mysql":
+        parameters["type"] += " CHARACTER SET utf8mb4"
+    return parameters
 
 
 class ExactJSONField(JSONField):

@@ -73,6 +73,8 @@ FOR_DEBEZIUM = "'published', {now}"
 BY_KIND = """
 CASE {kind} WHEN 'debezium' THEN 'published' ELSE 'pending' END, CASE {kind} WHEN 'debezium' THEN {now} END
 """
+#: The same for a received event, whose deliveries are created with it.
+WITHOUT_RELAY = FOR_DEBEZIUM
 
 
 def create_published(rows: QuerySet[Any], **columns: Any) -> None:

@@ -49,9 +49,9 @@ def delivering_publishers(settings: OutboxSettings) -> list[str]:
 
 
 def uses_deliveries(settings: OutboxSettings) -> bool:
-    """Return whether a publisher creates deliveries, or a route names several publishers."""
+    """Return whether a publisher or the durable inbox creates deliveries, or a route names several publishers."""
     has_several = any(route.other_publishers for route in settings.routes.routes)
-    return has_several or bool(delivering_publishers(settings))
+    return has_several or settings.celery.durable_inbox or bool(delivering_publishers(settings))
 
 
 def misses_a_subscriber(message: OutboxMessage, using: str) -> bool:
@@ -81,16 +81,19 @@ def has_deliveries(alias: str) -> bool:
 
 
 def routed_consumers() -> list[Consumer]:
-    """Return the declared consumers that handle a topic which is routed to the database publisher."""
+    """Return the declared consumers that get deliveries, from the database publisher or the durable inbox."""
+    settings = outbox_settings()
     aliases = database_publishers()
-    if not aliases:
+    if not (aliases or settings.celery.durable_inbox):
         return []
-    rules = outbox_settings().routes.topics_of(aliases).rules
-    return [
-        consumer
-        for consumer in all_consumers()
-        if any(_is_selected(pattern, rules) for pattern in consumer.patterns)
-    ]
+    rules = settings.routes.topics_of(aliases).rules
+
+    def gets_deliveries(consumer: Consumer) -> bool:
+        if settings.celery.durable_inbox and not consumer.runs_tasks:
+            return True
+        return any(_is_selected(pattern, rules) for pattern in consumer.patterns)
+
+    return list(filter(gets_deliveries, all_consumers()))
 
 
 def is_only_on_database(pattern: str) -> bool:

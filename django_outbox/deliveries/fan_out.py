@@ -21,6 +21,7 @@ from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.table import NewDelivery
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
+from django_outbox.messages.received import ReceivedMessage
 from django_outbox.messages.routing import (
     DJANGO_TASKS,
     DURABLE_CONSUMER,
@@ -31,6 +32,7 @@ from django_outbox.messages.routing import (
     niceness_of,
 )
 from django_outbox.models import Destination, DestinationKind
+from django_outbox.tenants import tenant_of
 
 _TASKS: Final = (f"{DJANGO_TASKS}.", f"{DURABLE_TASKS}.")
 #: The size of the column ``Delivery.queue``.
@@ -91,9 +93,11 @@ def fan_out(
     rows: list[NewDelivery] = []
     for message, destination_ids in pairs:
         # The aggregate of a task is its lock or its order header, to which the route's options do not apply.
-        route = None if message.topic.startswith(_TASKS) else routes.route_for(message.topic)
+        # A received event has no route.
+        has_route = not (message.topic.startswith(_TASKS) or isinstance(message, ReceivedMessage))
+        route = routes.route_for(message.topic) if has_route else None
         is_ordered = message.is_ordered and (route is None or route.ordering is not Ordering.NONE)
-        key = ordering_key(message.aggregate_type, message.aggregate_id) if is_ordered else None
+        key = _ordering_key_of(message) if is_ordered else None
         queue, niceness, limited, is_offered = _lane_of(message, has_limits)
         columns = (
             message.id,
@@ -117,13 +121,21 @@ def fan_out(
     return rows
 
 
-def ordering_key(aggregate_type: str, aggregate_id: str) -> int:
+def _ordering_key_of(message: Message) -> int:
+    if isinstance(message, ReceivedMessage):
+        # Another service's aggregate may have the same name as one of ours, or as a third service's.
+        owner = message.source, tenant_of(message)
+        return ordering_key(message.aggregate_type, message.aggregate_id, *owner)
+    return ordering_key(message.aggregate_type, message.aggregate_id)
+
+
+def ordering_key(aggregate_type: str, aggregate_id: str, *owner: str | None) -> int:
     """Return the 64-bit hash of an aggregate that is stored in ``Delivery.ordering_key``.
 
     The hash function must never change, because the result is stored. If two aggregates have the
     same hash, their deliveries wait for each other unnecessarily, which is harmless.
     """
-    name = json.dumps([aggregate_type, aggregate_id]).encode()
+    name = json.dumps([aggregate_type, aggregate_id, *owner]).encode()
     return int.from_bytes(blake2b(name, digest_size=8).digest(), signed=True)
 
 

@@ -455,6 +455,21 @@ class Lifecycle(DeliveryTable):
         del columns["is_offered"]
         self._rows.create(**columns)
 
+    def take_waiting(
+        self, destination_ids: Collection[int], deliveries: QuerySet[Delivery], rows: int
+    ) -> list[UUID]:
+        """Delete the first of these deliveries, which no loop claims, and return their messages' ids.
+
+        The caller gives the messages to other destinations in the same transaction. The lock on
+        ``destination_ids`` makes concurrent callers take turns, which keeps the order.
+        """
+        with self._transaction() as cursor:
+            self._lock_destinations(cursor, destination_ids)
+            first = deliveries.select_for_update().order_by("id")[:rows]
+            taken = dict(first.values_list("id", "message_id"))
+            self._rows.filter(self.database.has_pk_in(list(taken))).only("id").delete()
+        return list(taken.values())
+
     def _insert_chunk(self, cursor: CursorWrapper, rows: Sequence[NewDelivery]) -> None:
         places = self._sql(_NEW_ROW)
         params: list[Any] = []

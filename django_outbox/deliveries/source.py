@@ -475,7 +475,7 @@ class DatabaseSource(Source):
         consumer, message = self._claimer.consumers[item.queue], item.message
         if not consumer.on_give_up or message is None or item.cause in _WITHOUT_REACTION:
             return None
-        if not consumer.handles(message.topic) or not new_attempt(consumer, message).has_reaction:
+        if not consumer.accepts(message) or not new_attempt(consumer, message).has_reaction:
             return None
         name, alias = consumer.name + REACTION_SUFFIX, self._database.alias
         return store_destinations(DestinationKind.CONSUMER, {name: ()}, using=alias)[0].id

@@ -20,13 +20,15 @@ from django.db.backends.utils import CursorWrapper
 from django.db.models import Q, QuerySet
 
 from django_outbox.databases.base import ROWS_PER_STATEMENT
-from django_outbox.databases.claims import Lease, claimed_rows
+from django_outbox.databases.claims import MESSAGE_COLUMNS, Lease, claimed_rows
 from django_outbox.databases.clock import as_aware, as_microseconds, as_moment, as_parameter
 from django_outbox.databases.lifecycle import PUBLISHED_WITHOUT_RELAY
 from django_outbox.databases.parking import PARKED_FROM, PARKED_UNTIL
 from django_outbox.deliveries.lifecycle import ClaimedDelivery, Lifecycle
 from django_outbox.deliveries.table import FREE
+from django_outbox.messages import Message
 from django_outbox.messages.batches import first_within
+from django_outbox.messages.received import as_stored
 from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMERS, Kind, subscribes
 from django_outbox.models import Delivery, DeliveryStatus
 
@@ -515,14 +517,10 @@ def _subscribers(rows: tuple[tuple[Any, ...], ...]) -> Callable[[str], Mapping[i
 def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[ClaimedDelivery]:
     """Convert the rows that a claim returned to ``ClaimedDelivery`` objects, sorted by id.
 
-    Each row has the columns of ``CLAIMED``, followed by ``MESSAGE_COLUMNS``.
+    Each row has the columns of ``CLAIMED``, followed by ``DELIVERED_COLUMNS``.
     """
     # Two partitions of the outbox can hold the same message id.
     by_id = {row[0]: row for row in rows}
-    message_rows = [
-        (row[0], row[2] + 1, 0, None, "", *row[16:]) for row in by_id.values() if row[16]
-    ]
-    messages = {each.row_id: each.message for each in claimed_rows(message_rows)}
     deliveries = []
     for row_id, row in sorted(by_id.items()):
         unroutable_for = None
@@ -539,7 +537,7 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
             was_attempted=bool(row[6]),
             unroutable_for=unroutable_for,
             has_successor=bool(row[8]),
-            message=messages.get(row_id),
+            message=delivered_message(row[16:], attempt=row[2] + 1),
             is_started=bool(row[9]),
             is_stopped=bool(row[10]),
             may_be_held=bool(row[11]),
@@ -550,6 +548,15 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
         )
         deliveries.append(delivery)
     return deliveries
+
+
+def delivered_message(columns: Sequence[Any], *, attempt: int) -> Message | None:
+    """Convert the values of ``DELIVERED_COLUMNS`` to a message, or to None if its row is gone."""
+    if not columns[0]:
+        return None
+    shared = len(MESSAGE_COLUMNS)
+    [claimed] = claimed_rows([(0, attempt, 0, None, "", *columns[:shared])])
+    return as_stored(claimed.message, *columns[shared:])
 
 
 def _union(cursor: CursorWrapper, parts: Sequence[tuple[str, list[Any]]]) -> list[Any]:

@@ -17,6 +17,7 @@ from django.db.backends.utils import CursorWrapper
 from django_outbox.databases import Database
 from django_outbox.databases.base import WorkListener
 from django_outbox.databases.claims import MESSAGE_COLUMNS
+from django_outbox.messages.received import RECEIVED_COLUMNS
 from django_outbox.messages.routing import DURABLE_TASKS
 from django_outbox.models import Delivery, Destination, Pause, Quota
 from django_outbox.orm.inserting import on_conflict
@@ -53,6 +54,8 @@ class Statement(NamedTuple):
         return f"{self.insert}FROM {source}\n{self.on_conflict}"
 
 
+#: The columns of its message that the claim of a delivery returns.
+DELIVERED_COLUMNS: Final = (*MESSAGE_COLUMNS, *RECEIVED_COLUMNS)
 #: The SQL condition for a delivery that no process has leased.
 FREE: Final = "(lease_expires_at IS NULL OR lease_expires_at <= {now})"
 #: A subquery for the id of the first delivery that meets ``condition``, among those with the same
@@ -147,7 +150,7 @@ class DeliveryTable(ABC):
             "outbox": self.database.table,
             "on_conflict": on_conflict(self.database.connection, Delivery),
             "new_columns": ", ".join([*NewDelivery._fields[:-1], "offered_at"]),
-            "message_columns": ", ".join(f"message.{column}" for column in MESSAGE_COLUMNS),
+            "message_columns": ", ".join(f"message.{column}" for column in DELIVERED_COLUMNS),
             "until_not_before": self._seconds_until("not_before"),
             "until_available": self._seconds_until("available_at"),
             "since_unroutable": f"-{self._seconds_until('anchor.unroutable_since')}",

@@ -19,7 +19,7 @@ from django.db.backends.utils import CursorWrapper
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, compat, database_for, mysql, outbox_alias, sqlite
 from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT, WorkListener, processed_row
-from django_outbox.databases.claims import MESSAGE_COLUMNS, Lease, claimed_rows
+from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import MICROSECONDS
 from django_outbox.databases.errors import is_void_plan
 from django_outbox.databases.lifecycle import PUBLISHED_WITHOUT_RELAY
@@ -55,9 +55,10 @@ from django_outbox.deliveries.store import (
     Lane,
     Survey,
     claimed_deliveries,
+    delivered_message,
     quota_of,
 )
-from django_outbox.deliveries.table import FREE, NewDelivery, Statement
+from django_outbox.deliveries.table import DELIVERED_COLUMNS, FREE, NewDelivery, Statement
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import DURABLE_TASKS
 
@@ -689,7 +690,7 @@ class PostgreSQLStore(DeliveryStore):
             "skip_locked": "FOR UPDATE SKIP LOCKED",
             "rows": "%s",
             "message_columns": ", ".join(
-                _MESSAGE_AS.get(column, f"message.{column}") for column in MESSAGE_COLUMNS
+                _MESSAGE_AS.get(column, f"message.{column}") for column in DELIVERED_COLUMNS
             ),
         }
 
@@ -701,7 +702,7 @@ class PostgreSQLStore(DeliveryStore):
 
 
 def _first_start(row: Sequence[Any], token: UUID) -> ClaimedDelivery:
-    """Convert a row with the columns of ``_STARTED``, followed by ``MESSAGE_COLUMNS``."""
+    """Convert a row with the columns of ``_STARTED``, followed by ``DELIVERED_COLUMNS``."""
     pk, destination_id, ordering_key, blocks_when_dead, queue, niceness, *message = row
     return ClaimedDelivery(
         id=pk,
@@ -714,7 +715,7 @@ def _first_start(row: Sequence[Any], token: UUID) -> ClaimedDelivery:
         was_attempted=False,
         unroutable_for=None,
         has_successor=False,  # It is not looked up, because a call is claimed alone.
-        message=claimed_rows([(pk, 1, 0, None, "", *message)])[0].message if message[0] else None,
+        message=delivered_message(message, attempt=1),
         is_started=True,
         queue=queue,
         niceness=niceness,

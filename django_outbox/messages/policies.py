@@ -115,6 +115,13 @@ class CelerySettings:
     """For each queue of the app's broker that gets events, the task names by topic pattern."""
     receive_from: tuple[str, ...] = ()
     """The queues of the app's broker from which its workers take events."""
+    durable_inbox: bool = False
+    """Whether the events from those queues are stored, and then handled as deliveries."""
+
+    @property
+    def stored_queues(self) -> tuple[str, ...]:
+        """The queues whose events the durable inbox stores."""
+        return self.receive_from if self.durable_inbox else ()
 
 
 @dataclass(frozen=True, slots=True)

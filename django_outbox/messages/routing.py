@@ -293,6 +293,8 @@ class Kind(StrEnum):
     """An e-mail, which a relay sends through the project's real mail backend."""
     INCOMING_WEBHOOK = "incoming_webhook"
     """A webhook from another system, for which a relay creates deliveries to this project's consumers."""
+    RECEIVED = "received"
+    """An event from another service. It is stored with its deliveries, and has no route. Relays ignore it."""
 
 
 #: The kinds of rows that ``enqueue()`` writes.

@@ -19,6 +19,8 @@ class DestinationKind(models.TextChoices):
 
     CONSUMER = "consumer", _("consumer")
     PUBLISHER = "publisher", _("publisher")
+    UNHANDLED = "unhandled", _("unhandled events")
+    """Where the received events of one queue wait while no consumer handles their topic."""
 
 
 class Destination(models.Model):

@@ -17,7 +17,13 @@ from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.columns import ExactCharField, ExactJSONField, Status, UnicodeTextField
+from django_outbox.databases.columns import (
+    ExactCharField,
+    ExactJSONField,
+    OptionalTextField,
+    Status,
+    UnicodeTextField,
+)
 from django_outbox.databases.indexes import VendorIndex
 from django_outbox.databases.parking import is_parked
 from django_outbox.messages.routing import Kind
@@ -140,7 +146,7 @@ class OutboxMessage(models.Model):
 
     It starts as pending, and becomes published when its publisher confirms it. It can instead
     become dead, if the relay stops trying to publish it, or be discarded. An event that Debezium
-    publishes is stored as published from the start.
+    publishes, or that was received from another service, is stored as published from the start.
     """
 
     id = models.BigAutoField(primary_key=True)
@@ -199,6 +205,14 @@ class OutboxMessage(models.Model):
     requeued_at = models.DateTimeField(_("requeued at"), null=True, blank=True, editable=False)
     # Set by a replay. Such a message gets no new deliveries to webhook endpoints.
     replayed_at = models.DateTimeField(_("replayed at"), null=True, blank=True, editable=False)
+
+    # The next columns are NULL unless the row has an event from another service. Its created_at is when it
+    # was received. The first three are CloudEvents attributes. The time is text, because it can be in any year.
+    source = OptionalTextField(_("source"), blank=True, editable=False, null=True)
+    event_id = OptionalTextField(_("event id"), blank=True, editable=False, null=True)
+    event_time = OptionalTextField(_("event time"), blank=True, editable=False, null=True)
+    # The consumer of the task that the event's Celery message has named. It is NULL for a plain CloudEvent.
+    named_consumer = OptionalTextField(_("named consumer"), blank=True, editable=False, null=True)
 
     #: Set on the instance that ``enqueue`` returns if it was given a key. This is not a column.
     key_outcome: KeyOutcome | None = None

@@ -86,6 +86,10 @@ def instance_of(
     message.index_tag = row.index_tag
     message.kind = row.kind
     message.niceness = row.niceness
+    message.source = None
+    message.event_id = None
+    message.event_time = None
+    message.named_consumer = None
     return message
 
 
@@ -142,6 +146,7 @@ def store_many(
     inserted = database.insert_messages([row for row, _ in prepared])
     written = []
     captured = []
+    duplicates = []
     for row, message in prepared:
         # If an id occurs twice, only its first event was written, so the id is removed here.
         generated = inserted.pop(row.message_id, None)
@@ -151,11 +156,26 @@ def store_many(
             if row.kind == _DEBEZIUM:
                 message.published_at = message.created_at
                 captured.append(message.id)
-        elif on_conflict == "raise":
-            raise DuplicateMessageId(row.topic, row.message_id)
+        else:
+            duplicates.append(row)
+    if duplicates:
+        _refuse_received_ids(database, duplicates)
+    if duplicates and on_conflict == "raise":
+        raise DuplicateMessageId(duplicates[0].topic, duplicates[0].message_id)
     if captured:
         database.capture(captured)
     return written
+
+
+def _refuse_received_ids(database: Database, duplicates: Sequence[NewMessage]) -> None:
+    """Raise ``DuplicateMessageId`` if a received event has one of the ids, because that is another event."""
+    if not outbox_settings().celery.receive_from:
+        return
+    topics = {row.message_id: row.topic for row in duplicates}
+    received = OutboxMessage.objects.using(database.alias).filter(kind=Kind.RECEIVED)
+    taken = received.filter(message_id__in=topics).order_by().values_list("message_id", flat=True)
+    for message_id in taken[:1]:
+        raise DuplicateMessageId(topics[message_id], message_id, is_received=True)
 
 
 def send_enqueued(database: Database, written: list[OutboxMessage]) -> None:

@@ -600,6 +600,18 @@ def json_text(topic: str, payload: Any, *, is_event: bool = False, limit: int | 
     return text
 
 
+def storage_problem(text: str) -> str | None:
+    """Return why this valid JSON from another service cannot be stored as a payload, or None if it can."""
+    __traceback_hide__ = True
+    payload = json.loads(text)
+    # Its fields are already encrypted, so it may use the level that is reserved for that.
+    if not _is_shallow("", SizeEstimate(), payload, None, MAX_DEPTH + 1):
+        return f"it is nested more than {MAX_DEPTH + 1} levels deep."
+    if _may_be_unstorable(write_json(payload)):
+        return next(_problems(payload), None)
+    return None
+
+
 _REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _ESCAPE = re.compile(r"\\(u0000|.)")

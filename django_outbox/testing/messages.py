@@ -11,12 +11,12 @@ from uuid import UUID
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
+from django_outbox.deliveries.loading import messages_of
 from django_outbox.event_types.adapters import EventInstance, plain_payload
 from django_outbox.event_types.registry import find_event_type
 from django_outbox.event_types.sealing import encrypt_payload
 from django_outbox.messages import Message
 from django_outbox.models import Delivery, OutboxMessage
-from django_outbox.operations.messages.loading import messages_of
 from django_outbox.producer import validation
 from django_outbox.producer.draft import stored_aggregate_type, uuid7
 from django_outbox.producer.event import NO_PAYLOAD, Event

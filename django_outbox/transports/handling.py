@@ -267,7 +267,8 @@ class Handlers:
             message = replace(message, attempt=item.failures + 1)
         if item.consumer is not None:
             named = self._named.get(item.consumer, ())
-            return Received(item, message, _matching(named, message.topic))
+            stored = item.message or message
+            return Received(item, message, tuple(each for each in named if each.accepts(stored)))
         matching = _matching(self._consumers, message.topic)
         if queue := self._source.queues.get(item.queue):
             matching = queue.readers(matching)

@@ -20,6 +20,7 @@ from django_outbox.databases.parking import shifted
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.deliveries.lifecycle import State
+from django_outbox.deliveries.loading import messages_of
 from django_outbox.deliveries.polling import PollingClaimer
 from django_outbox.deliveries.replay import deliver_again
 from django_outbox.deliveries.source import DatabaseSource
@@ -34,7 +35,6 @@ from django_outbox.models import (
     Pause,
 )
 from django_outbox.operations.diagnoses import diagnose
-from django_outbox.operations.messages.loading import messages_of
 from django_outbox.operations.messages.states import with_state
 from django_outbox.operations.messages.story import story_of
 from django_outbox.operations.monitoring.status import collect_status

@@ -10,11 +10,11 @@ from django_outbox.consumers import process_once
 from django_outbox.consumers.registry import Mode
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.deliveries.loading import messages_of
 from django_outbox.models import Delivery, Destination, OutboxMessage
 from django_outbox.operations import prunable
 from django_outbox.operations.dead_letters import deliveries as dead_deliveries
 from django_outbox.operations.messages import changes
-from django_outbox.operations.messages.loading import messages_of
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
 from tests.support.databases import on_every_database

@@ -31,7 +31,7 @@ from django_outbox.brokers.celery.early_calls import watch_calls
 from django_outbox.brokers.celery.hooks import ending_of, guard_hooks, in_context_of, reason_of
 from django_outbox.brokers.celery.state import attempt_number
 from django_outbox.causes import Cause
-from django_outbox.conf import celery_app_path, outbox_settings
+from django_outbox.conf import celery_app_path, has_durable_inbox, outbox_settings
 from django_outbox.consumers.options import AttemptOptions, Exceptions, takes_arguments
 from django_outbox.consumers.registry import Consumer, EarlyReturn, Handler, Mode, read_topics
 from django_outbox.consumers.retry_schedules import Schedule, read_schedule
@@ -186,7 +186,7 @@ class ConsumerMixin:
                     f" for a consumer, because {danger}. Remove the option."
                 )
         cls._retries()  # An invalid option is reported at startup.
-        if cls.on_give_up is not None and not (cls.topics and celery_app_path()):
+        if cls.on_give_up is not None and not _may_get_deliveries(cls):
             raise ImproperlyConfiguredOutbox(
                 f"Task {getattr(cls, 'name', cls.__name__)!r}: on_give_up needs the database"
                 " transport. Give the task topics and set OUTBOX['CELERY']['APP'], or remove it."
@@ -424,6 +424,10 @@ def consumer_tasks(app_path: str) -> list[ConsumerMixin]:
     app: Any = find_app(app_path) if app_path else compat.current_app_itself()
     compat.import_task_modules(app)
     return [each for each in list(app.tasks.values()) if isinstance(each, ConsumerMixin)]
+
+
+def _may_get_deliveries(task: type[ConsumerMixin]) -> bool:
+    return bool(task.topics and celery_app_path()) or has_durable_inbox()
 
 
 def _handler_for(run: Any) -> Handler:

@@ -23,6 +23,7 @@ from django_outbox.databases.features import uses_sql
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.grace import GRACE, EndedLeases
 from django_outbox.deliveries.lanes import full_survey
+from django_outbox.deliveries.receiving import DurableInbox
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.history.recorder import Recorder, recording_in
@@ -77,11 +78,19 @@ class DueWorkSearch(Passes):
     def run(self, *, is_from_beat: bool) -> None:
         """Publish, and wake the workers for all due work. Only beat's ticks start the schedules."""
         self._database.require_primary()
+        if outbox_settings().celery.receive_from and uses_sql(self._database.connection):
+            self._reception.keeper.do(self._outbox, self._release_waiting, key="release")
         self.tick(_SLICE, runs_schedules=is_from_beat)
         if self._has_work_for_pool():  # The relay then counts as running once the pool has done it.
             wake_in_background(self._relay.on_same_outbox(Work.TICK))
         else:
             self._heartbeat.beat(Totals(), {}, stopped=True)
+
+    def _release_waiting(self) -> float | None:
+        """Give received events to the consumers that were added after them, and repeat while any are left."""
+        inbox = DurableInbox(self._outbox.database, self.waker.wake_unpaused)
+        with claiming():
+            return 0.0 if inbox.release_waiting() else None
 
     def offer(self, hints: Hints) -> None:
         """Offer the calls for which a wake-up has come instead of an envelope."""

@@ -11,6 +11,7 @@ from django.db import connections
 
 from django_outbox.brokers.celery.durable import consumer as durable
 from django_outbox.brokers.celery.project import project_app
+from django_outbox.brokers.celery.wakeups.discovery import project_tasks
 from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, WakeUp, Work, has_rate_limit
 from django_outbox.brokers.celery.wakeups.routes import WakeUpRoute, route_of
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
@@ -89,8 +90,10 @@ class Waker:
         declared = all_consumers() if self._has_deliveries else []
         if declared != self._known.declared:
             by_name = {each.name: each for each in with_reactions(declared)}
-            if self._has_deliveries:  # Stored calls still run after the setting is removed.
-                by_name.setdefault(DURABLE_CONSUMER, durable.CONSUMER)
+            if self._has_deliveries:
+                # Stored calls and received events still run after their settings are removed.
+                for each in (durable.CONSUMER, *project_tasks().finishing):
+                    by_name.setdefault(each.name, each)
             self._known = _Consumers(declared, by_name, {})
         return self._known.by_name
 
@@ -128,6 +131,11 @@ class Waker:
             else:
                 self.set_timer(job, same[0].due_in, hints)
         return bool(soon) and soon[0].due_in <= 0
+
+    def wake_unpaused(self, lanes: Sequence[Lane]) -> None:
+        """Wake the routes of these due lanes, except for consumers that are paused or unknown here."""
+        names = self.unpaused()
+        self.wake(each for each in lanes if each.name in names)
 
     def _offer_due(self, lanes: Sequence[Lane]) -> None:
         """Send the envelopes that are due now. A keeper sends the rest."""

@@ -10,6 +10,7 @@ from uuid import UUID
 from django.db.models import Count, QuerySet
 
 from django_outbox.databases.clock import as_utc
+from django_outbox.deliveries.loading import messages_of
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import Message
 from django_outbox.models import (
@@ -35,7 +36,6 @@ from django_outbox.operations.messages.deliveries import (
 )
 from django_outbox.operations.messages.delivery_lists import filtered
 from django_outbox.operations.messages.forgotten import forgotten_deliveries
-from django_outbox.operations.messages.loading import messages_of
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.recovery.rules import Verb
 from django_outbox.transports.dead_letters import DeadLetter, Decision, Visit

@@ -6,12 +6,8 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from django.db.models import TextField
-from django.db.models.functions import Cast
-
 from django_outbox.conf import outbox_settings
-from django_outbox.databases.claims import MESSAGE_COLUMNS
-from django_outbox.databases.clock import as_utc
+from django_outbox.deliveries.loading import messages_of
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.messages import Message
 from django_outbox.messages.batches import parts_by_size
@@ -21,7 +17,6 @@ if TYPE_CHECKING:
     from django_outbox.brokers.celery.calls.storing import StoredCall
 
 _T = TypeVar("_T")
-_COLUMNS = tuple(column for column in MESSAGE_COLUMNS if column != "payload")
 
 
 def in_parts(rows: OutboxMessageQuerySet) -> Iterator[list[Message]]:
@@ -34,18 +29,6 @@ def in_parts(rows: OutboxMessageQuerySet) -> Iterator[list[Message]]:
         # ``rows`` already has a list of ids. With a second one, PostgreSQL 15 may try each pair.
         messages = messages_of(rows.filter(id__range=(part[0], part[-1])))
         yield [each for each in messages if each.id in known]
-
-
-def messages_of(rows: OutboxMessageQuerySet) -> list[Message]:
-    """Return the messages of these rows, as a relay would pass them to a publisher."""
-    source = outbox_settings().source
-    # Read the payload as text, so that it is sent exactly as it is stored.
-    with_body = rows.annotate(body=Cast("payload", TextField()))
-    messages = []
-    for row in with_body.values(*_COLUMNS, "body"):
-        message_id, created_at = row.pop("message_id"), as_utc(row.pop("created_at"))
-        messages.append(Message(id=message_id, created_at=created_at, source=source, **row))
-    return messages
 
 
 def read_call(message: Message, read: Callable[[StoredCall], _T], default: _T) -> _T:

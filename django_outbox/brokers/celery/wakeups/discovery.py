@@ -7,6 +7,7 @@ first need the list of consumers. Enqueuing does not need it.
 from __future__ import annotations
 
 import threading
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -15,7 +16,7 @@ from django_outbox.brokers.celery.durable import consumer as durable
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.task import ConsumerMixin
-from django_outbox.conf import has_durable_setting
+from django_outbox.conf import has_durable_inbox, has_durable_setting, has_receive_setting
 from django_outbox.consumers.registry import Consumer, InvalidConsumer
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import class_name, raised_at
@@ -28,6 +29,8 @@ class ProjectTasks:
     by_consumer: dict[str, Any] = field(default_factory=dict)
     """The tasks that get deliveries, by the name of their consumer."""
     consumers: list[Consumer] = field(default_factory=list)
+    finishing: list[Consumer] = field(default_factory=list)
+    """The tasks without topics while the durable inbox is off. They still handle what it has stored."""
     problems: list[str] = field(default_factory=list)
     """Why the task modules could not be imported. The system checks report it."""
     invalid: list[str] = field(default_factory=list)
@@ -42,7 +45,7 @@ _importing = threading.local()
 
 
 def project_tasks() -> ProjectTasks:
-    """Return the app's tasks that name ``topics``. The first call imports the task modules."""
+    """Return the app's tasks that get deliveries. The first call imports the task modules."""
     app = project_app()
     earlier = _by_app.get(app, ProjectTasks())
     is_current = earlier.is_imported and earlier.task_count == len(app.tasks)
@@ -60,14 +63,11 @@ def project_tasks() -> ProjectTasks:
         _importing.is_on = False
     tasks = list(app.tasks.values())
     for task in tasks:
-        if isinstance(task, ConsumerMixin) and task.topics:
-            try:
-                current.consumers.append(consumer := task.for_deliveries)
-                current.by_consumer[consumer.name] = task
-            except InvalidConsumer as error:
-                current.invalid.append(f"The task {task.name!r} is invalid: {error.problem}")
-            except (ImproperlyConfiguredOutbox, ValueError) as error:
-                current.invalid.append(f"The task {task.name!r} is invalid: {error}")
+        if isinstance(task, ConsumerMixin) and (task.topics or has_durable_inbox()):
+            _add_consumer(current, task)
+    for task in tasks:
+        if isinstance(task, ConsumerMixin) and has_receive_setting():
+            _add_finishing(current, task)
     for problem in sorted(
         {*current.problems, *current.invalid} - {*earlier.problems, *earlier.invalid}
     ):
@@ -76,6 +76,26 @@ def project_tasks() -> ProjectTasks:
         )
     current.task_count, _by_app[app] = len(tasks), current
     return current
+
+
+def _add_consumer(found: ProjectTasks, task: ConsumerMixin) -> None:
+    try:
+        consumer = task.for_deliveries
+    except InvalidConsumer as error:
+        found.invalid.append(f"The task {task.name!r} is invalid: {error.problem}")
+    except (ImproperlyConfiguredOutbox, ValueError) as error:
+        found.invalid.append(f"The task {task.name!r} is invalid: {error}")
+    else:
+        found.consumers.append(consumer)
+        found.by_consumer[consumer.name] = task
+
+
+def _add_finishing(found: ProjectTasks, task: ConsumerMixin) -> None:
+    with suppress(ImproperlyConfiguredOutbox, ValueError):  # It cannot have got deliveries.
+        consumer = task.for_deliveries
+        if consumer.name not in found.by_consumer:
+            found.finishing.append(consumer)
+            found.by_consumer[consumer.name] = task
 
 
 def task_consumers() -> list[Consumer]:
