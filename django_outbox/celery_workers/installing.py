@@ -18,7 +18,11 @@ from django.apps import apps
 from django_outbox.brokers.celery import compat, state
 from django_outbox.brokers.celery.calls.task_classes import uses_outbox
 from django_outbox.brokers.celery.early_calls import watch_calls
-from django_outbox.brokers.celery.events.queues import choose_queues, note_requested_queues
+from django_outbox.brokers.celery.events.queues import (
+    choose_queues,
+    is_storing,
+    note_requested_queues,
+)
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
 from django_outbox.brokers.celery.project import project_app
@@ -99,6 +103,8 @@ def _bootsteps(app: Any) -> Iterator[tuple[str, str]]:
     if has_messages or is_woken:
         yield "worker", "heartbeats.steps:WritesHeartbeats"
         yield "consumer", "heartbeats.steps:FollowsConnection"
+    if is_storing(app):
+        yield "worker", "events.durable_inbox:StoresEvents"
 
 
 def _is_in_project() -> bool:

@@ -9,6 +9,7 @@ import threading
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
+from enum import StrEnum
 from heapq import nsmallest
 from math import inf
 from time import monotonic
@@ -30,6 +31,8 @@ _TEXT_LENGTH: Final = 200
 SENDER: Final = "outgoing-webhooks"
 #: The transport of the report with which a Celery worker says that it reads the relay task's queue.
 RELAY_READER: Final = "relay-task"
+#: The transport of the report about a Celery worker's reader of one queue of the durable inbox.
+QUEUE_READER: Final = "durable-inbox"
 #: A message counts as waiting for this many seconds after its next attempt was due. If it has not
 #: come back by then, another worker has probably handled it.
 REDELIVERY_GRACE: Final = 30.0
@@ -39,6 +42,18 @@ _MEMORY: Final = 3600.0
 #: for each cause.
 _REMEMBERED: Final = 1000
 REPORTED: Final = 10
+
+
+class ReaderState(StrEnum):
+    """What a reader of the durable inbox is doing. The values are stored."""
+
+    STARTING = "starting"
+    STANDING_BY = "standing_by"
+    """The queue has another consumer, which may be a reader or a worker without the durable inbox."""
+    READING = "reading"
+    FAILING = "failing"
+    """It cannot use the broker or the database, and tries again."""
+    STOPPED = "stopped"
 
 
 class Attempted(NamedTuple):
@@ -126,6 +141,8 @@ class ActivityReport:
     """In the first report with ``celery_queues``, a checksum of each task's topic. Older releases have None."""
     celery_name: str = ""
     """The name by which Celery knows the worker, such as ``celery@host``."""
+    reader: str = ""
+    """The ``ReaderState`` in a report of the transport ``durable-inbox``. Its ``error`` has the problem."""
     running: int = 0
     """The number of messages in the current call of the handler."""
     running_message: Attempted | None = None

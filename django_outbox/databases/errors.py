@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from django.db import DataError, InterfaceError, OperationalError
 from django.db import Error as DatabaseError
-from django.db import InterfaceError, OperationalError
 
 #: PostgreSQL's SQLSTATEs after which a transaction can be retried: serialization failure, deadlock
 #: and lock timeout.
@@ -57,6 +57,8 @@ _MONGODB_CONFLICT_CODES = frozenset({112, 24})
 _UNKNOWN_STATES = frozenset({"42P01", "42703"})
 _UNKNOWN_NUMBERS = frozenset({1146, 1054, 1176})
 _UNKNOWN_TEXTS = ("no such table", "no such column", "no such index", "has no column named")
+#: MySQL's errors for a statement that is too large, a character that the column lacks, and invalid JSON.
+_UNFIT_NUMBERS = frozenset({1153, 1267, 1366, 3140, 3157, 3988, 4025})
 
 
 class ReadOnlyServer(OperationalError):
@@ -190,6 +192,12 @@ def is_unmigrated(error: BaseException) -> bool:
     if state or number is not None:
         return state in _UNKNOWN_STATES or number in _UNKNOWN_NUMBERS
     return any(known in text for known in _UNKNOWN_TEXTS)
+
+
+def is_unfit_value(error: BaseException) -> bool:
+    """Return whether the database has refused a value because it does not fit its column."""
+    _state, number, _text = _identity(error)
+    return isinstance(error, DataError) or number in _UNFIT_NUMBERS
 
 
 def _is_overload(error: BaseException) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cache
 from typing import NamedTuple
 from uuid import UUID
@@ -17,13 +17,14 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import (
     chosen,
     current_outbox,
+    main_alias,
     outbox_alias,
     routed_alias,
     serving,
     set_to,
 )
 from django_outbox.encryption.scanning.locations import is_configured
-from django_outbox.orm.tenancy import Tenants, as_tenant, configured
+from django_outbox.orm.tenancy import Tenants, UnknownTenant, as_tenant, configured
 from django_outbox.tenants import current_tenant
 
 
@@ -108,6 +109,27 @@ def all_outboxes() -> list[OutboxTable]:
     own = [each for each in found if each]
     owned = {each.database for each in own} - {routed}
     return [*(OutboxTable(alias) for alias in aliases if alias not in owned), *own]
+
+
+def outbox_for_tenant(name: str | None) -> OutboxTable | None:
+    """Return the outbox for a received event: the tenant's own, or else the project's main one.
+
+    Return None if the tenant has none or does not exist, and only tenants have an outbox.
+    """
+    hook = configured()
+    if hook is None:
+        return OutboxTable(main_alias())
+    if name and name.isprintable():
+        with suppress(UnknownTenant):
+            own = _own_outbox(hook, name)
+            with hook.activate(name):  # The cached answer may be about a tenant that was deleted.
+                if own is not None:
+                    return own
+    with hook.activate(None):
+        alias = main_alias()
+        model = apps.get_model("django_outbox", "OutboxMessage")
+        has_outbox = is_configured(alias) and router.allow_migrate_model(alias, model)
+    return OutboxTable(alias) if has_outbox else None
 
 
 def by_database(outboxes: Iterable[OutboxTable]) -> dict[str, list[OutboxTable]]:

@@ -33,6 +33,8 @@ def make_app(broker, **conf):
     consumer("limited", rate_limit="20/m")
     consumer("timed", max_attempts=2, soft_time_limit=2, time_limit=3, retry_schedule=[0.2])
     consumer("routed")
+    if "CHILD_NAMED" in os.environ:
+        app.task(base=ConsumerTask, name=os.environ["CHILD_NAMED"], shared=False)(act)
     if options := os.environ.get("CHILD_TASK"):
         app.task(base=ConsumerTask, shared=False, **json.loads(options))(act)
     app.conf.task_routes = {"routed": {"queue": f"{app.conf.task_default_queue}-apart"}}

@@ -66,7 +66,7 @@ class WritesHeartbeats(bootsteps.StartStopStep):
 
     def start(self, worker: Any) -> None:
         if self._tasks:
-            self._add(self._tasks)
+            self.add(self._tasks)
             self._until_stop.enter_context(writing([self._tasks.recorder]))
         if main := getattr(worker, "outbox_main", None):
             job_reports.warn_of_weak_limits(worker, job_reports.JobActivity(worker).served())
@@ -89,7 +89,7 @@ class WritesHeartbeats(bootsteps.StartStopStep):
     def terminate(self, worker: Any) -> None:
         self.stop(worker)
 
-    def _add(self, activity: Activity) -> None:
+    def add(self, activity: Activity) -> None:
         """Include the activity in the heartbeat of the outbox that is being served."""
         with self._lock:
             activity.set_connected(self._is_connected)
@@ -123,7 +123,7 @@ class WritesHeartbeats(bootsteps.StartStopStep):
                 outboxes = set(all_outboxes())
                 for each in outboxes - self.activities.keys():
                     with each.served():
-                        self._add(activity := job_reports.JobActivity(self._worker))
+                        self.add(activity := job_reports.JobActivity(self._worker))
                         self.activities[each] = activity
         except (DatabaseError, UnknownTenant):
             return _SEARCH_AGAIN  # The tasks report an outage.

@@ -187,7 +187,9 @@ def is_task_message(headers: Mapping[str, Any]) -> bool:
     return {"task", "ce-id"} <= headers.keys()
 
 
-def from_task_message(headers: Mapping[str, Any], body: bytes, task: str) -> Message:
+def from_task_message(
+    headers: Mapping[str, Any], body: bytes, task: str, task_id: str = ""
+) -> Message:
     """Convert a raw Celery task message, such as a dead letter, to a ``Message``.
 
     ``task`` is the task's name, which is the topic if the message names none. Raise
@@ -198,7 +200,7 @@ def from_task_message(headers: Mapping[str, Any], body: bytes, task: str) -> Mes
         (argument,), _, _ = json.loads(decompressed(body) if headers.get("compression") else body)
     except (ValueError, TypeError):
         raise MalformedMessage("task", "is not called with one argument, the event") from None
-    return from_celery(argument, headers=headers, task_id="", task=task)
+    return from_celery(argument, headers=headers, task_id=task_id, task=task)
 
 
 def decompressed(body: bytes) -> bytes:

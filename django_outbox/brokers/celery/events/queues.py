@@ -27,7 +27,7 @@ from kombu import Exchange, Queue
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.state import receiving_apps
-from django_outbox.conf import outbox_settings
+from django_outbox.conf import has_durable_inbox, outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 
 if TYPE_CHECKING:
@@ -47,6 +47,8 @@ class AddedQueues:
     """The quorum queues that a worker reads only if its option ``-Q`` names them."""
     requested: Collection[str] = ()
     """The queues that ``-Q`` names for the worker in this process."""
+    to_store: set[str] = field(default_factory=set)
+    """The queues of the durable inbox that the worker in this process reads. Celery does not consume them."""
     reads_default: bool = False
     """Whether the workers read the app's default queue before any queue was added."""
     imposed_quorum: list[str] = field(default_factory=list)
@@ -210,11 +212,28 @@ def note_requested_queues(app: Any, options: Mapping[str, Any]) -> None:
         changes.requested = names.split(",") if isinstance(names, str) else names
 
 
+def is_storing(app: Any) -> bool:
+    """Return whether the app's workers store the events of ``RECEIVE_FROM``."""
+    return has_durable_inbox() and app is project_app()
+
+
+def stored_queue_names() -> set[str]:
+    """Return the queues of the durable inbox, with each partition listed separately."""
+    names: set[str] = set()
+    for name in outbox_settings().celery.stored_queues:
+        queue = _topology().work_queue(name)
+        names.update(queue.names if name == queue.name else [name])
+    return names
+
+
 def choose_queues(app: Any) -> None:
-    """Leave out the queues that would harm the worker's other tasks."""
+    """Leave out the queues that the durable inbox reads, and those that would harm the worker's other tasks."""
     if app not in receiving_apps:
         return
     changes, queues = added[app], app.amqp.queues
+    if is_storing(app):
+        changes.to_store = stored_queue_names() & set(queues.consume_from)
+        queues.deselect(changes.to_store)
     others = sorted(set(queues.consume_from) - changes.needed)
     for name in sorted(changes.on_request & set(queues.consume_from)):
         if others and name not in changes.requested:

@@ -1,0 +1,310 @@
+"""The reader of the durable inbox, which moves the events of one queue into the database.
+
+It runs in a worker's main process, as a job of the agenda. It commits first and acknowledges second. While
+the database is down, it keeps what it has received, because a quorum queue counts each return. Every worker
+has a reader, and all but one stand by. See docs/decisions/durable-inbox.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from datetime import timedelta
+from math import inf
+from time import monotonic
+from typing import Any, Final, NamedTuple
+
+from django.db import Error as DatabaseError
+
+from django_outbox.background.agenda import Lane, agenda
+from django_outbox.brokers.celery.log import logger
+from django_outbox.brokers.celery.wakeups.jobs import Job, Work
+from django_outbox.brokers.rabbitmq.retries import Republisher
+from django_outbox.brokers.rabbitmq.sole_subscription import SoleSubscription
+from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
+from django_outbox.brokers.rabbitmq.topology import configured_connection, declare, topology
+from django_outbox.causes import Cause
+from django_outbox.celery_workers.events.arrivals import arrival_of
+from django_outbox.celery_workers.passes.waking import Waker
+from django_outbox.celery_workers.turns import take_turn
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.activity import ReaderState
+from django_outbox.databases import main_alias
+from django_outbox.databases.connection_cache import in_background, shared_connection
+from django_outbox.databases.errors import is_transient, is_unfit_value, is_unmigrated
+from django_outbox.databases.outboxes import OutboxTable, all_outboxes, outbox_for_tenant
+from django_outbox.deliveries.receiving import Arrival, DurableInbox
+from django_outbox.exceptions import InvalidPayload, MalformedMessage, OutboxError
+from django_outbox.logs import class_name, raised_at
+from django_outbox.messages.batches import first_within
+from django_outbox.observers import untraced
+from django_outbox.orm.tenancy import configured
+from django_outbox.tenants import claiming, tenant_of
+from django_outbox.transports import SourceUnavailable
+from django_outbox.transports.handling import log_dead_letter
+
+#: The most messages that a reader holds, which limits both its memory and its transactions.
+PREFETCH: Final = 200
+#: For this long after a reader was allowed to start, no other one is.
+LEASE: Final = timedelta(seconds=3)
+#: The seconds after which a failed step is repeated, and a dead letter that RabbitMQ has refused.
+_AGAIN, _DEAD_LETTER_AGAIN = 1.0, 30.0
+#: The seconds for which a worker that stops waits for the reader's transaction.
+_LAST_STEP: Final = 5.0
+_NO_OUTBOX: Final = "its tenant is missing or unknown, and only tenants have an outbox"
+
+
+class _Unstored(NamedTuple):
+    delivery: AmqpDelivery
+    arrival: Arrival
+
+
+class QueueReader:
+    """Stores the events of one queue, or stands by while somebody else reads it."""
+
+    def __init__(
+        self, queue: str, tasks: Mapping[str, Any], on_state: Callable[[], object]
+    ) -> None:
+        """``tasks`` are those of the worker's app. ``on_state()`` is called when ``state`` changes."""
+        self.queue = queue
+        self.state = ReaderState.STARTING
+        self.problem = ""
+        """Why the reader is failing, or why it holds a message that must become a dead letter."""
+        self._tasks = tasks
+        self._on_state = on_state
+        self._lane = Lane("reader", self)
+        self._republisher = Republisher(configured_connection(), topology())
+        self._subscription: SoleSubscription | None = None
+        self._inboxes: dict[OutboxTable, DurableInbox] = {}
+        self._unstored: list[_Unstored] = []
+        """The received events that have yet to be committed, in the order of their arrival."""
+        self._suspects = 0
+        """How many events are stored one at a time, because the database has refused one of them."""
+        self._refused: list[tuple[AmqpDelivery, str]] = []
+        """The messages that must become dead letters, each with the reason."""
+        self._dead_letters_at = -inf
+        self._not_before = -inf
+        self._is_stopped = False
+
+    def plan(self) -> None:
+        """Take the next step as soon as possible. Any thread may call this."""
+        if not self._is_stopped:
+            agenda.plan(self._run, 0.0, "step", self._lane)
+
+    def stop(self) -> None:
+        """Finish the running step, and leave the queue to another worker."""
+        if self._is_stopped:
+            return
+        self._is_stopped = True
+        agenda.cancel(self._lane)
+        agenda.finish(self._lane, _LAST_STEP)
+        if self._subscription:
+            self._subscription.close()
+        self._republisher.close()
+        self._set_state(ReaderState.STOPPED)
+
+    def _run(self) -> float | None:
+        if self._is_stopped:
+            return None
+        if (seconds := self._not_before - monotonic()) > 0:
+            return seconds
+        try:
+            with untraced(), in_background():
+                return self._step()
+        except Exception as error:  # Whatever it is, the events stay unacknowledged.
+            self._not_before = monotonic() + _AGAIN
+            self._set_state(ReaderState.FAILING, _describe(error))
+            return _AGAIN
+
+    def _step(self) -> float | None:
+        """Take one short step, and return the seconds until the next one, or None to wait for the broker."""
+        subscription = self._subscription
+        if subscription is None:
+            self._connect()
+        elif subscription.close_reason is not None:
+            self._forget_subscription()
+            raise SourceUnavailable(f"RabbitMQ: {subscription.close_reason.text}")
+        elif subscription.was_receiving:
+            return self._read(subscription)
+        elif subscription.other_consumers:
+            self._set_state(ReaderState.STANDING_BY)
+        elif subscription.other_consumers == 0:
+            self._ask_for_lease(subscription)
+        return None
+
+    # Getting the queue.
+
+    def _connect(self) -> None:
+        self._declare()
+        subscription = SoleSubscription(
+            configured_connection(), self.queue, prefetch=PREFETCH, on_change=self.plan
+        )
+        self._subscription = subscription
+        if self._is_stopped:  # stop() has not waited for the broker.
+            subscription.close(wait=False)
+
+    def _declare(self) -> None:
+        """Create what is missing. A refusal is ignored, because reading needs only the queue to exist."""
+        planned = topology()
+        own = replace(planned, queues=(planned.work_queue(self.queue),))
+        list(declare(own, configured_connection()))
+
+    def _forget_subscription(self) -> None:
+        """Drop the messages of a closed subscription. RabbitMQ delivers them again."""
+        self._subscription = None
+        self._unstored.clear()
+        self._refused.clear()
+        self._suspects = 0
+
+    def _ask_for_lease(self, subscription: SoleSubscription) -> None:
+        """Begin to read, unless another reader is doing so. This also proves that the database is up."""
+        with _tenants_connection():
+            outbox = min(all_outboxes(), key=_shared_first)
+        deadline = monotonic() + LEASE.total_seconds()
+        with shared_connection(outbox.database), outbox.served(), claiming():
+            has_lease = take_turn(outbox.database, f"reader {self.queue}", LEASE)
+        if has_lease:
+            subscription.begin(deadline)
+
+    # Reading.
+
+    def _read(self, subscription: SoleSubscription) -> float | None:
+        for delivery in subscription.take(PREFETCH, 0):
+            self._decode(delivery)
+        if self._unstored:
+            self._store_first()
+        if self._refused and monotonic() >= self._dead_letters_at:
+            self._dead_letter_first()
+        self._set_state(ReaderState.READING, self.problem if self._refused else "")
+        has_dead_letters = self._refused and monotonic() >= self._dead_letters_at
+        return 0.0 if self._unstored or has_dead_letters else None
+
+    def _decode(self, delivery: AmqpDelivery) -> None:
+        __traceback_hide__ = True
+        try:
+            arrival = arrival_of(delivery, self._tasks)
+        except MalformedMessage as error:
+            self._refused.append((delivery, str(error)))
+        except Exception as error:  # The message must not block its queue.
+            self._refused.append((delivery, f"reading it raised {class_name(error)}"))
+        else:
+            if arrival is None:
+                delivery.ack()
+            else:
+                self._unstored.append(_Unstored(delivery, arrival))
+
+    def _store_first(self) -> None:
+        """Commit and acknowledge the first events of one tenant."""
+        __traceback_hide__ = True
+        tenant = tenant_of(self._unstored[0].arrival.message)
+        batch = self._batch_of(tenant)
+        with _tenants_connection():
+            outbox = outbox_for_tenant(tenant)
+        if outbox is None:
+            self._refuse(batch, _NO_OUTBOX)
+            return
+        try:
+            with shared_connection(outbox.database), outbox.served(), claiming():
+                is_stored = self._inbox_of(outbox).store([each.arrival for each in batch])
+        except (DatabaseError, InvalidPayload) as error:
+            if isinstance(error, DatabaseError) and not is_unfit_value(error):
+                raise
+            if len(batch) > 1:
+                self._suspects = len(self._unstored)
+            else:
+                self._refuse(batch, f"the database cannot store it ({_cause_of(error)})")
+            return
+        if is_stored:
+            self._remove(batch)
+            for each in batch:
+                each.delivery.ack()
+
+    def _batch_of(self, tenant: str | None) -> list[_Unstored]:
+        if self._suspects:
+            return self._unstored[:1]
+        own = [each for each in self._unstored if tenant_of(each.arrival.message) == tenant]
+        sizes = enumerate(len(each.arrival.message.body) for each in own)
+        return own[: len(first_within(sizes, outbox_settings().batch_bytes))]
+
+    def _inbox_of(self, outbox: OutboxTable) -> DurableInbox:
+        if outbox not in self._inboxes:
+            waker = Waker(Job(Work.RELAY, *outbox))
+            waker.store_consumers()
+            self._inboxes[outbox] = DurableInbox(outbox.database, waker.wake_unpaused)
+        return self._inboxes[outbox]
+
+    def _remove(self, batch: Sequence[_Unstored]) -> None:
+        tags = {each.delivery.tag for each in batch}
+        self._unstored = [each for each in self._unstored if each.delivery.tag not in tags]
+        self._suspects = max(self._suspects - len(batch), 0)
+
+    def _refuse(self, batch: Sequence[_Unstored], reason: str) -> None:
+        self._remove(batch)
+        self._refused += [(each.delivery, reason) for each in batch]
+
+    def _dead_letter_first(self) -> None:
+        """Move one refused message to the dead-letter queue. If that fails, hold it and read on."""
+        delivery, reason = self._refused[0]
+        try:
+            self._republisher.dead_letter(delivery, reason, Cause.MALFORMED.value)
+        except SourceUnavailable as error:
+            self._dead_letters_at = monotonic() + _DEAD_LETTER_AGAIN
+            self._set_state(ReaderState.READING, f"it holds a dead letter, because {error}")
+            self._declare()
+            return
+        del self._refused[0]
+        message_id = delivery.properties.message_id or delivery.headers.get("ce-id", "")
+        log_dead_letter(str(message_id), self.queue, reason)
+
+    # Reporting.
+
+    def _set_state(self, state: ReaderState, problem: str = "") -> None:
+        if (state, problem) == (self.state, self.problem):
+            return
+        self.state = state
+        self.problem = problem
+        self._on_state()
+        if problem:
+            logger.warning(
+                "The reader of the queue %r has a problem, and will try again: %s.",
+                self.queue,
+                problem,
+                extra={"event": "reader_failing", "queue": self.queue, "reason": problem},
+            )
+        elif state is ReaderState.READING:
+            logger.info(
+                "This worker stores the events of the queue %r.",
+                self.queue,
+                extra={"event": "reader_started", "queue": self.queue},
+            )
+        elif state is ReaderState.STANDING_BY:
+            logger.info(
+                "Another process reads the queue %r. This worker takes over when it stops.",
+                self.queue,
+                extra={"event": "reader_standing_by", "queue": self.queue},
+            )
+
+
+def _shared_first(outbox: OutboxTable) -> tuple[str, bool]:
+    return outbox.tenant or "", outbox.database != main_alias()
+
+
+def _tenants_connection() -> AbstractContextManager[None]:
+    """Return a block in which the tenants can be looked up."""
+    return shared_connection(main_alias()) if configured() else nullcontext()
+
+
+def _cause_of(error: Exception) -> str:
+    return class_name(error.__cause__ or error)
+
+
+def _describe(error: Exception) -> str:
+    """Say what has failed. The text of an error from a database or a library could quote a payload."""
+    if isinstance(error, DatabaseError) and is_unmigrated(error):
+        return "the database lacks a table or a column, so run migrate"
+    if isinstance(error, DatabaseError) and is_transient(error):
+        return f"the database is unavailable ({_cause_of(error)})"
+    if isinstance(error, OutboxError):
+        return str(error).rstrip(".")
+    return f"it raised {_cause_of(error)} at {raised_at(error)}"

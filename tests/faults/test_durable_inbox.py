@@ -1,0 +1,152 @@
+"""Real Celery workers that store the events of a real queue."""
+
+import json
+import signal
+
+import pytest
+from django.core.management import call_command
+from django.db import connection
+
+from django_outbox.brokers.celery.events.format import to_celery
+from django_outbox.messages.amqp import to_amqp
+from django_outbox.models import Delivery, OutboxMessage, StoredDeadLetter
+from tests.support.databases import on_postgresql
+from tests.support.proxy import TcpProxy
+from tests.support.receiving import foreign, receiver
+from tests.support.threads import wait_until
+from tests.support.workers import workers
+from tests.testapp.models import LedgerEntry
+
+__all__ = ["receiver", "workers"]
+
+READING = "This worker stores the events"
+STANDING_BY = "Another process reads the queue"
+
+
+def events(number, **options):
+    return [foreign(aggregate=7, **options) for _ in range(number)]
+
+
+@pytest.mark.parametrize(
+    ("pool", "receiver", "database"),
+    [
+        ("prefork", "classic", "postgresql"),
+        ("threads", "quorum", "mysql"),
+        ("solo", "classic", "sqlite"),
+        ("gevent", "quorum", "postgresql"),
+    ],
+    indirect=["receiver", "database"],
+)
+def test_events_take_effect_once_and_in_order_and_bad_ones_hold_up_nothing(receiver, pool):
+    sender = receiver.sender
+    receiver.worker("--pool", pool, CHILD_NAMED="named").wait_for_line(READING)
+    first, *later = [foreign({"do": "raise", "until": 2}, aggregate=7), *events(3)]
+    ids = sender.send(first, first)
+    deep = json.loads("[" * 40 + "]" * 40)
+    sender.publish("{", to_amqp(foreign()).headers)
+    sender.send(foreign(deep), foreign({"note": "\0"}), foreign(topic="durable-task.plain"))
+    sender.send(foreign(), task="plain")
+    sender.send(foreign(), task="celery-tasks")
+    ids[1:] = sender.send(*later, task="order")
+    assert receiver.handled(4) == ids
+    [named] = sender.send(foreign(topic="anything"), task="named")
+    assert receiver.handled(5)[-1] == named
+    wait_until(lambda: StoredDeadLetter.objects.count() == 6, "the bad ones are in the table")
+    assert LedgerEntry.objects.count() == OutboxMessage.objects.count() == 5
+
+
+@on_postgresql
+def test_a_value_that_only_the_database_refuses_is_the_only_dead_letter(receiver):
+    call_command("outbox_topology")
+    good = events(4)
+    receiver.sender.send(*good[:2], foreign(body='{"tiny": 1e-20000}'), *good[2:])
+    receiver.worker()
+    assert receiver.handled(4) == [str(each.id) for each in good]
+    wait_until(StoredDeadLetter.objects.exists, "it is in the table")
+    assert "database cannot store it" in StoredDeadLetter.objects.get().reason
+
+
+@on_postgresql
+@pytest.mark.parametrize("receiver", ["classic", "quorum"], indirect=True)
+def test_a_second_reader_waits_for_one_that_hangs_and_then_gets_its_messages_first(receiver):
+    sender = receiver.sender
+    first = receiver.worker("-Q", sender.queue)
+    first.wait_for_line(READING)
+    first.signal(signal.SIGSTOP)
+    ids = sender.send(*events(210))  # More than the reader takes.
+    second = receiver.worker()
+    second.wait_for_line(STANDING_BY)
+    assert not OutboxMessage.objects.exists()
+    first.close()
+    stored = OutboxMessage.objects.order_by("id").values_list("event_id", flat=True)
+    wait_until(lambda: stored.count() == len(ids), "all are stored")
+    assert list(stored) == ids
+    assert receiver.handled(3)[:3] == ids[:3]
+
+
+@on_postgresql
+def test_a_reader_gives_way_to_a_direct_worker_and_other_workers_run_none(receiver):
+    sender = receiver.sender
+    elsewhere = receiver.worker("-Q", receiver.queue)
+    reader = receiver.worker("-Q", sender.queue)
+    reader.wait_for_line(READING)
+    receiver.outbox = receiver.outbox | {"CELERY": dict(receiver.outbox["CELERY"])}
+    del receiver.outbox["CELERY"]["DURABLE_INBOX"]
+    direct = receiver.worker("-Q", sender.queue)
+    reader.wait_for_line(STANDING_BY)
+    ids = sender.send(foreign(), task="order")
+    assert receiver.handled(1) == ids
+    assert not OutboxMessage.objects.exists()
+    direct.stop()
+    ids += sender.send(foreign(), task="order")
+    assert receiver.handled(2) == ids
+    assert OutboxMessage.objects.count() == 1
+    assert "the queue" not in elsewhere.text
+
+
+@on_postgresql
+@pytest.mark.parametrize("receiver", ["quorum"], indirect=True)
+def test_a_reader_keeps_its_messages_while_the_database_is_down(receiver, outbox_settings):
+    sender, address = receiver.sender, connection.settings_dict
+    receiver.outbox["TOPOLOGY"]["QUEUES"][sender.queue]["DELIVERY_LIMIT"] = 1
+    with TcpProxy(address["HOST"], int(address["PORT"] or 5432)) as proxy:
+        worker = receiver.worker(database={"HOST": "127.0.0.1", "PORT": proxy.port})
+        worker.wait_for_line(READING)
+        proxy.refuse()
+        proxy.cut()
+        ids = sender.send(*events(3))
+        worker.wait_for_line("the database is unavailable")
+        assert sender.consumers() == 1
+        proxy.accept()
+        assert receiver.handled(3) == ids
+    assert "connection to RabbitMQ ended" not in worker.text
+
+
+@on_postgresql
+def test_a_reader_comes_back_after_its_queue_and_its_dead_letter_queue_were_deleted(receiver):
+    sender = receiver.sender
+    worker = receiver.worker()
+    worker.wait_for_line(READING)
+    sender.broker.channel.queue_delete(f"{sender.queue}.dead")
+    sender.publish("{", to_celery(foreign(), "order").headers)
+    ids = sender.send(foreign())
+    assert receiver.handled(1) == ids
+    worker.wait_for_line("it holds a dead letter")
+    starts = worker.text.count(READING)
+    sender.broker.channel.queue_delete(sender.queue)
+    wait_until(lambda: worker.text.count(READING) > starts, "it reads again")
+    ids += sender.send(foreign())
+    assert receiver.handled(2) == ids
+
+
+@on_postgresql
+def test_events_wait_for_a_task_that_is_deployed_later(receiver):
+    worker = receiver.worker()
+    worker.wait_for_line(READING)
+    ids = receiver.sender.send(foreign(topic="refund.issued"))
+    ids += receiver.sender.send(foreign(topic="refund.issued"), task="named")
+    wait_until(lambda: Delivery.objects.count() == 2, "both wait")
+    worker.stop()
+    task = json.dumps({"name": "refunds", "topics": ["refund.*"]})
+    receiver.worker(CHILD_TASK=task, CHILD_NAMED="named")
+    assert sorted(receiver.handled(2)) == sorted(ids)
