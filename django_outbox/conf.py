@@ -46,6 +46,7 @@ from django_outbox.messages.routing import (
 LOCAL_PUBLISHER = "django_outbox.publishers.local.LocalPublisher"
 DATABASE_PUBLISHER = "django_outbox.publishers.database.DatabasePublisher"
 CELERY_PUBLISHER = "django_outbox.publishers.celery.CeleryPublisher"
+QUEUE_PUBLISHER = "django_outbox.brokers.celery.events.queue_publisher.QueuePublisher"
 
 T = TypeVar("T")
 Problem: TypeAlias = tuple[str, str]
@@ -665,14 +666,17 @@ def _queue_publishers(
 ) -> dict[str, PublisherConfig]:
     """Return a publisher for each queue in ``SEND_TO``, whose alias is the queue's name."""
     publishers = {}
-    for queue, tasks in celery.send_to.items():
+    for queue, entry in celery.send_to.items():
         if queue in aliases:
             reader.add(
                 f"OUTBOX['CELERY']['SEND_TO'] adds the publisher {queue!r}, which already exists.",
                 "Choose another name for the queue, or remove the entry in OUTBOX['PUBLISHERS'].",
             )
-        options = {"APP": celery.app, "QUEUE": queue, "TASKS": tasks}
-        publishers[queue] = PublisherConfig(CELERY_PUBLISHER, options)
+        if queue in celery.plain_queues:
+            publishers[queue] = PublisherConfig(QUEUE_PUBLISHER, {"QUEUE": queue})
+        else:
+            options = {"APP": celery.app, "QUEUE": queue, "TASKS": entry}
+            publishers[queue] = PublisherConfig(CELERY_PUBLISHER, options)
     return publishers
 
 
@@ -844,17 +848,29 @@ def _queue_names(value: Any) -> tuple[str, ...]:
         raise WrongValue(f"has an invalid queue name. A name {wrong.what}") from None
 
 
-def _tasks_by_queue(value: Any) -> dict[str, Mapping[str, str]]:
-    hint = 'For example: {"invoices": {"invoice.*": "ledger.book_invoice"}}.'
+def _entries_by_queue(value: Any) -> dict[str, Mapping[str, str] | tuple[str, ...]]:
+    hint = (
+        'For example: {"invoices": ["invoice.*"]} for a receiver with DURABLE_INBOX, or'
+        ' {"invoices": {"invoice.*": "ledger.book_invoice"}}.'
+    )
     if not isinstance(value, Mapping):
         raise WrongValue("must be a dict with an entry for each queue.", hint)
-    tasks = {}
+    entries = {}
     for queue in _queue_names(list(value)):
         try:
-            tasks[queue] = tasks_by_pattern(value[queue])
+            entries[queue] = _queue_entry(value[queue])
         except WrongValue as wrong:
             raise WrongValue(f"has the queue {queue!r}, whose value {wrong.what}", hint) from None
-    return tasks
+    return entries
+
+
+def _queue_entry(value: Any) -> Mapping[str, str] | tuple[str, ...]:
+    if not isinstance(value, Mapping | list | tuple) or not value:
+        raise WrongValue(
+            "must be a dict that maps topic patterns to task names, or a list of topic patterns."
+            " It cannot be empty."
+        )
+    return tasks_by_pattern(value) if isinstance(value, Mapping) else pattern_list(value)
 
 
 def _celery(reader: SettingsReader) -> CelerySettings:
@@ -867,7 +883,7 @@ def _celery(reader: SettingsReader) -> CelerySettings:
         APP=_app_path,
         TICK=_tick,
         KEEP_CONNECTIONS=flag,
-        SEND_TO=_tasks_by_queue,
+        SEND_TO=_entries_by_queue,
         RECEIVE_FROM=_queue_names,
         DURABLE_INBOX=flag,
     )

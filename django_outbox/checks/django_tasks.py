@@ -12,7 +12,7 @@ from django_outbox.conf import TASK_BACKEND, outbox_settings, task_backends
 from django_outbox.databases import is_on_mongodb
 from django_outbox.messages.routing import DJANGO_TASKS, EVENT_KINDS, covers, fitting_topic, overlap
 
-_NEVER: Final = (".CeleryPublisher", ".WebhookPublisher")
+_NEVER: Final = (".CeleryPublisher", ".QueuePublisher", ".WebhookPublisher")
 _BROKERS: Final = (".RabbitMQPublisher", ".KafkaPublisher")
 
 

@@ -40,8 +40,13 @@ def _errors(consumer: Consumer, pattern: str) -> Iterator[Error]:
             yield topic_doubled(consumer.name, part)
 
 
-def _calls(consumer: Consumer, pattern: str, tasks: Mapping[str, str]) -> Iterator[bool]:
+def _calls(
+    consumer: Consumer, pattern: str, tasks: Mapping[str, str] | tuple[str, ...]
+) -> Iterator[bool]:
     """Yield, for each of a queue's tasks that gets a topic of the pattern, whether it is the consumer."""
+    if isinstance(tasks, tuple):  # The tasks are another service's.
+        yield False
+        return
     names = list(tasks.values())
     for position, _ in _first_matches(pattern, list(tasks)):
         yield consumer.is_celery_task and names[position] in (consumer.name, consumer.task_name)

@@ -7,9 +7,10 @@ while the caller can still react. It does not import a client library.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any, Final, Protocol
 from zlib import crc32
@@ -54,6 +55,12 @@ OWN_PREFIX: Final = "x-outbox-"
 BUCKETS: Final = tuple(f"{OWN_PREFIX}bucket-{number}" for number in range(64))
 _OWN_PREFIXES: Final = (*(prefix.lower() for prefix in PREFIXES), OWN_PREFIX)
 
+#: The prefix that is added to a custom header whose name Celery reserves.
+MOVED_PREFIX: Final = "outbox-header-"
+#: The header ``task`` of a CloudEvent that Celery could misread. No worker has such a task.
+NO_TASK: Final = "django_outbox.CloudEvent.needs_DURABLE_INBOX"
+#: The headers that Celery acts on before it looks for the task.
+_READ_BY_CELERY: Final = frozenset({"task", "compression"})
 
 #: A timestamp above this value is read as milliseconds. In seconds, it would be the year 5138.
 _LAST_SECOND: Final = 100_000_000_000
@@ -140,6 +147,46 @@ def to_amqp(message: Message) -> AmqpProperties:
     )
 
 
+def safe_from_celery(message: Message) -> Message:
+    """Return the message with headers that make any Celery worker reject it, if it needs them.
+
+    Celery rejects most CloudEvents as they are. But it would run a task that a header or the payload
+    names, and acknowledge a message that kombu fails to decompress or decode. ``from_amqp`` restores
+    the headers.
+    """
+    is_misread = '"__type__"' in message.body or not _READ_BY_CELERY.isdisjoint(message.headers)
+    if not is_misread and not ('"task"' in message.body and _has_task_key(message.body)):
+        return message
+    headers = {_moved(name): value for name, value in message.headers.items()}
+    return replace(message, headers={**headers, "task": NO_TASK, "id": str(message.id)})
+
+
+def _has_task_key(body: str) -> bool:
+    payload = json.loads(body)
+    return isinstance(payload, dict) and "task" in payload
+
+
+def _moved(name: str) -> str:
+    is_taken = name in _READ_BY_CELERY or name == "id" or name.startswith(MOVED_PREFIX)
+    return f"{MOVED_PREFIX}{name}" if is_taken else name
+
+
+def _moved_back(headers: Mapping[str, object]) -> Mapping[str, object]:
+    if headers.get("task") != NO_TASK:
+        return headers
+    return {
+        name.removeprefix(MOVED_PREFIX): value
+        for name, value in headers.items()
+        if name not in ("task", "id")
+    }
+
+
+def named_task(headers: Mapping[str, Any]) -> object:
+    """Return the header that names a message's Celery task, or None if it has no task."""
+    task = headers.get("task")
+    return None if task == NO_TASK else task
+
+
 def from_amqp(
     properties: ReceivedProperties,
     body: bytes,
@@ -165,7 +212,7 @@ def from_amqp(
         attributes["time"] = read_timestamp(properties.timestamp)
     return read_event(
         attributes,
-        received_headers(others),
+        received_headers(_moved_back(others)),
         body,
         properties.content_type,
         properties.content_encoding,

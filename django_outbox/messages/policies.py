@@ -111,12 +111,19 @@ class CelerySettings:
     """The time between beat's calls of the relay task, which finds work for which nobody was woken."""
     keep_connections: bool = True
     """Whether a worker's process keeps its database connection from one wake-up to the next."""
-    send_to: Mapping[str, Mapping[str, str]] = field(default_factory=dict, hash=False)
-    """For each queue of the app's broker that gets events, the task names by topic pattern."""
+    send_to: Mapping[str, Mapping[str, str] | tuple[str, ...]] = field(
+        default_factory=dict, hash=False
+    )
+    """For each queue of the app's broker that gets events, its topic patterns, with or without task names."""
     receive_from: tuple[str, ...] = ()
     """The queues of the app's broker from which its workers take events."""
     durable_inbox: bool = False
     """Whether the events from those queues are stored, and then handled as deliveries."""
+
+    @property
+    def plain_queues(self) -> list[str]:
+        """The queues that ``SEND_TO`` gives a list, and that therefore get plain CloudEvents."""
+        return [queue for queue, entry in self.send_to.items() if isinstance(entry, tuple)]
 
     @property
     def stored_queues(self) -> tuple[str, ...]:

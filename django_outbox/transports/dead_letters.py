@@ -18,6 +18,7 @@ from uuid import UUID
 
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
 from django_outbox.messages import Message, event_identity
+from django_outbox.messages.amqp import named_task
 from django_outbox.transports.headers import CAUSE, DEAD_AT, QUEUE, REASON
 
 
@@ -60,7 +61,7 @@ class DeadLetter:
     @property
     def task(self) -> str:
         """Return the name of the Celery task that the message is for, if the headers name one."""
-        return text_of(self.headers.get("task"))
+        return text_of(named_task(self.headers))
 
     @property
     def key(self) -> str:
@@ -296,7 +297,7 @@ def letter_of(
     ``reason``, ``queue`` and ``time`` are the broker's record of why, from which queue and when the
     message was dead-lettered. Headers that a consumer added take precedence over them.
     """
-    task = text_of(headers.get("task"))
+    task = text_of(named_task(headers))
     try:
         message = decode()
         message_id, topic = message.id, message.topic

@@ -13,7 +13,7 @@ from django_outbox.consumers.registry import MAX_NAME, REACTION_SUFFIX
 from django_outbox.deliveries.receiving import Arrival
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import Message
-from django_outbox.messages.amqp import DEBEZIUM_HEARTBEAT_PREFIX, from_amqp
+from django_outbox.messages.amqp import DEBEZIUM_HEARTBEAT_PREFIX, from_amqp, named_task
 from django_outbox.messages.cloudevents import is_json
 from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.producer.received import refuse_unstorable
@@ -45,7 +45,7 @@ def arrival_of(delivery: AmqpDelivery, tasks: Mapping[str, Any]) -> Arrival | No
 
 def _is_from_celery(headers: Mapping[str, Any]) -> bool:
     # A CloudEvent can have a custom header "task". Every message of Celery's protocol 2 has these too.
-    return {"task", "id", "lang"} <= headers.keys()
+    return named_task(headers) is not None and {"id", "lang"} <= headers.keys()
 
 
 def _from_celery(delivery: AmqpDelivery, consumer: str) -> Message:

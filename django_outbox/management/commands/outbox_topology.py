@@ -67,7 +67,8 @@ class Command(OutboxCommand):
         if options["compare"]:
             self._compare()
         elif not _uses_a_broker():
-            self.stdout.write(_NO_OWN_QUEUE if has_events_in_celery() else _NOTHING_TO_CREATE)
+            has_queues = has_events_in_celery() or outbox_settings().celery.send_to
+            self.stdout.write(_NO_OWN_QUEUE if has_queues else _NOTHING_TO_CREATE)
         else:
             with _recorded() as findings:
                 for broker in configured_brokers():

@@ -19,7 +19,7 @@ from typing import Any, Final, TypeGuard
 
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import JSON_CONTENT_TYPE, Message
-from django_outbox.messages.amqp import received_headers, to_amqp
+from django_outbox.messages.amqp import MOVED_PREFIX, named_task, received_headers, to_amqp
 from django_outbox.messages.cloudevents import (
     message_from,
     message_from_structured,
@@ -33,8 +33,6 @@ from django_outbox.messages.routing import matches
 ARGS_REPR: Final = "(<CloudEvent>,)"
 KWARGS_REPR: Final = "{}"
 CONTENT_ENCODING: Final = "utf-8"
-#: The prefix that is added to a custom header whose name Celery reserves.
-MOVED_PREFIX: Final = "outbox-header-"
 
 _LARGEST_DECOMPRESSED: Final = 128 * 1024 * 1024
 _EMBED: Final = '{"callbacks":null,"errbacks":null,"chain":null,"chord":null}'
@@ -184,7 +182,7 @@ def from_celery(
 
 def is_task_message(headers: Mapping[str, Any]) -> bool:
     """Return whether the headers belong to a Celery task message that contains an event."""
-    return {"task", "ce-id"} <= headers.keys()
+    return "ce-id" in headers and named_task(headers) is not None
 
 
 def from_task_message(
