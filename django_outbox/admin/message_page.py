@@ -244,6 +244,12 @@ def _without_arguments(message: OutboxMessage) -> Any:
     return payload
 
 
+def _revealed_html(message: OutboxMessage, payload: Any) -> SafeString:
+    __traceback_hide__ = True
+    event_id = as_received(message).canonical_event_id
+    return revealed_html(message.topic, payload, event_id, message.source or "")
+
+
 def _headline(message: OutboxMessage, story: Story) -> tuple[SafeString, StrOrPromise]:
     """Return the badge and the sentence at the top of the page.
 
@@ -341,9 +347,7 @@ def _message_page(
         "timeline": timeline(message, entries_of(message), story.receivers),
         # In other states the error is in the past, so advice about it would be misleading.
         "explanation": advice_for(message.last_cause) if acts_as in _FAILED else "",
-        "payload": revealed_html(topic, payload, message.message_id)
-        if revealed
-        else masked_html(topic, payload),
+        "payload": _revealed_html(message, payload) if revealed else masked_html(topic, payload),
         "headers": pretty(message.headers) if message.headers else "",
         "is_revealed": revealed,
         "can_reveal": admin.may(request, "reveal") and is_hidden,

@@ -37,14 +37,14 @@ def masked_html(topic: str, payload: Any) -> SafeString:
     return _rendered(topic, payload, _masked)
 
 
-def revealed_html(topic: str, payload: Any, event_id: UUID | str) -> SafeString:
+def revealed_html(topic: str, payload: Any, event_id: UUID | str, source: str = "") -> SafeString:
     """Return the payload as HTML, with its personal fields decrypted.
 
-    ``topic`` and ``event_id`` must be those with which the fields were encrypted. A field that
-    cannot be decrypted is shown masked, with the reason. The caller must check the user's
-    permission and must not let the result be cached.
+    ``topic`` and ``event_id`` must be those with which the fields were encrypted. ``source``
+    names the sender of a received event. A field that cannot be decrypted is shown masked, with the
+    reason. The caller must check the user's permission and must not let the result be cached.
     """
-    return _rendered(topic, payload, partial(_opened, topic, event_id))
+    return _rendered(topic, payload, partial(_opened, topic, event_id, source))
 
 
 def has_personal(topic: str, payload: Any) -> bool:
@@ -86,19 +86,25 @@ def _masked(member: Member) -> SafeString:
     )
 
 
-def _opened(topic: str, event_id: UUID | str, member: Member) -> SafeString:
+def _opened(topic: str, event_id: UUID | str, source: str, member: Member) -> SafeString:
     __traceback_hide__ = True
     if is_wrapper(member.value):
+        token = member.value[WRAPPER]
         try:
-            ring = keyring_if_configured()
-            decrypt_fields([member], ring, topic, event_id)
+            if not decrypt_fields([member], keyring_if_configured(), topic, event_id, source):
+                problem = _("This project does not have the key %(kid)s of %(source)s.")
+                return _unreadable(problem % {"kid": member_kid(token), "source": source})
         except EncryptionError as error:
             # The error is safe to show: it names paths and keys, but never values.
-            return format_html(
-                '<span class="outbox-masked">{} <strong class="outbox-unreadable">{}</strong></span>',
-                MASK,
-                str(error),
-            )
+            return _unreadable(str(error))
     if isinstance(member.value, Erased):
         return format_html('<span class="outbox-masked">{}</span>', _("(erased)"))
     return format_html('<mark class="outbox-revealed">{}</mark>', pretty(member.value))
+
+
+def _unreadable(reason: str) -> SafeString:
+    return format_html(
+        '<span class="outbox-masked">{} <strong class="outbox-unreadable">{}</strong></span>',
+        MASK,
+        reason,
+    )

@@ -30,6 +30,7 @@ from django_outbox.deliveries.lifecycle import State
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import Message
+from django_outbox.messages.received import as_stored
 from django_outbox.messages.routing import Kind
 from django_outbox.models import (
     DeadLetterStatus,
@@ -134,7 +135,7 @@ def as_received(row: OutboxMessage) -> Message:
     headers = row.headers if isinstance(row.headers, dict) else {}
     source = outbox_settings().source
     sent = Message(id=row.message_id, topic=row.topic, body="", headers=headers, source=source)
-    return sent.identified()
+    return as_stored(sent, row.event_id, row.source, row.event_time).identified()
 
 
 def story_of(row: OutboxMessage, alias: str) -> Story:
