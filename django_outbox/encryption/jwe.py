@@ -112,6 +112,15 @@ def seal_member_for_subject(
     return _seal(plaintext_json, header, derive_uncached(secret, "payload", topic), None, None)
 
 
+def seal_member_as_sender(
+    plaintext_json: str, *, topic_key: Key, topic: str, message_id: UUID | str, pointer: str
+) -> str:
+    """Encrypt one field with a key from ``parse_jwks()``, like the service that has exported it."""
+    __traceback_hide__ = True
+    header = _header_text(topic_key.kid, topic, message_id, pointer)
+    return _seal(plaintext_json, header, topic_key.secret, None, None)
+
+
 def erased_member(*, keyring: Keyring, topic: str, message_id: UUID | str, pointer: str) -> str:
     """Return the JWE string that replaces a payload field whose value has been erased.
 

@@ -12,9 +12,12 @@ from uuid import UUID
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.deliveries.loading import messages_of
+from django_outbox.encryption.conf import topic_keys
+from django_outbox.encryption.jwe import seal_member_as_sender, wrap
 from django_outbox.event_types.adapters import EventInstance, plain_payload
-from django_outbox.event_types.registry import find_event_type
-from django_outbox.event_types.sealing import encrypt_payload
+from django_outbox.event_types.registry import EventType, find_event_type
+from django_outbox.event_types.sealing import encrypt_fields, encrypt_payload
+from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.messages import Message
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.producer import validation
@@ -28,6 +31,7 @@ def make_message(
     payload: Any = NO_PAYLOAD,
     *,
     attempt: int = 1,
+    source: str = "",
     **options: Any,
 ) -> Message:
     """Return a ``Message`` that you can pass to a consumer task or to ``process_once()``.
@@ -40,10 +44,12 @@ def make_message(
         ``Delivery``.
     :param payload: The payload, if the first argument is a topic.
     :param attempt: The number of the attempt that the handler sees.
+    :param source: The ``SOURCE`` of another service that has sent the event. Its personal fields are
+        then encrypted with the topic's key from ``TOPIC_KEYS``, or else with the keyring ``default``.
     :param options: The keyword arguments of ``Event``, such as ``aggregate`` and ``message_id``.
     :returns: The message.
     :raises TypeError: If the topic is missing, or if you pass a payload or options with an ``Event`` or
-        a stored row.
+        a stored row, or a source with a stored row.
     :raises RefusedMessage: If the topic or an option is invalid, or the payload cannot be written as JSON.
     :raises LookupError: If the row's message is not in the outbox.
     """
@@ -58,7 +64,9 @@ def make_message(
             f"make_message() takes no payload and no options with this {type(given).__name__}, because"
             " it has its own."
         )
-    message = _of_event(given) if isinstance(given, Event) else _of_row(given)
+    elif source and not isinstance(given, Event):
+        raise TypeError("make_message() takes no source with a stored row, because it has its own.")
+    message = _of_event(given, source) if isinstance(given, Event) else _of_row(given)
     return replace(message, attempt=attempt).identified()
 
 
@@ -71,7 +79,7 @@ def _of_row(row: OutboxMessage | Delivery) -> Message:
     )
 
 
-def _of_event(event: Event) -> Message:
+def _of_event(event: Event, source: str) -> Message:
     __traceback_hide__ = True
     topic = validation.topic_of(event.topic)
     version = validation.schema_version_of(topic, event.schema_version)
@@ -83,7 +91,7 @@ def _of_event(event: Event) -> Message:
     return Message(
         id=message_id,
         topic=topic,
-        body=_body(event, message_id),
+        body=_body(event, message_id, source),
         headers=headers,
         schema_version=version,
         aggregate_type=stored_aggregate_type(topic, aggregate_type) if aggregate_id else "",
@@ -91,12 +99,12 @@ def _of_event(event: Event) -> Message:
         sequence=event.sequence,
         correlation_id=str(event.correlation_id),
         causation_id=str(event.causation_id),
-        source=outbox_settings().source,
+        source=source or outbox_settings().source,
         created_at=datetime.now(UTC),
     )
 
 
-def _body(event: Event, message_id: UUID) -> str:
+def _body(event: Event, message_id: UUID, source: str) -> str:
     __traceback_hide__ = True
     declared = find_event_type(event.topic, event.schema_version)
     if declared is None:
@@ -106,6 +114,22 @@ def _body(event: Event, message_id: UUID) -> str:
     if not declared.has_personal:
         return text
     tree, database = json.loads(text), database_for(outbox_alias())
+    if source not in ("", outbox_settings().source):
+        _encrypt_as_sender(declared, tree, message_id)
+        return validation.write_json(tree)
     with database.atomic() if declared.subject else nullcontext():  # A person's key may be created.
         encrypt_payload(declared, tree, message_id, database.alias, fetches_key=True)
     return validation.write_json(tree)
+
+
+def _encrypt_as_sender(declared: EventType, payload: Any, message_id: UUID) -> None:
+    """Encrypt the payload in place, without the keys of this project's persons, which no sender has."""
+    __traceback_hide__ = True
+    imported = topic_keys(declared.topic)
+    if not imported:
+        encrypt_fields(declared, payload, message_id, outbox_alias())
+        return
+    for field in declared.sensitive_fields.members(payload, Mark.SENSITIVE):
+        place = field.binding(declared.topic, message_id)
+        token = seal_member_as_sender(json.dumps(field.value), topic_key=imported[-1], **place)
+        field.replace(wrap(token))

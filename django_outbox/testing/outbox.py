@@ -58,6 +58,7 @@ from django_outbox.models import (
     OutboxMessageQuerySet,
     Quota,
 )
+from django_outbox.producer.event import NO_PAYLOAD, Event
 from django_outbox.producer.placement import named
 from django_outbox.producer.validation import topic_of_class
 from django_outbox.publishers import locmem
@@ -81,6 +82,12 @@ from django_outbox.testing.celery_tasks import (
 )
 from django_outbox.testing.deliveries import DrainedDeliveries, only_to, raised_by_handler
 from django_outbox.testing.expectations import ANYTHING, Expectation, expectation
+from django_outbox.testing.messages import make_message
+from django_outbox.testing.receiving import (
+    has_received,
+    prepare_received,
+    store_received,
+)
 from django_outbox.testing.simulation import Recorder
 
 if TYPE_CHECKING:
@@ -115,9 +122,9 @@ class Outbox:
 
     @property
     def messages(self) -> list[OutboxMessage]:
-        """All messages in the outbox table, with any status, in the order they were enqueued."""
-        tables = (self._rows(alias).order_by("id") for alias in self._aliases())
-        return list(merge(*tables, key=attrgetter("created_at")))
+        """All messages that the project has enqueued, with any status, in the order of enqueuing."""
+        own = (self._rows(alias).exclude(kind=Kind.RECEIVED) for alias in self._aliases())
+        return list(merge(*(rows.order_by("id") for rows in own), key=attrgetter("created_at")))
 
     @property
     def cancelled(self) -> list[OutboxMessage]:
@@ -195,6 +202,44 @@ class Outbox:
             what = "Nothing" if expected is None else f"No {expected.name}"
             raise AssertionError(f"{what} should have been enqueued.\n{_listed(found)}")
 
+    def receive(
+        self,
+        topic: str | EventInstance | Event | Message,
+        payload: Any = NO_PAYLOAD,
+        *,
+        task: str = "",
+        **options: Any,
+    ) -> Message:
+        """Store an event of another service in the durable inbox, so that ``drain()`` handles it.
+
+        No broker is used. The assertions and ``messages`` ignore the event, because this project has
+        not enqueued it.
+
+        :param topic: A topic, an instance of an event type or an ``Event``. To simulate a duplicate,
+            pass the ``Message`` that an earlier call has returned.
+        :param payload: The payload, if the first argument is a topic.
+        :param task: The name of the only task that gets the event, as if the sender's ``SEND_TO``
+            named it. By default, every consumer whose topics match gets the event.
+        :param options: The keyword arguments of ``make_message()``. The default ``source`` is
+            ``"/another-service"``.
+        :returns: The message as it has arrived, with its personal fields encrypted.
+        :raises ImproperlyConfiguredOutbox: If ``DURABLE_INBOX`` is off.
+        :raises LookupError: If the app has no such consumer task, or no outbox can store the event.
+        :raises MalformedMessage: If a worker would make the event a dead letter instead of storing it.
+        :raises TypeError: If you pass a payload or options with a ``Message``.
+        """
+        __tracebackhide__ = True
+        self._aliases()  # This refuses the real database.
+        if not isinstance(topic, Message):
+            options.setdefault("source", "/another-service")
+            message = make_message(topic, payload, **options)
+        elif options or payload is not NO_PAYLOAD:
+            raise TypeError("receive() takes no payload and no options with a Message.")
+        else:
+            message = topic.identified()
+        store_received(message, task)
+        return message
+
     def drain(
         self,
         publisher: Publisher | None = None,
@@ -215,10 +260,13 @@ class Outbox:
         consumers. Outgoing webhooks are added to ``webhooks``.
 
         Topics that are routed to the database publisher get their deliveries, which are run too.
+        So are the deliveries of the events from ``receive()``, and such an event fails if no consumer
+        handles it.
 
         ``twice``, ``late``, ``out_of_order`` and ``failing_first`` simulate delivery problems that
         occur in production. You can combine them. With any of them, no deliveries are created and
-        the consumers are called directly.
+        the consumers are called directly. A received event's deliveries run after that, and repeat
+        the calls that have failed.
 
         :param publisher: The publisher to use. By default, the consumers in this process are called
             directly, regardless of the ``OUTBOX`` setting, so that a test cannot reach a broker by
@@ -234,8 +282,8 @@ class Outbox:
         :param celery_tasks: If true, also run the consumer tasks to which a ``CeleryPublisher`` would
             send the events. A dict that maps topic patterns to task names replaces the settings. By
             default, the tasks are skipped and a warning is logged, which ``False`` turns off.
-        :returns: The messages that were published, except e-mail and the calls of durable tasks.
-            Incoming webhooks are left out too if you pass a ``publisher``.
+        :returns: The messages that were published, except e-mail, the calls of durable tasks and
+            received events. Incoming webhooks are left out too if you pass a ``publisher``.
         :raises AssertionError: If a message was not published or a delivery's handler failed,
             unless ``allow_failures`` is true.
         :raises ValueError: If you pass both ``publisher`` and ``celery_tasks``.
@@ -353,6 +401,9 @@ class Outbox:
         if aliases or isinstance(publisher, DatabasePublisher):
             store_consumers(routed_consumers() if aliases else all_consumers())
             deliveries = DrainedDeliveries(recorder.failures, all_consumers())
+        if has_received():
+            prepare_received(recorder)
+            deliveries = deliveries or DrainedDeliveries(recorder.failures, all_consumers())
         if DURABLE_TASKS in settings.publishers:  # Such a task runs only from its delivery.
             own[DURABLE_TASKS] = recorder.beside(DatabasePublisher(DURABLE_TASKS, _LOCAL))
             only_calls = [each for each in all_consumers() if each.is_durable]

@@ -10,6 +10,12 @@ SETTINGS = """
 SECRET_KEY = "x"
 INSTALLED_APPS = ["django_outbox", "django_outbox.encryption", "ledger"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "real.sqlite3"}}
+OUTBOX = {"CELERY": {"APP": "ledger.celery:app", "RECEIVE_FROM": ["in"], "DURABLE_INBOX": True}}
+"""
+CELERY = """
+from celery import Celery
+
+app = Celery("ledger", broker="memory://")
 """
 CONSUMERS = """
 from django.core import mail
@@ -52,15 +58,17 @@ def test_the_example_tests_pass_with_the_keys_of_the_page(tmp_path):
     (tmp_path / "ledger").mkdir()
     (tmp_path / "ledger/__init__.py").touch()
     (tmp_path / "ledger/settings.py").write_text(SETTINGS)
+    (tmp_path / "ledger/celery.py").write_text(CELERY)
     (tmp_path / "ledger/consumers.py").write_text(CONSUMERS)
     (tmp_path / "ledger/test_keys.py").write_text(TEST_OF_THE_KEYS)
     headings = (
         "Test settings with keys",
         "Test one consumer",
+        "Test events from another service",
         "Test delayed work",
     )
     text = "\n".join(section("testing.md", heading) for heading in headings)
     reader = Reader(tmp_path)
     reader.do(text)
-    assert "3 passed" in reader.run(["pytest", "ledger"])
+    assert "4 passed" in reader.run(["pytest", "ledger"])
     assert not (tmp_path / "real.sqlite3").exists()

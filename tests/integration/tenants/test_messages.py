@@ -32,8 +32,12 @@ from django_outbox.publishers.base import Outcome
 from django_outbox.publishers.local import result_of
 from django_outbox.tenants import TENANT_HEADER, UnknownTenant, scoped_id
 from django_outbox.testing import Outbox, ScriptedPublisher
+from tests.support.celery_shop import PATH, shop
 from tests.support.messages import received
+from tests.support.receiving import STORING
 from tests.support.tenants import HOOK, active, tenant
+
+__all__ = ["shop"]
 
 pytestmark = pytest.mark.slow
 
@@ -107,6 +111,15 @@ def test_two_tenants_may_enqueue_the_same_id_once_each():
         enqueued("acme", message_id=same)
     Outbox().drain(twice=True)
     assert [got.id for _, got in calls] == [row.message_id for row in rows]
+
+
+def test_a_test_can_receive_an_event_in_a_tenant(shop, outbox_settings):
+    outbox_settings(CELERY={"APP": PATH, **STORING})
+    calls = recording()
+    with tenant("acme"):
+        Outbox().receive("invoice.issued", {})
+    Outbox().drain()
+    assert [name for name, _ in calls] == ["acme"]
 
 
 def test_the_derived_id_never_changes():
