@@ -301,7 +301,7 @@ def destroy(
         if conf.encryption_settings().topic_providers:
             problem += (
                 " If it is a key of another service, remove it from TOPIC_KEYS when outbox_keys"
-                " status counts no value for it."
+                " status counts no waiting or dead value for it."
             )
         raise UnknownKey(problem, kid=kid, place=ring_name)
     if key.state is KeyState.PRIMARY:

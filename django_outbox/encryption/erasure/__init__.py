@@ -26,7 +26,7 @@ from django.utils.translation import gettext, gettext_lazy, gettext_noop
 
 from django_outbox.encryption import compat, conf
 from django_outbox.encryption.erasure import addresses, journal
-from django_outbox.encryption.erasure.places import Erasure, Person, Place
+from django_outbox.encryption.erasure.places import Erasure, PartlySearched, Person, Place
 from django_outbox.encryption.erasure.uncovered import report_uncovered, uncovered
 from django_outbox.encryption.exceptions import InvalidSubject, JournalError, erasures_made
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
@@ -420,6 +420,9 @@ def _export(subject: Subject, using: str) -> dict[str, Any]:
     if not (data or any(row.wrapped_by for row in rows)):
         refuse_impossible_id(subject)
     others = [label for label in uncovered(person) if label not in data]
+    for place in _places.values():
+        if isinstance(place, PartlySearched):
+            others += place.not_searched()
     document = {
         "subject": str(subject),
         "tenant": person.tenant or None,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 from django_outbox.encryption.subjects import Subject
 
@@ -72,4 +72,13 @@ class Place(Protocol):
 
     def export(self, person: Person) -> Mapping[str, list[Any]]:
         """Return the person's records in plaintext, by the name of their table."""
+        ...
+
+
+@runtime_checkable
+class PartlySearched(Protocol):
+    """A ``Place`` that has records of which it cannot tell whom they are about."""
+
+    def not_searched(self) -> list[str]:
+        """Return the names under which an export lists these records as not searched."""
         ...

@@ -232,9 +232,9 @@ class KeyReport:
                 parts += [f"index {k} {count:,}" for k, count in sorted(counted.index_kids.items())]
                 parts += [f"{k} {count:,}" for k, count in sorted(counted.wrapping_kids.items())]
                 parts += [
-                    f"{kid} {count:,} ({one_line(topic)} of another service)"
+                    _imported_count(counted, topic, kid)
                     for topic, by_kid in sorted(counted.topic_kids.items())
-                    for kid, count in sorted(by_kid.items())
+                    for kid in sorted(by_kid)
                 ]
                 if counted.per_subject:
                     parts.append(f"with persons' keys {counted.per_subject:,}")
@@ -248,6 +248,16 @@ class KeyReport:
         yield from not_counted(self.not_counted)
         for problem in self.problems:
             yield f"PROBLEM {problem}"
+
+
+def _imported_count(counted: Census, topic: str, kid: str) -> str:
+    about = f"{one_line(topic)} of another service"
+    finished = counted.replay_only.get(topic, {}).get(kid)
+    if finished is not None:
+        about += (
+            f": {counted.awaiting(topic, kid):,} waiting or dead, {finished:,} only for a replay"
+        )
+    return f"{kid} {counted.topic_kids[topic][kid]:,} ({about})"
 
 
 def _verified(
@@ -270,8 +280,9 @@ def _missing_topic_keys(
 ) -> Iterator[str]:
     """Yield a problem for each key that values need, and that their topic lacks in ``TOPIC_KEYS``."""
     for topic, kids in topics.items():
-        for kid, count in sorted(counted.topic_kids.get(topic, {}).items()):
-            if kid not in kids:
+        for kid in sorted(counted.topic_kids.get(topic, {})):
+            count = counted.awaiting(topic, kid)
+            if count and kid not in kids:
                 yield (
                     f"{place}: {count:,} values need the key {kid!r} of the service that sends"
                     f' {topic!r}. Add it to OUTBOX_ENCRYPTION["TOPIC_KEYS"], or discard their messages.'

@@ -37,6 +37,13 @@ class Census:
     per_subject: int = 0
     #: The number of values that need a key of another service, by topic and then by key id.
     topic_kids: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    #: How many of ``topic_kids`` are in received events that are finished, so that only a replay or a
+    #: restore would read them. It has an entry, which may be 0, for each key of a received event.
+    replay_only: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+
+    def awaiting(self, topic: str, kid: str) -> int:
+        """Return the number of values under another service's key, except those in ``replay_only``."""
+        return self.topic_kids[topic][kid] - self.replay_only.get(topic, {}).get(kid, 0)
 
     def of_ring(self, name: str) -> Mapping[str, int]:
         """Return the number of stored values for each key id of the named keyring."""
@@ -99,12 +106,12 @@ class Inventory:
         return {kid: ", ".join(places[kid]) for kid in sorted(places)}
 
     def imported(self) -> Counter[tuple[str, str]]:
-        """Return the number of values for each topic and key id of another service."""
+        """Return the number of values that still need another service's key, by topic and key id."""
         total = Counter[tuple[str, str]]()
         for _, _, counted in self._entries():
             for topic, kids in counted.topic_kids.items():
-                total.update({(topic, kid): count for kid, count in kids.items()})
-        return total
+                total.update({(topic, kid): counted.awaiting(topic, kid) for kid in kids})
+        return +total
 
     def keyless(self) -> Counter[str]:
         """Return the number of values in each source that are plaintext or have no key id."""

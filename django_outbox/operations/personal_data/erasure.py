@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from copy import deepcopy
 from typing import Any, TypeVar
+from uuid import UUID
 
 from django.apps import apps
 from django.db.models import Model, Q, QuerySet, TextField
@@ -23,10 +24,11 @@ from django.utils.translation import gettext, gettext_lazy, gettext_noop
 from django_outbox.consumers.failures import forget_tracebacks
 from django_outbox.databases import main_alias, outbox_alias
 from django_outbox.encryption import erasure
-from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.conf import keyring, keyring_if_configured
 from django_outbox.encryption.erasure.deleted_tenants import is_retired_name
 from django_outbox.encryption.erasure.journal import in_tenant_if_known
 from django_outbox.encryption.erasure.places import Erasure, Person
+from django_outbox.encryption.exceptions import KeyDestroyed, KeyDisabled, UnknownKey
 from django_outbox.encryption.jwe import (
     WRAPPER,
     erased_member,
@@ -53,6 +55,7 @@ from django_outbox.event_types.sealing import (
 )
 from django_outbox.event_types.sensitive_fields import Member
 from django_outbox.messages import read_json
+from django_outbox.messages.routing import Kind
 from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredDeadLetter
 from django_outbox.operations.dead_letters.events import StoredEvent, stored_events
 from django_outbox.operations.messages.story import as_received
@@ -60,6 +63,7 @@ from django_outbox.operations.personal_data import announcements
 from django_outbox.operations.personal_data.uncovered_events import (
     report_uncovered_events,
     subject_option,
+    uncovered_received_topics,
 )
 from django_outbox.producer.validation import byte_length, write_json
 from django_outbox.tenants import TENANT_HEADER, is_of_predecessor
@@ -155,15 +159,33 @@ class Messages:
         __traceback_hide__ = True
         return {_LABEL: list(map(_exported, _messages_of(person)))}
 
+    def not_searched(self) -> list[str]:
+        """Name the received events that an export leaves out, because they have no subject."""
+        return [f"received events of the topic {topic}" for topic in uncovered_received_topics()]
+
 
 def _exported(message: OutboxMessage) -> dict[str, Any]:
     __traceback_hide__ = True
-    payload, place = deepcopy(message.payload), (message.topic, message.message_id)
+    payload, place = deepcopy(message.payload), (message.topic, _bound_id(message))
     own = [each for each in find_encrypted_fields(payload) if not is_foreign(each, *place)]
-    decrypt_fields(own, keyring(), *place)
+    names = ["message_id", "topic", "schema_version", "status", "created_at", "headers"]
+    if message.kind == Kind.RECEIVED:
+        names += ["source", "event_id"]
+        for member in own:
+            # Without the sender's key, this project has nothing but the ciphertext.
+            with suppress(UnknownKey, KeyDisabled, KeyDestroyed):
+                decrypt_fields([member], keyring_if_configured(), *place)
+    else:
+        decrypt_fields(own, keyring(), *place)
     null_erased(payload)
-    names = ("message_id", "topic", "schema_version", "status", "created_at", "headers")
     return {**{name: getattr(message, name) for name in names}, "payload": payload}
+
+
+def _bound_id(message: OutboxMessage) -> UUID | str:
+    """Return the id for which the message's fields are encrypted."""
+    if message.kind == Kind.RECEIVED:
+        return as_received(message).canonical_event_id
+    return message.message_id
 
 
 def _messages_of(person: Person) -> Iterator[OutboxMessage]:
@@ -265,7 +287,7 @@ def _mark_erased(message: OutboxMessage, members: list[Member], using: str) -> N
     ring = keyring()
     verify_for_writing(ring, using)
     for member in members:
-        place = member.binding(message.topic, message.message_id)
+        place = member.binding(message.topic, _bound_id(message))
         member.replace(wrap(erased_member(keyring=ring, **place)))
 
 

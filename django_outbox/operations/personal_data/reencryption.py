@@ -8,6 +8,8 @@ dead, it fails the run. In a finished message it is skipped, and the inventory r
 
 Encrypted fields are found by scanning the payload, not by reading its schema. Re-encryption
 therefore works even if the message's event type has been removed.
+
+The fields of a received event stay as they have arrived, and are counted against the sender's keys.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ import json
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from copy import deepcopy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 from uuid import UUID
 
@@ -29,6 +31,7 @@ from django_outbox.encryption.conf import INDEX, keyring
 from django_outbox.encryption.exceptions import EncryptionError, PlaintextFound, SubjectErased
 from django_outbox.encryption.jwe import (
     WRAPPER,
+    is_erased_member,
     is_wrapper,
     member_binding,
     member_subject_key,
@@ -45,7 +48,7 @@ from django_outbox.event_types.sealing import CONTENT, find_encrypted_fields, is
 from django_outbox.event_types.sensitive_fields import Mark, Member
 from django_outbox.exceptions import MessageTooLarge
 from django_outbox.messages.batches import first_within
-from django_outbox.messages.routing import MAIL
+from django_outbox.messages.routing import MAIL, Kind
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status, TaskRun
 from django_outbox.operations.personal_data.index_tags import has_stale_tag
 from django_outbox.operations.personal_data.task_reencryption import (
@@ -79,6 +82,7 @@ _BATCH_BYTES = 64 * 1024 * 1024
 class _Row:
     pk: int
     message_id: UUID
+    kind: str
     topic: str
     schema_version: int
     #: None if the payload has no field that is encrypted or should be encrypted.
@@ -171,8 +175,9 @@ class PayloadSource:
         )
         if database.connection.features.has_select_for_update_skip_locked:
             locking = locking.select_for_update(skip_locked=True)
-        columns = ("message_id", "topic", "schema_version", "payload", "index_tag", "size")
-        fields = [OutboxMessage._meta.get_field(name) for name in columns[3:]]
+        written = ("payload", "index_tag", "size")
+        columns = ("message_id", "kind", "topic", "schema_version", *written)
+        fields = [OutboxMessage._meta.get_field(name) for name in written]
 
         def seal() -> tuple[int, list[UnchangedRow]]:
             sealed, failures = list[OutboxMessage](), list[UnchangedRow]()
@@ -199,7 +204,8 @@ def _reencrypt_message(
     __traceback_hide__ = True
     payload, topic = message.payload, message.topic
     before = byte_length(json_text(topic, payload))
-    if is_unfinished and any(_unsealed(message)):
+    is_own = message.kind != Kind.RECEIVED
+    if is_own and is_unfinished and any(_unsealed(message)):
         raise PlaintextFound(
             "a field that must be encrypted is stored in plaintext. Discard the message."
         )
@@ -213,7 +219,7 @@ def _reencrypt_message(
         payload[name] = encrypted_content(
             payload[name], name, topic, message.message_id, task.using
         )
-    if task.index and (is_unfinished or _can_retag(message, task.using)):
+    if is_own and task.index and (is_unfinished or _can_retag(message, task.using)):
         message.index_tag = _new_tag(message, task)
     message.size = max(0, message.size + byte_length(json_text(topic, payload)) - before)
 
@@ -304,16 +310,20 @@ def _batch(
     is_wanted = may_be_encrypted("payload") | Q(topic__in=marked) | contents.messages
     payload = Case(When(is_wanted, then=F("payload")))
     rows = OutboxMessage.objects.using(using).filter(which, pk__gt=after).order_by("pk")
-    sizes = list(rows.values_list("pk", "size")[:limit])
+    listed = list(rows.values_list("pk", "size", "kind")[:limit])
+    sizes = [(pk, size) for pk, size, _ in listed]
     fitting = len(first_within(sizes, _BATCH_BYTES))
+    if any(kind == Kind.RECEIVED for _, _, kind in listed):
+        unfinished = _unfinished(using)  # Only its deliveries show whether such an event waits.
     is_unfinished = Case(When(unfinished, then=True), default=False)
     found = rows.values_list(
-        "pk", "message_id", "topic", "schema_version", payload, "index_tag", is_unfinished
+        "pk", "message_id", "kind", "topic", "schema_version", payload, "index_tag", is_unfinished
     )
     batch = [
         _Row(
             pk,
             message_id,
+            kind,
             topic,
             version,
             stored,
@@ -321,7 +331,7 @@ def _batch(
             waits,
             bool(contents.plaintext_in(topic, stored)),
         )
-        for pk, message_id, topic, version, stored, tag, waits in found[:fitting]
+        for pk, message_id, kind, topic, version, stored, tag, waits in found[:fitting]
     ]
     return batch, fitting < len(sizes) or fitting == limit
 
@@ -339,7 +349,7 @@ def _is_outdated(row: _Row, task: Task) -> bool:
     if row.has_plaintext or (task.index and _has_outdated_tag(row, task.using)):
         return True
     tokens = (member.value[WRAPPER] for member in _own_members(row))
-    if row.is_unfinished:
+    if row.is_unfinished and row.kind != Kind.RECEIVED:
         return any(_unsealed(row)) or any(kid_of(each) != keyring().primary.kid for each in tokens)
     return has_keyring() and any(map(can_renew, tokens))
 
@@ -356,13 +366,31 @@ def _has_outdated_tag(row: _Row, using: str) -> bool:
 def _census(rows: Iterable[_Row], other_kids: Iterable[str]) -> Census:
     needed = Counter(map(NeededKey, other_kids))
     index_kids = Counter[str]()
+    for_replays: dict[str, Counter[str]] = {}
     for row in rows:
         for member in _keyring_members(row):
-            needed[NeededKey(kid_of(member.value[WRAPPER]), _foreign_topic(member, row))] += 1
+            key = _needed_key(member, row)
+            needed[key] += 1
+            if key.topic and row.kind == Kind.RECEIVED:
+                for_replays.setdefault(key.topic, Counter())[key.kid] += not row.is_unfinished
         needed[NeededKey("")] += row.has_plaintext + sum(1 for _ in _unsealed(row))
         if row.index_tag:
             index_kids[_tag_kid(row)] += 1
-    return census_of(needed, index_kids)
+    replay_only = {topic: dict(kids) for topic, kids in for_replays.items()}
+    return replace(census_of(needed, index_kids), replay_only=replay_only)
+
+
+def _needed_key(member: Member, row: _Row) -> NeededKey:
+    token = member.value[WRAPPER]
+    kid = kid_of(token)
+    if row.kind == Kind.RECEIVED and (not kid or _waits_for_shared_key(token, row)):
+        return NeededKey(kid)
+    return NeededKey(kid, _foreign_topic(member, row))
+
+
+def _waits_for_shared_key(token: str, row: _Row) -> bool:
+    """Return whether a consumer needs this project's key, because the sender has the same secret."""
+    return row.is_unfinished and can_decrypt(token) and not can_decrypt(token, imported=True)
 
 
 def _keyring_members(row: _Row | OutboxMessage) -> Iterator[Member]:
@@ -378,9 +406,13 @@ def _own_members(row: _Row | OutboxMessage) -> Iterator[Member]:
 
 
 def _foreign_topic(member: Member, row: _Row | OutboxMessage) -> str:
-    """Return the topic of another service's event from which the field was copied, or ""."""
+    """Return the topic of another service's event in which the field has arrived, or ""."""
     token = member.value[WRAPPER]
     place = binding_of(token)
+    if row.kind == Kind.RECEIVED:
+        if is_erased_member(token) and can_decrypt(token):
+            return ""  # An erasure in this project has written it.
+        return str(place["topic"]) if place else row.topic
     if place is None or place == member.binding(row.topic, row.message_id) or can_decrypt(token):
         return ""
     is_theirs = can_decrypt(token, imported=True) or is_foreign(member, row.topic, row.message_id)

@@ -1,14 +1,20 @@
-"""Name in an erasure's report the event types whose personal fields no erasure reaches."""
+"""Name in an erasure's report the event types and received events that no erasure reaches."""
 
 from __future__ import annotations
 
 from django.utils.translation import gettext, gettext_noop
 
+from django_outbox.conf import has_receive_setting
+from django_outbox.databases import outbox_alias
 from django_outbox.encryption.erasure.places import Erasure
+from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.encryption.subjects import TopicSubject, topic_subjects
 from django_outbox.event_types.registry import EventType, all_event_types
+from django_outbox.messages.routing import Kind
+from django_outbox.models import OutboxMessage
 
 _NAME = gettext_noop("uncovered event types")
+_RECEIVED = gettext_noop("received events")
 
 
 def report_uncovered_events(report: Erasure) -> None:
@@ -21,6 +27,22 @@ def report_uncovered_events(report: Erasure) -> None:
             " readable: %(topics)s. Add subject=… to each version, then run outbox_erase --again"
             " --all."
         ) % {"topics": ", ".join(report.uncovered_events)}
+    if topics := uncovered_received_topics():
+        report.not_reached[_RECEIVED] = gettext(
+            "This project declares no subject for these events of other services, so they were not"
+            " searched, and stay until they are pruned: %(topics)s. If they have personal data,"
+            " declare their event types with subject=…, then run outbox_erase --again --all."
+        ) % {"topics": ", ".join(topics)}
+
+
+def uncovered_received_topics() -> list[str]:
+    """Return the topics of the stored events of other services for which no subject is declared."""
+    using = outbox_alias()
+    if not (has_receive_setting() and has_table(OutboxMessage, using)):
+        return []
+    covered = {each.topic for each in all_event_types() if _has_subject(each)}
+    received = OutboxMessage.objects.using(using).filter(kind=Kind.RECEIVED)
+    return sorted(set(received.order_by().values_list("topic", flat=True).distinct()) - covered)
 
 
 def subject_option(topic: str, version: int) -> TopicSubject | None:

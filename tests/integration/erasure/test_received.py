@@ -1,0 +1,199 @@
+"""The personal fields of the events that the durable inbox has stored: keys, erasure and export."""
+
+import json
+import os
+from dataclasses import replace
+from uuid import NAMESPACE_URL, uuid5
+
+import pytest
+from django.core.management import CommandError
+from django.db import transaction
+
+from django_outbox import enqueue
+from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.encryption import Erased, begin_anew, erase, export_subject, rotation
+from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.exceptions import StillInUse
+from django_outbox.encryption.jwe import exported_jwk, member_kid, seal_member, wrap
+from django_outbox.encryption.keys.keyrings import Key, Keyring
+from django_outbox.event_types.reading import read_message
+from django_outbox.models import Delivery, OutboxMessage, StoredFailure
+from django_outbox.operations.personal_data.erasure import LeftoverSource
+from django_outbox.operations.personal_data.reencryption import PayloadSource
+from django_outbox.testing import make_message
+from tests.integration.encryption.conftest import destroys_keys, entry
+from tests.integration.erasure.conftest import SHARED, patient, run, subject
+from tests.support.celery_shop import PATH, shop
+from tests.support.databases import on_every_database
+from tests.support.receiving import STORING, foreign, receive
+
+__all__ = ["destroys_keys", "shop"]
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("destroys_keys")]
+
+#: Both senders and the receiver have a key with the id "a".
+BILLING, WAREHOUSE = (Keyring.of("default", [Key.of("a", os.urandom(32))]) for _ in range(2))
+ROTATED = f"{entry('b')} {entry('a', 'retired')}"
+
+
+def imported(*senders):
+    return {SHARED: "".join(json.dumps(exported_jwk(each, SHARED)) for each in senders)}
+
+
+@pytest.fixture(autouse=True)
+def handled(clinic, topics, shop, rings, outbox_settings):
+    outbox_settings(CELERY={"APP": PATH, **STORING})
+    rings(TOPIC_KEYS=imported(BILLING, WAREHOUSE))
+    messages = []
+
+    @shop.task(topics=[SHARED])
+    def handle(message):
+        if message.payload["name"] == "Fails":
+            raise ValueError(message.payload["name"])
+        messages.append(message)
+
+    store_consumers()
+    return messages
+
+
+def sent(name="Ada", uid="", ring=BILLING, topic=SHARED, **options):
+    message = foreign(topic=topic, **options)
+    place = {"topic": topic, "message_id": message.canonical_event_id, "pointer": "/name"}
+    token = seal_member(json.dumps(name), keyring=ring, **place)
+    return replace(message, body=json.dumps({"uid": str(uid), "name": wrap(token)}))
+
+
+def payloads():
+    return list(OutboxMessage.objects.order_by("id").values_list("payload", flat=True))
+
+
+def destroy_own_key():
+    rotation.destroy("default", "a", lambda seconds: None)
+
+
+@on_every_database
+def test_the_same_id_of_version_5_from_two_sources_is_decrypted_and_handled_twice(shop, handled):
+    event_id = uuid5(NAMESPACE_URL, "patient 7")
+    events = [
+        sent("Ada", event_id=event_id),
+        sent("Bob", ring=WAREHOUSE, event_id=str(event_id).upper(), source="/warehouse"),
+    ]
+    with transaction.atomic():
+        enqueue(SHARED, {"uid": "7", "name": "Own"}, message_id=event_id)
+    receive(*events, *events)
+    shop.tick()
+    got = {each.payload["name"]: (each.id, each.source, each.event_id) for each in handled}
+    assert len(handled) == 3
+    assert got["Ada"] == (events[0].id, "/billing", str(event_id))
+    assert got["Bob"] == (events[1].id, "/warehouse", str(event_id).upper())
+    assert got["Own"][0] not in (events[0].id, events[1].id)
+
+
+def test_rotating_the_receivers_key_of_the_same_name_leaves_the_events_alone(shop, rings, handled):
+    damaged = foreign({"name": wrap("damaged")}, SHARED)
+    receive(sent(), foreign({"name": "in plaintext"}, SHARED), damaged)
+    before = payloads()
+    rings(default=ROTATED, TOPIC_KEYS=imported(BILLING))
+    run("outbox_reencrypt", "--index")
+    run("outbox_keys", "status")
+    destroy_own_key()
+    assert payloads() == before
+    shop.tick()
+    assert [each.payload["name"] for each in handled] == ["Ada"]
+
+
+@on_every_database
+def test_the_status_tells_waiting_fields_from_those_for_a_replay(rings):
+    events = [sent() for _ in range(5)]
+    receive(*events)
+    for event, status in zip(events, ("done", "discarded", "dead", "blocked"), strict=False):
+        Delivery.objects.filter(message_id=event.id).update(status=status)
+    counted = f"a 5 ({SHARED} of another service: 3 waiting or dead, 2 only for a replay)"
+    assert counted in run("outbox_keys", "status")
+    report = json.loads(run("outbox_keys", "status", "--json"))
+    census = report["values"][PayloadSource.name]["default"]
+    assert census["kids"] == {}
+    assert census["topic_kids"] == {SHARED: {"a": 5}}
+    assert census["replay_only"] == {SHARED: {"a": 2}}
+
+    rings(TOPIC_KEYS=imported(Keyring.of("default", [Key.of("newer", os.urandom(32))])))
+    with pytest.raises(CommandError, match="3 values need the key 'a'"):
+        run("outbox_keys", "status")
+    Delivery.objects.update(status="done")
+    assert "0 waiting or dead, 5 only for a replay" in run("outbox_keys", "status")
+    assert "TOPIC_KEYS" not in run("outbox_reencrypt")
+
+
+def test_an_event_without_a_consumer_waits_even_in_a_project_without_keys(settings):
+    settings.OUTBOX_ENCRYPTION = {}
+    receive(sent(topic="refund.issued"))
+    assert PayloadSource().census("default").awaiting("refund.issued", "a") == 1
+    assert PayloadSource().remaining(rotation.Task()) == 0
+
+
+def test_a_secret_that_the_sender_shares_is_not_destroyed_while_an_event_needs_it(shop, rings):
+    receive(sent(ring=keyring()))
+    before = payloads()
+    rings(default=ROTATED)
+    run("outbox_reencrypt")
+    assert payloads() == before
+    with pytest.raises(StillInUse):
+        destroy_own_key()
+    shop.tick()
+    destroy_own_key()
+
+
+@pytest.mark.parametrize("event_id", ["order 7", uuid5(NAMESPACE_URL, "7")], ids=str)
+def test_export_and_erasure_cover_an_event_whose_subject_is_declared(shop, event_id):
+    ada, bob = patient(), patient("Bob")
+    receive(sent("Fails", ada.uid, event_id=event_id), sent("Bob", bob.uid))
+    shop.tick()
+    assert StoredFailure.objects.get().traceback
+    [record] = export_subject(subject(ada))["data"]["django_outbox.OutboxMessage"]
+    assert record["payload"]["name"] == "Fails"
+    assert (record["source"], record["event_id"]) == ("/billing", str(event_id))
+
+    report = erase(subject(ada))
+    assert report.erased["django_outbox.OutboxMessage"] == 1
+    assert "received events" not in report.not_reached
+    assert StoredFailure.objects.get().traceback is None
+    begin_anew(subject(ada))  # Now only the stored payload says that the value is erased.
+    rows = OutboxMessage.objects.order_by("id")
+    erased, kept = (read_message(make_message(row)).payload["name"] for row in rows)
+    assert isinstance(erased, Erased)
+    assert kept == "Bob"
+
+
+def test_an_export_leaves_a_field_encrypted_if_the_receiver_has_no_key_for_it(rings):
+    ada = patient()
+    receive(sent(uid=ada.uid))
+    rings()
+    [record] = export_subject(subject(ada))["data"]["django_outbox.OutboxMessage"]
+    assert [record["payload"]] == payloads()
+
+
+def test_reencrypting_erases_a_late_event_and_renews_only_the_mark_of_its_erasure(rings):
+    ada = patient()
+    erase(subject(ada))
+    receive(sent(uid=ada.uid, event_id="order 7"))
+    assert rotation.reencrypt(LeftoverSource(), rotation.Task()).changed == 1
+    rings(default=ROTATED, TOPIC_KEYS=imported(BILLING))
+    run("outbox_reencrypt", "--index")
+    assert member_kid(payloads()[0]["name"]["$jwe"]) == "b"
+    destroy_own_key()
+    begin_anew(subject(ada))
+    assert isinstance(
+        read_message(make_message(OutboxMessage.objects.get())).payload["name"], Erased
+    )
+
+
+def test_export_and_erasure_name_the_topics_without_a_subject(outbox_settings):
+    ada = patient()
+    receive(sent(uid=ada.uid, topic="refund.issued"))
+    before = payloads()
+    outbox_settings(CELERY={"APP": PATH, "RECEIVE_FROM": STORING["RECEIVE_FROM"]})
+    exported = export_subject(subject(ada))
+    assert "django_outbox.OutboxMessage" not in exported["data"]
+    assert "received events of the topic refund.issued" in exported["not_searched"]
+    assert "refund.issued" in erase(subject(ada)).not_reached["received events"]
+    assert payloads() == before
