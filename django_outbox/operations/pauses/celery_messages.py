@@ -31,17 +31,19 @@ def celery_queue_of(kind: str, name: str, processes: Sequence[ConsumerSeen]) -> 
     """Return the queue from which Celery fetches the events of a task, a consumer or a queue, or else "".
 
     With such a queue, the target cannot be paused. Refusals, warnings and the admin's buttons all ask
-    this function.
+    this function. A queue of the durable inbox cannot be paused either, but its consumers can.
     """
-    received = outbox_settings().celery.receive_from
+    stored = outbox_settings().celery.stored_queues
+    received = () if stored else outbox_settings().celery.receive_from
     reports = [
         report
         for each in processes
         for report in each.reports
         if report.transport == "celery" and (each.is_alive or report.queue in received)
+        if report.queue not in stored
     ]
     if kind == PauseKind.QUEUE:
-        known = {*received, *called_queues().values(), *(each.queue for each in reports)}
+        known = {*stored, *received, *called_queues().values(), *(each.queue for each in reports)}
         return name if name in known else ""
     if kind == TASK and name in declared_durable_tasks():
         return ""

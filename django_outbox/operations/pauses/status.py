@@ -83,7 +83,7 @@ def _received(stored: Pause) -> list[str]:
         each.task_name for each in all_consumers() if each.name == stored.name
     )
     queues = outbox_settings().celery.receive_from
-    if not (queues and (is_event or is_task)):
+    if outbox_settings().celery.durable_inbox or not (queues and (is_event or is_task)):
         return []
     text = _(
         "The pause stops only this project's own events, and not those that arrive through %s. Pause"

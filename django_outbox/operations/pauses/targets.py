@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from shlex import quote
 
 from django.utils.translation import gettext as _
 
-from django_outbox.conf import celery_app_path
+from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.consumers.activity import ActivityReport
 from django_outbox.consumers.registry import Consumer, all_consumers, with_reactions
 from django_outbox.databases import is_on_mongodb, outbox_alias
@@ -97,7 +98,7 @@ def _check_topic(pattern: str) -> None:
     if pattern.split() != [pattern]:
         raise PauseRefused("invalid", _("A topic has no spaces. Pause one pattern at a time."))
     routes = routes_of(pattern)
-    if not routes:
+    if not (routes or outbox_settings().celery.durable_inbox):  # A received event has no route.
         text = _("No route in OUTBOX['ROUTES'] matches '%s', so there is nothing to pause.")
         raise PauseRefused("unknown", text % pattern)
     for route in routes:
@@ -168,7 +169,8 @@ def _readers(
         for queue in broker_queues()
         if queue.name not in of_celery
     }
-    return {**found, **declared}
+    stored = outbox_settings().celery.stored_queues
+    return {queue: names for queue, names in {**found, **declared}.items() if queue not in stored}
 
 
 def _inside_relay(consumer: Consumer, consumers: Sequence[Consumer]) -> tuple[str, ...]:
@@ -218,6 +220,8 @@ def _processes_for(kind: str, name: str, alias: str) -> Sequence[ConsumerSeen]:
 def _refuse_celery(kind: str, name: str, processes: Sequence[ConsumerSeen]) -> None:
     if kind == PauseKind.TOPIC:  # That is how the pause of a task is stored.
         kind, name = TASK, task_of(name)
+    if kind == PauseKind.QUEUE and name in outbox_settings().celery.stored_queues:
+        raise _stored_queue(name)
     if name and (queue := celery_queue_of(kind, name, processes)):
         text = _(
             "'%(name)s' cannot be paused here, because Celery workers receive its messages. Pause their"
@@ -226,6 +230,16 @@ def _refuse_celery(kind: str, name: str, processes: Sequence[ConsumerSeen]) -> N
             " 'add_consumer'. A pause by cancel_consumer ends when a worker restarts."
         )
         raise PauseRefused("celery", text % {"name": name, "queue": queue})
+
+
+def _stored_queue(name: str) -> PauseRefused:
+    text = _(
+        "The queue '%(name)s' cannot be paused, because the durable inbox only stores its events. Pause"
+        " their topics with outbox_pause --topic, or their consumers with outbox_pause %(options)s."
+    )
+    names = sorted(each.name for each in all_consumers() if not each.runs_tasks)
+    options = " ".join(f"--consumer {quote(each)}" for each in names or ["NAME"])
+    return PauseRefused("celery", text % {"name": name, "options": options})
 
 
 def _gets_deliveries(name: str, alias: str) -> bool:
