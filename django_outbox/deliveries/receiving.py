@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 from uuid import UUID
 
+from django.db import IntegrityError
 from django.db.backends.utils import CursorWrapper
 
 from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings
@@ -121,7 +122,9 @@ class DurableInbox:
                 deliveries.append((unordered, [destinations.unhandled_of(arrival.queue)]))
         if new_rows:
             self._insert(cursor, new_rows)
-        return self._deliver(deliveries, destinations.consumers)
+        lanes = self._deliver(deliveries, destinations.consumers)
+        destinations.refuse_removed()
+        return lanes
 
     def _lock_owners(self, messages: Sequence[Message]) -> dict[UUID, _Owner | None]:
         """Return what is stored under the ids that these events may have. None is one of our own messages."""
@@ -211,6 +214,15 @@ class _Destinations:
     def unhandled_of(self, queue: str) -> int:
         """Return the id of the destination at which the queue's events wait for a consumer."""
         return self._id_of(DestinationKind.UNHANDLED, fitted(queue, MAX_NAME))
+
+    def refuse_removed(self) -> None:
+        """Raise ``IntegrityError`` if an operator has just removed the only destination of an event.
+
+        Its delivery was then skipped. The next attempt to store the event creates the destination again.
+        """
+        rows = Destination.objects.using(self._alias).filter(pk__in=self._ids.values())
+        if len(rows.select_for_update().order_by("id").values_list("id")) < len(self._ids):
+            raise IntegrityError("A consumer was removed while its events were being stored.")
 
     def _id_of(self, kind: str, name: str) -> int:
         if (kind, name) not in self._ids:
