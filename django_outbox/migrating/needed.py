@@ -23,6 +23,8 @@ class Needed:
     """A filter for the rows. None means all rows."""
     more_than: int = 0
     """The number of rows that ``migrate`` can store again by itself."""
+    while_delivered: bool = False
+    """Whether these are outbox messages that are needed only while one of their deliveries is."""
 
 
 TABLES: Final = {
@@ -74,6 +76,19 @@ TABLES: Final = {
         "Delete the endpoints that you no longer need.",
     ),
 }
+
+#: The columns that other rows need than those in ``TABLES``.
+COLUMNS: Final = dict.fromkeys(
+    (
+        f"django_outbox.outboxmessage.{column}"
+        for column in ("source", "event_id", "event_time", "named_consumer")
+    ),
+    Needed(
+        "received events with waiting or dead deliveries",
+        "Let the workers handle them, and requeue or discard the dead and unhandled ones.",
+        while_delivered=True,
+    ),
+)
 
 #: Tables and columns that hold only records of finished work, diagnoses, or what is stored again.
 EXPENDABLE: Final = frozenset(

@@ -14,7 +14,7 @@ from django.db.migrations import AddField, CreateModel, Migration
 from django.db.models import NOT_PROVIDED, Q, QuerySet
 
 from django_outbox.migrating import APPS, compat
-from django_outbox.migrating.needed import EXPENDABLE, TABLES, Needed
+from django_outbox.migrating.needed import COLUMNS, EXPENDABLE, TABLES, Needed
 
 #: The environment variable that lists the tables and columns which may be destroyed.
 ALLOW: Final = "OUTBOX_ALLOW_DATA_LOSS"
@@ -71,8 +71,12 @@ def _losses(migrations: Sequence[Migration], apps: Apps, alias: str) -> Iterator
         model = apps.get_model(label, model_name)
         if not _is_migrated(model, alias):
             continue
-        needed = TABLES.get(table, Needed())
+        needed = COLUMNS.get(name) or TABLES.get(table, Needed())
         rows: QuerySet[Any] = QuerySet(model, using=alias).filter(needed.rows or Q())
+        if needed.while_delivered:
+            deliveries: QuerySet[Any] = QuerySet(apps.get_model(label, "delivery"), using=alias)
+            unfinished = deliveries.filter(TABLES[f"{label}.delivery"].rows or Q())
+            rows = rows.filter(message_id__in=unfinished.values("message_id"))
         if column:
             if count := rows.filter(_has_value(model._meta.get_field(column[0]))).count():
                 yield name, f"a value in {needed.what} ({count:,}). {needed.advice}"

@@ -77,7 +77,9 @@ def test_the_rollback_guard_understands_every_operation():
 
 
 def test_the_listed_tables_and_columns_exist():
-    assert {*needed.TABLES, *needed.EXPENDABLE} <= set(rollback._dropped(our_migrations()))
+    assert {*needed.TABLES, *needed.COLUMNS, *needed.EXPENDABLE} <= set(
+        rollback._dropped(our_migrations())
+    )
 
 
 def delivery(status):
