@@ -57,6 +57,19 @@ class ArchivedMessage:
     """The time of publication, or None for a discarded or dead message."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ArchivedReceivedMessage(ArchivedMessage):
+    """A copy of an event from another service. Its ``created_at`` is the time of its arrival."""
+
+    source: str
+    event_id: str = field(repr=False)
+    """The id that the sender has given it. Decrypting its fields needs this id and the source."""
+    event_time: str | None
+    """The sender's time in ISO 8601, or None if the event has none."""
+    named_consumer: str | None
+    """The consumer of the task that its Celery message has named, or None for a plain CloudEvent."""
+
+
 class Archive(Protocol):
     """A callable that stores messages before they are deleted. Each pruning run creates one."""
 
@@ -156,7 +169,7 @@ def configured_archive() -> ArchiveInUse | None:
     return ArchiveInUse(config.backend, found)
 
 
-_COLUMNS = tuple(each.name for each in fields(ArchivedMessage) if each.name != "payload")
+_COLUMNS = tuple(each.name for each in fields(ArchivedReceivedMessage) if each.name != "payload")
 _TIMES = ("created_at", "available_at", "published_at")
 
 
@@ -167,7 +180,9 @@ def _archived(row: dict[str, Any]) -> ArchivedMessage:
         row["headers"].pop(RECIPIENTS_HEADER, None)  # A tag in an archive could never be removed.
     for name in _TIMES:
         row[name] = None if row[name] is None else as_utc(row[name])
-    return ArchivedMessage(**row)
+    if row["event_id"] is not None:
+        return ArchivedReceivedMessage(**row)
+    return ArchivedMessage(**{each.name: row[each.name] for each in fields(ArchivedMessage)})
 
 
 def _line(row: ArchivedMessage) -> str:

@@ -18,13 +18,14 @@ from django.core.exceptions import FieldDoesNotExist
 from django.db import router
 from django.db.models import Max, Q, QuerySet
 
-from django_outbox.conf import outbox_settings
+from django_outbox.conf import has_receive_setting, outbox_settings
 from django_outbox.consumers.inbox import InboxCache, inbox_alias, inbox_for, remembered
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.messages import Message, event_identity
+from django_outbox.messages.received import spare_id
 from django_outbox.models import (
     AuditedMessage,
     ConsumerProcess,
@@ -37,7 +38,7 @@ from django_outbox.models import (
 )
 from django_outbox.operations.audit_trail import REQUEUES
 from django_outbox.orm.tenancy import configured
-from django_outbox.tenants import current_tenant
+from django_outbox.tenants import current_tenant, scoped_name
 
 #: The versions whose pruning ignores the table of dead letters.
 _OLDER_VERSIONS = r"^0\.[0-7]\."
@@ -180,7 +181,10 @@ def unneeded_among(
     rows: QuerySet[Any], outboxes: Iterable[str], doomed: Sequence[QuerySet[Any]] = ()
 ) -> list[Any]:
     """Return the primary keys of the inbox rows or external requests whose message is not ``still_stored()``."""
-    ids = {pk: {message_id} for pk, message_id in rows.values_list("pk", "message_id")}
+    if rows.model is ProcessedMessage and has_receive_setting():
+        ids = _with_spare_ids(rows)
+    else:
+        ids = {pk: {message_id} for pk, message_id in rows.values_list("pk", "message_id")}
     if rows.model is ExternalCall:
         source = outbox_settings().source
         for pk, original in rows.values_list("pk", "original_id"):
@@ -188,6 +192,18 @@ def unneeded_among(
                 ids[pk] = {original, event_identity(source, str(original))}
     stored = still_stored({each for own in ids.values() for each in own}, outboxes, doomed)
     return [pk for pk, own in ids.items() if stored.isdisjoint(own)]
+
+
+def _with_spare_ids(rows: QuerySet[Any]) -> dict[Any, set[UUID]]:
+    """Return the ids under which the event of each inbox row may be stored, if it was received."""
+    hook = configured()
+    by_suffix = {scoped_name("", name): name for name in map(str, hook.names())} if hook else {}
+    active = current_tenant()
+    ids: dict[Any, set[UUID]] = {}
+    for pk, message_id, topic, name in rows.values_list("pk", "message_id", "topic", "consumer"):
+        tenants = {None, by_suffix.get(f"@{name.partition('@')[2]}", active)}
+        ids[pk] = {message_id, *(spare_id(message_id, topic, each) for each in tenants)}
+    return ids
 
 
 def _among(rows: QuerySet[Any], message_ids: Collection[UUID]) -> set[tuple[int, UUID]]:

@@ -16,6 +16,8 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.exceptions import ImportStopped, RefusedMessage
 from django_outbox.logs import raised_at
 from django_outbox.logs.error_details import error_summary
+from django_outbox.messages.routing import Kind
+from django_outbox.models import OutboxMessage
 from django_outbox.producer import Event, enqueue_many
 
 #: The number of rows that are imported in one transaction.
@@ -92,6 +94,11 @@ def _enqueue(batch: Sequence[Any], event_of: Callable[[Any], object]) -> None:
 
 def _events(batch: Iterable[Any], event_of: Callable[[Any], object]) -> Iterator[Event]:
     for row in batch:
+        if isinstance(row, OutboxMessage) and row.kind == Kind.RECEIVED:
+            raise ImportStopped(
+                f"{_name(row)} was received from another service, and would become an event of this"
+                ' project. Leave such rows out with exclude(kind="received").'
+            )
         try:
             event = event_of(row)
         except Exception as error:  # it is the user's code
