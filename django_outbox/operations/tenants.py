@@ -14,6 +14,7 @@ from django.db.models import Model, Q, QuerySet
 from django.db.models.signals import post_delete, pre_save
 
 from django_outbox.causes import Cause
+from django_outbox.conf import has_receive_setting
 from django_outbox.consumers.inbox import inbox_alias, inbox_name_in
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.context import current_context, fitted
@@ -24,6 +25,8 @@ from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import OutboxError
+from django_outbox.messages import Message
+from django_outbox.messages.routing import Kind
 from django_outbox.models import (
     AggregateCursor,
     Delivery,
@@ -102,6 +105,7 @@ def _retire(name: str, *, with_keys: bool) -> Retirement:
             return done
         with audited("tenants.retire", name) as entry, database_for(records.db).atomic():
             done.keys = _retire_keys(name) if with_keys else 0
+            _date_received(records.db, name)
             _record(records, name)
             for retire in on_retirement.values():
                 retire(name, records.db)
@@ -120,6 +124,17 @@ def _retire_keys(name: str) -> int:
     from django_outbox.encryption.erasure.deleted_tenants import retire_keys  # It imports models.
 
     return retire_keys(name)
+
+
+def _date_received(alias: str, name: str) -> None:
+    """Give the tenant's received events a time if they have none, so that no successor handles them."""
+    if not has_receive_setting():
+        return
+    messages = OutboxMessage.objects.using(alias)
+    now = read_clock(alias).isoformat()
+    for rows in _in_chunks(messages.filter(kind=Kind.RECEIVED, event_time=None), "headers"):
+        own = [pk for pk, headers in rows if _names(headers, name)]
+        messages.filter(id__in=own).update(event_time=now)
 
 
 def _record(records: QuerySet[RetiredTenant], name: str) -> None:
@@ -159,21 +174,23 @@ def _end_deliveries(alias: str, name: str) -> int:
     is_open = Q(status__in=(DeliveryStatus.PENDING, DeliveryStatus.BLOCKED))
     is_blocking = Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
     for chunk in _in_chunks(deliveries.filter(is_open | is_blocking), "message_id", "lease_token"):
-        rows = [(pk, m) for pk, m, token in chunk if not (token and _may_be_the_caller(m))]
-        messages = OutboxMessage.objects.using(alias).filter(message_id__in={m for _, m in rows})
+        messages = OutboxMessage.objects.using(alias).filter(message_id__in={it[1] for it in chunk})
         own = {
-            m
-            for m, headers in messages.values_list("message_id", "headers")
+            m: Message(id=m, event_id=event_id or "", topic="", body="").canonical_event_id
+            for m, event_id, headers in messages.values_list("message_id", "event_id", "headers")
             if _names(headers, name)
         }
-        if ids := [pk for pk, message_id in rows if message_id in own]:
+        ids = [
+            pk for pk, m, token in chunk if m in own and not (token and _may_be_the_caller(own[m]))
+        ]
+        if ids:
             chosen = deliveries.filter(id__in=ids)
             count += store.mark_dead(chosen, str(TenantRefused(name)), Cause.TENANT_RETIRED)
             store.stop_blocking(chosen)
     return count
 
 
-def _may_be_the_caller(message_id: object) -> bool:
+def _may_be_the_caller(event_id: str) -> bool:
     """Return whether the calling code may be the handler or the task of this message.
 
     That handler must keep its lease. Otherwise it would be rolled back together with the deletion,
@@ -181,7 +198,7 @@ def _may_be_the_caller(message_id: object) -> bool:
     """
     running = current_context()
     if running.causation_id:
-        return running.causation_id == str(message_id)
+        return running.causation_id == event_id
     return bool(running.consumer)
 
 

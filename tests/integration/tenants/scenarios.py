@@ -23,6 +23,8 @@ from django_outbox.consumers.failures import traceback_in
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.claims import Lease
+from django_outbox.databases.outboxes import outbox_for_tenant
+from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption import rotation as keys
 from django_outbox.encryption.exceptions import StillInUse
@@ -46,11 +48,12 @@ from django_outbox.operations.messages.story import story_of
 from django_outbox.operations.monitoring.charts import history_of
 from django_outbox.orm.tenancy import detected
 from django_outbox.publishers import locmem
-from django_outbox.tenants import TENANT_HEADER, UnknownTenant, scoped_id
+from django_outbox.tenants import TENANT_HEADER, UnknownTenant, claiming, scoped_id
 from tests.support.history import recorded
 from tests.support.messages import received
 from tests.support.plants import Plant
 from tests.support.rabbitmq import Broker
+from tests.support.receiving import foreign, receive
 from tests.support.stored_calls import delivered, in_outbox
 
 NAMES = ("acme", "beta")
@@ -148,6 +151,32 @@ def database_transport():
     for name in NAMES:
         with tenant(name):
             for model in (Delivery, OutboxMessage, apps.get_model("django_outbox", "TaskRun")):
+                model.objects.all().delete()
+
+
+def received_events():
+    """An event of another service is stored in its tenant's outbox, and handled and replayed there."""
+    backend = {"default": {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}}
+    has_shared = "acme" in connections or "django_outbox" in settings.SHARED_APPS
+    has_own = "acme" in connections or not has_shared
+    assert (outbox_for_tenant("nobody") is not None) is has_shared
+    assert outbox_for_tenant("nobody") == outbox_for_tenant(None) == outbox_for_tenant("a\0")
+    event_id = uuid4()
+    with override_settings(OUTBOX={**getattr(settings, "OUTBOX", {}), "PUBLISHERS": backend}):
+        for name in NAMES:
+            outbox = outbox_for_tenant(name)
+            assert outbox.tenant == (name if has_own else None)
+            with outbox.served(), claiming():
+                store_consumers()
+                receive(foreign({"text": name}, event_id=event_id, headers={TENANT_HEADER: name}))
+        each = ("outbox_tenant", "--all") if has_own else ()
+        for _ in range(2):
+            run(*each, "outbox_consume", "--once")
+            assert [take_notes(name) for name in NAMES] == [[name] for name in NAMES]
+            run(*each, "outbox_replay", "--consumer", "notes", "--force", "--all")
+    for name in NAMES:
+        with tenant(name):
+            for model in (Delivery, OutboxMessage):
                 model.objects.all().delete()
 
 

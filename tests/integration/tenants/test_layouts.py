@@ -44,7 +44,7 @@ def test_a_schema_for_each_tenant(schemas, outbox_in):
         "$ makemigrations customers shop",
         *steps,
         *scenarios("create_schemas", "events", "tasks", "pruning", "deliveries"),
-        *scenarios("database_transport", "audit_log", "story", "history"),
+        *scenarios("database_transport", "received_events", "audit_log", "story", "history"),
         *scenarios("decryption", "rotation", "wrong_key", "call_claims"),
         *scenarios("dropped_schema", "schema_without_tenant"),
     )
@@ -68,7 +68,7 @@ def test_a_database_for_each_tenant(databases):
         *commands("A database for each tenant"),
         *commands("Commands"),
         *scenarios("events", "tasks", "one_worker", "requests", "pruning", "deliveries"),
-        *scenarios("database_transport", "audit_log", "story", "history"),
+        *scenarios("database_transport", "received_events", "audit_log", "story", "history"),
         *scenarios("decryption", "rotation", "wrong_key", "unreachable_tenant"),
     )
 
