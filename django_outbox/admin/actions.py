@@ -516,8 +516,9 @@ def confirmation_page(
             forgotten, unchanged = _not_requeued(action.action, messages, rows)
         seen = replace(seen, by_topic=seen.by_topic - unchanged)
     if action.action is REPLAY and not seen.has_rest:
-        forgotten, discarded, warnings = _not_replayed(action, chosen, among)
-        seen = replace(seen, by_topic=seen.by_topic - forgotten - discarded)
+        forgotten, discarded, unhandled, warnings = _not_replayed(action, chosen, among)
+        by_topic = seen.by_topic - forgotten - discarded - unhandled
+        seen = replace(seen, by_topic=by_topic, others=seen.others + unhandled.total())
     context = {
         "forgotten": forgotten and forgotten_text(forgotten.total()),
         "discarded": discarded and discarded_text(discarded.total()),
@@ -575,8 +576,9 @@ def _not_requeued(
 
 def _not_replayed(
     action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet
-) -> tuple[Counter[str], Counter[str], list[str]]:
-    """Count by topic the chosen messages that a replay skips as forgotten, and as discarded. Add warnings."""
+) -> tuple[Counter[str], Counter[str], Counter[str], list[str]]:
+    """Count by topic the chosen messages that a replay skips as forgotten, discarded or unhandled. Add warnings."""
+    unhandled = Counter[str]()
     ageing, partly = set[str](), 0
     forgotten, discarded = Counter[str](), Counter[str]()
     takes = action.takes_now(chosen.selection)
@@ -588,10 +590,11 @@ def _not_replayed(
         skipped, topics = skipped_among(rows), rows.values_list("topic", flat=True)
         forgotten.update(topics.filter(message_id__in=skipped.forgotten))
         discarded.update(topics.filter(message_id__in=skipped.discarded))
+        unhandled.update(topics.filter(message_id__in=skipped.unhandled))
         ageing.update(topics.filter(is_ageing()))
         partly += skipped.partly
     warnings = ageing_warning(ageing), partly_text(partly) if partly else ""
-    return forgotten, discarded, list(filter(None, warnings))
+    return forgotten, discarded, unhandled, list(filter(None, warnings))
 
 
 def _discards(

@@ -16,7 +16,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_outbox.admin.base import ReadOnlyAdmin
-from django_outbox.models import Destination
+from django_outbox.models import Destination, DestinationKind
 
 
 class DestinationAdmin(ReadOnlyAdmin[Destination]):
@@ -71,6 +71,8 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
         from django_outbox.operations.dead_letters.deliveries import queue_of
 
         number = self.dead_count(destination)
+        if destination.kind == DestinationKind.UNHANDLED:
+            return number
         try:
             page = self._address("outboxmessage_dead_letters")
         except NoReverseMatch:  # This site has no pages for messages.

@@ -433,9 +433,11 @@ def remembered(consumer: Consumer, messages: Sequence[Message]) -> set[UUID]:
     found: set[UUID] = set()
     for group in _by_tenant(messages):
         with suppress(UnknownTenant), in_tenant_of(group[0]):
-            ids = {each.identified().id: each.id for each in group}
+            # Two received events can have the same identity.
+            ids = {each.id: each.identified().id for each in group}
             inbox = inbox_for(inbox_alias(consumer), consumer.mode)
-            found.update(ids[each] for each in inbox.among(inbox_name(consumer), ids))
+            recorded = set(inbox.among(inbox_name(consumer), ids.values()))
+            found.update(each for each, identity in ids.items() if identity in recorded)
     return found
 
 

@@ -329,8 +329,8 @@ def mark_dead(rows: QuerySet[Any], reason: str, cause: Cause) -> int:
 
 
 def replay(rows: QuerySet[Any]) -> int:
-    """Make the published messages pending, so that a relay sends them again."""
-    return rows.filter(status=Status.PUBLISHED).update(
+    """Make the published messages pending, so that a relay sends them again. No relay sends a received one."""
+    return rows.filter(~Q(kind=Kind.RECEIVED), status=Status.PUBLISHED).update(
         **_PENDING_AGAIN,
         kind=Case(When(kind=Kind.DEBEZIUM, then=Value(Kind.EVENT.value)), default=F("kind")),
         available_at=DatabaseNow(),
@@ -340,6 +340,11 @@ def replay(rows: QuerySet[Any]) -> int:
         # If ALONE remained, a claim would count the next crash as an attempt.
         last_error=_new_error(Q(last_error__in=("", ALONE)), "replayed", F("last_error")),
     )
+
+
+def note_replay(rows: QuerySet[Any]) -> int:
+    """Record the replay of received events, which stay published."""
+    return rows.update(replayed_at=DatabaseNow())
 
 
 #: The statement that replays messages through Debezium instead. ``Database.capture_again()`` runs it.

@@ -45,11 +45,14 @@ def clear_for_replay(message_ids: Collection[UUID], using: str) -> None:
         _clear(rows.filter(may(Verb.REPLAY, Delivery)))
 
 
-def deliver_again(messages: Sequence[Message], destination_id: int, using: str) -> set[UUID]:
+def deliver_again(
+    messages: Sequence[Message], destination_id: int, using: str, *, verb: Verb = Verb.RESEND
+) -> set[UUID]:
     """Replay the messages to one destination, by giving it a new or reset delivery of each.
 
     An unfinished delivery is left unchanged. Messages that have been withdrawn or are no longer in
     the outbox are skipped. Return the ids of the messages that are still in the outbox.
+    ``verb`` decides which finished deliveries are renewed.
     """
     database, store = database_for(using), store_for(using)
 
@@ -65,7 +68,7 @@ def deliver_again(messages: Sequence[Message], destination_id: int, using: str) 
                 message_id__in=ids, destination=destination_id
             )
             before = dict(own.values_list("message_id", LAST_SUCCESS))
-            _clear(own.filter(may(Verb.RESEND, Delivery)))
+            _clear(own.filter(may(verb, Delivery)))
             kept = list(own.values_list("pk", flat=True))
             fan_out(((each, [destination_id]) for each in messages if each.id in ids), using=using)
             new = Delivery.objects.using(using).filter(

@@ -319,6 +319,14 @@ class MessageGroup(NamedTuple):
     """The beginning of the first line of the messages' last error."""
 
 
+class SkippedRows(NamedTuple):
+    """The primary keys of the messages that --dry-run counts as skipped, for each reason."""
+
+    forgotten: set[int]
+    discarded: set[int]
+    not_taken: set[int]
+
+
 class ActionCommand(OutboxCommand):
     """The base class of commands that change selected messages in chunks and support --dry-run."""
 
@@ -394,24 +402,18 @@ class ActionCommand(OutboxCommand):
             search, reason=options.get("reason", ""), progress=progress, include=_included(options)
         )
 
-    def groups(
-        self, found: Counter[MessageGroup], options: dict[str, Any]
-    ) -> Counter[MessageGroup]:
-        """Return the counts that ``--dry-run`` shows for each group of matching messages.
-
-        By default these are the counts in ``found``. A subclass can leave out groups that it would
-        skip.
-        """
-        return found
-
-    def skipped(self, ids: list[int], options: dict[str, Any]) -> tuple[set[int], set[int]]:
-        """Return those of these primary keys that ``Changed`` would count as forgotten, and as discarded."""
+    def skipped(self, ids: list[int], options: dict[str, Any]) -> SkippedRows:
+        """Return those of these primary keys that the action would skip."""
         forgotten = set[int]()
         for chunk in chunks(ids):
             rows = every_message().filter(id__in=chunk)
             found = self.action.skips(rows, _included(options)).forgotten
             forgotten.update(rows.filter(message_id__in=found).values_list("id", flat=True))
-        return forgotten, set()
+        return SkippedRows(forgotten, set(), set())
+
+    def say_not_taken(self, number: int, options: dict[str, Any]) -> None:
+        """Report the messages that are skipped because no consumer would take them. Only a replay has any."""
+        return
 
     def _say_skipped(self, verb: str, forgotten: int, discarded: int) -> None:
         if forgotten:
@@ -423,26 +425,28 @@ class ActionCommand(OutboxCommand):
         self, selection: Selection, search: MessageSearch, options: dict[str, Any]
     ) -> None:
         found: Counter[MessageGroup] = Counter()
-        in_flight = forgotten = discarded = 0
+        in_flight = forgotten = discarded = not_taken = 0
         for batch in search.batches():
-            old, bypassing = self.skipped([match.id for match in batch.matches], options)
+            skipped = self.skipped([match.id for match in batch.matches], options)
             for match in batch.matches:
                 if match.is_in_flight:
                     in_flight += 1
-                elif match.id in old:
+                elif match.id in skipped.forgotten:
                     forgotten += 1
-                elif match.id in bypassing:
+                elif match.id in skipped.discarded:
                     discarded += 1
+                elif match.id in skipped.not_taken:
+                    not_taken += 1
                 else:
                     error = match.error.partition("\n")[0].strip()
                     found[MessageGroup(match.status, match.topic, error)] += 1
-        if not (found or in_flight or forgotten or discarded):
+        if not (found or in_flight or forgotten or discarded or not_taken):
             self._say_nothing_matches(selection, options)
             return
-        groups = self.groups(found, options)
-        number = message_count_text(groups.total())
+        self.say_not_taken(not_taken, options)
+        number = message_count_text(found.total())
         self.stdout.write(f"Would {self.action.name} {number} ({selection.describe()}).")
-        for line in largest_groups(groups):
+        for line in largest_groups(found):
             self.stdout.write(line)
         self._say_skipped("Would skip", forgotten, discarded)
         if in_flight:

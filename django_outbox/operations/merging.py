@@ -1,7 +1,7 @@
 """Merge a stored consumer into another, after a rename has given one handler two names.
 
 Afterwards, the remaining name handles exactly the events that neither name has handled. Neither may run
-meanwhile, but relays may. Each chunk commits by itself, and the other name is deleted last, so an
+meanwhile, but relays and the durable inbox may. Each chunk commits by itself, and the other name is deleted last, so an
 interrupted merge can be repeated.
 """
 
@@ -16,6 +16,7 @@ from uuid import UUID
 
 from django.db.models import Exists, OuterRef, QuerySet
 
+from django_outbox.conf import has_receive_setting
 from django_outbox.consumers.inbox import inbox_alias, inbox_name
 from django_outbox.consumers.registry import (
     REACTION_SUFFIX,
@@ -63,7 +64,7 @@ def check_merge(source: Stored, target: Stored) -> None:
         )
     # An interrupted merge may have left the source without patterns.
     pairs = list(product(source.destination.patterns, target.destination.patterns))
-    if pairs and not any(overlap(*pair) for pair in pairs):
+    if source.destination.patterns and not any(overlap(*pair) for pair in pairs):
         raise MergeRefused(
             f"{gone!r} and {kept!r} have no topic in common. Check the names, or add the topics of"
             f" {gone!r} to {kept!r} and run migrate."
@@ -119,9 +120,30 @@ def _merge(source: Stored, target: Stored) -> int:
     kept = stored_consumers(source.deliveries.db).filter(pk=target.destination.pk)
     since = source.destination.created_at
     kept.filter(created_at__gt=since).update(created_at=since)
-    moved = _move_deliveries(source, target)
-    remove(source, with_deliveries=True)
-    return moved
+    return _move_deliveries(source, target) + _remove_source(source, target)
+
+
+def _remove_source(source: Stored, target: Stored) -> int:
+    """Remove the source, and return how many deliveries were moved that have arrived in the meantime."""
+    alias, name = source.deliveries.db, source.destination.name
+    database = store_for(alias).database
+    is_repeated = _is_in(target.deliveries, "message_id")
+    for ids in id_chunks(source.deliveries.filter(is_repeated)):
+        database.retrying(source.deliveries.filter(id__in=ids).only("id").delete)
+    if has_receive_setting():
+        named = OutboxMessage.objects.using(alias).filter(named_consumer=name)
+        _update(named, named_consumer=target.destination.name)
+
+    def finish() -> int:
+        with database.transaction():
+            # A received event that names the source has no other delivery. The lock keeps out new ones.
+            list(stored_consumers(alias).filter(name=name).select_for_update())
+            has_arrivals = source.deliveries.exclude(is_repeated).exists()
+            moved = _move_deliveries(source, target) if has_arrivals else 0
+            remove(source, with_deliveries=True)
+            return moved
+
+    return database.retrying(finish)
 
 
 def _move_deliveries(source: Stored, target: Stored) -> int:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from importlib.util import find_spec
 
-from django_outbox.conf import celery_app_path, outbox_settings
+from django_outbox.conf import celery_app_path, has_receive_setting, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, consumers_for
 from django_outbox.deliveries.destinations import database_publishers
 from django_outbox.messages.routing import EVENT_KINDS, TASK_CONSUMER, Kind, Route, covers, overlap
@@ -41,6 +41,12 @@ def task_consumers() -> dict[str, Consumer]:
         with suppress(Exception):
             found |= {task.name: task.outbox_consumer for task in consumer_tasks(path)}
     return found
+
+
+def finishing_consumer(name: str) -> Consumer | None:
+    """Return the consumer of a task without topics, which handles stored events even without ``DURABLE_INBOX``."""
+    tasks = task_consumers() if has_receive_setting() else {}
+    return next((each for each in tasks.values() if each.name == name), None)
 
 
 def called_tasks(topic: str) -> Iterator[Consumer]:

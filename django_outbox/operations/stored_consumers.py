@@ -12,7 +12,8 @@ from django.db import Error as DatabaseError
 from django.utils.translation import ngettext
 
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.registry import with_reactions
+from django_outbox.consumers.registry import MAX_NAME, with_reactions
+from django_outbox.context import fitted
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.outboxes import serving_if_listed
 from django_outbox.deliveries.destinations import (
@@ -36,6 +37,7 @@ from django_outbox.operations.messages.changes import id_chunks
 from django_outbox.operations.messages.deliveries import operable_destinations
 from django_outbox.operations.messages.forgotten import bypassed_discards
 from django_outbox.operations.monitoring.renames import likely_renames
+from django_outbox.startup.lazy import on_use
 
 _FINISHED = (DeliveryStatus.DONE, DeliveryStatus.DISCARDED)
 
@@ -55,7 +57,7 @@ class Stored:
     """Whether the project still uses the destination.
 
     A consumer must be declared in code and use the database transport. A publisher must be named in
-    a route.
+    a route. For unhandled events, the durable inbox must read their queue.
     """
     undeclared_patterns: tuple[str, ...]
     """The topic patterns that are stored in the database but that the code no longer declares."""
@@ -98,11 +100,20 @@ def compared(destination: Destination) -> Stored:
     """
     if destination.kind == DestinationKind.PUBLISHER:
         return Stored(destination, destination.name in outbox_settings().routes.publishers, ())
+    if destination.kind == DestinationKind.UNHANDLED:
+        return Stored(destination, destination.name in _stored_queues(), ())
     consumers = with_reactions(routed_consumers())
     declared = next((each for each in consumers if each.name == destination.name), None)
     wanted = declared.patterns if declared else ()
     undeclared = tuple(each for each in destination.patterns if each not in wanted)
     return Stored(destination, declared is not None, undeclared)
+
+
+def _stored_queues() -> set[str]:
+    if not outbox_settings().celery.durable_inbox:
+        return set()
+    names = on_use("brokers.celery.events.queues.stored_queue_names")()
+    return {fitted(each, MAX_NAME) for each in names}
 
 
 def store_and_compare(*, using: str, stdout: TextIO | None = None, **kwargs: Any) -> None:
@@ -180,6 +191,12 @@ def check_removal(stored: Stored, *, with_deliveries: bool) -> None:
     if it has pending, blocked or dead deliveries.
     """
     destination = stored.destination
+    if stored.is_in_use and destination.kind == DestinationKind.UNHANDLED:
+        raise RemovalRefused(
+            f"The durable inbox still reads the queue {destination.name!r}. To drop the events that"
+            " wait for a consumer, run outbox_discard --status pending --all --consumer"
+            f" {destination.kind}:{destination.name}."
+        )
     if stored.is_in_use:
         raise RemovalRefused(
             f"The {with_kind(destination.kind, destination.name, quoted=True)} is still in use, so it would be stored again."

@@ -6,13 +6,15 @@ import signal
 import pytest
 from django.core.management import call_command
 from django.db import connection
+from django.utils import timezone
 
 from django_outbox.brokers.celery.events.format import to_celery
 from django_outbox.messages.amqp import to_amqp
 from django_outbox.models import Delivery, OutboxMessage, StoredDeadLetter
+from django_outbox.operations.dead_letters.inboxes import Inboxes
 from tests.support.databases import on_postgresql
 from tests.support.proxy import TcpProxy
-from tests.support.receiving import foreign, receiver
+from tests.support.receiving import Sender, foreign, receiver
 from tests.support.threads import wait_until
 from tests.support.workers import workers
 from tests.testapp.models import LedgerEntry
@@ -150,3 +152,21 @@ def test_events_wait_for_a_task_that_is_deployed_later(receiver):
     task = json.dumps({"name": "refunds", "topics": ["refund.*"]})
     receiver.worker(CHILD_TASK=task, CHILD_NAMED="named")
     assert sorted(receiver.handled(2)) == sorted(ids)
+
+
+@on_postgresql
+def test_dead_letters_from_before_the_move_and_from_the_reader_can_be_requeued(receiver):
+    sender = receiver.sender
+    call_command("outbox_topology")
+    ids = Sender(sender.broker, f"{sender.queue}.dead").send(foreign(), task="order")
+    ids += sender.send(foreign({"note": "x" * 3000}))
+    roomy, receiver.outbox = receiver.outbox, receiver.outbox | {"MAX_MESSAGE_BYTES": 2000}
+    worker = receiver.worker()
+    wait_until(lambda: StoredDeadLetter.objects.count() == 2, "both are in the table")
+    worker.stop()
+    receiver.outbox = roomy
+    assert Inboxes(f"{sender.queue}.dead", timezone.now())._consumers("order.placed", "")
+    call_command("outbox_dead_letters", "--requeue", "--all")
+    receiver.worker()
+    assert sorted(receiver.handled(2)) == sorted(ids)
+    assert OutboxMessage.objects.filter(kind="received").count() == 2

@@ -179,7 +179,9 @@ class Command(OutboxCommand):
                 f"{queue_of(destination)}  {deliveries.open().count():,} open,"
                 f" {deliveries.dead().count():,} dead  {' '.join(destination.patterns)}".rstrip()
             )
-            if not each.is_in_use:
+            if destination.kind == DestinationKind.UNHANDLED:
+                self.stdout.write("  Received events wait here until a consumer has their topic.")
+            elif not each.is_in_use:
                 self.stdout.write("  Not used by this code and these settings.")
             elif each.undeclared_patterns:
                 self.stdout.write(f"  Not declared: {' '.join(each.undeclared_patterns)}")

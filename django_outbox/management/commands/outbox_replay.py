@@ -3,26 +3,25 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
-from collections import Counter
 from typing import Any
 
 from django.core.management.base import CommandError
 from django.db.models import Q
 
 from django_outbox.conf import has_durable_setting
-from django_outbox.consumers.registry import is_registered
+from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.base import chunks
 from django_outbox.logs.names import shown_name
 from django_outbox.management.arguments import (
     ActionCommand,
-    MessageGroup,
     ProgressLine,
+    SkippedRows,
     outbox_errors_in_words,
 )
 from django_outbox.management.dead_deliveries import replay_warnings
-from django_outbox.messages.routing import DURABLE_CONSUMER
-from django_outbox.models import Status
+from django_outbox.messages.routing import DURABLE_CONSUMER, Kind
+from django_outbox.models import OutboxMessageQuerySet, Status
 from django_outbox.operations.messages.changes import REPLAY, Changed, Progress
 from django_outbox.operations.messages.forgotten import (
     Include,
@@ -38,6 +37,7 @@ from django_outbox.operations.messages.replay_to_consumer import (
     replay_to_consumer,
     replayable_to,
     skipped_for,
+    taken_among_received,
 )
 from django_outbox.operations.messages.replayed_steps import overlap_among
 from django_outbox.operations.messages.search import MessageSearch
@@ -105,6 +105,8 @@ class Command(ActionCommand):
         if len({options["consumer"], options["new_consumer"]} - {"", None}) > 1:
             raise CommandError("--consumer and --new-consumer name different consumers. Give one.")
         options["include"] = _included(options)
+        is_narrowed = options["topic"] or options["message_ids"]
+        options["is_chosen"] = bool(options["new_consumer"] and is_narrowed)
         options["new_consumer"] = options["new_consumer"] or options["consumer"]
         if options["queue"] and not options["new_consumer"]:
             raise CommandError("--queue can only be used with --new-consumer NAME.")
@@ -161,6 +163,7 @@ class Command(ActionCommand):
         if not name:
             done = REPLAY.apply(search, progress=progress, include=options["include"])
             self._partly += done.partly
+            self.say_not_taken(done.unhandled, options)
             return done
         sent = replay_to_consumer(
             search,
@@ -169,41 +172,30 @@ class Command(ActionCommand):
             force=options["force"],
             include=options["include"],
             is_named=options["is_named"],
+            is_chosen=options["is_chosen"],
             progress=progress,
         )
-        self._say_not_taken(sent.not_taken, name)
+        self.say_not_taken(sent.not_taken, options)
         return Changed(sent.sent, forgotten=sent.forgotten, discarded=sent.discarded)
 
-    def skipped(self, ids: list[int], options: dict[str, Any]) -> tuple[set[int], set[int]]:
+    def skipped(self, ids: list[int], options: dict[str, Any]) -> SkippedRows:
         name, queue, include = options["new_consumer"], options["queue"], options["include"]
-        forgotten, discarded = set[int](), set[int]()
+        skipped = SkippedRows(set(), set(), set())
         for chunk in chunks(ids):
             rows = every_message().filter(id__in=chunk)
             if name:
-                with destination_of(name, queue) as destination:
-                    topics = set(rows.values_list("topic", flat=True))
-                    rows = rows.filter(topic__in=list(filter(destination.takes, topics)))
+                taken = _taken_among(rows, options)
+                skipped.not_taken.update(set(chunk) - taken)
+                rows = every_message().filter(id__in=taken)
             found = (
                 skipped_for(name, queue, rows, include) if name else skipped_among(rows, include)
             )
             self._partly += found.partly
             pks = rows.values_list("id", flat=True)
-            forgotten.update(pks.filter(message_id__in=found.forgotten))
-            discarded.update(pks.filter(message_id__in=found.discarded))
-        return forgotten, discarded
-
-    def groups(
-        self, found: Counter[MessageGroup], options: dict[str, Any]
-    ) -> Counter[MessageGroup]:
-        name, queue = options["new_consumer"], options["queue"]
-        if not name:
-            return found
-        with destination_of(name, queue) as destination:
-            taken = Counter(
-                {group: n for group, n in found.items() if destination.takes(group.topic)}
-            )
-        self._say_not_taken(found.total() - taken.total(), name)
-        return taken
+            skipped.forgotten.update(pks.filter(message_id__in=found.forgotten))
+            skipped.discarded.update(pks.filter(message_id__in=found.discarded))
+            skipped.not_taken.update(pks.filter(message_id__in=found.unhandled))
+        return skipped
 
     def _say_nothing_matches(self, selection: Selection, options: dict[str, Any]) -> None:
         super()._say_nothing_matches(selection, options)
@@ -215,11 +207,31 @@ class Command(ActionCommand):
         elif may_be_meant and has_durable_setting():
             self.stdout.write(_DURABLE)
 
-    def _say_not_taken(self, number: int, name: str) -> None:
-        if number:
-            self.stderr.write(
-                f"Skipped {number:,} with topics that {shown_name(name)!r} does not handle."
+    def say_not_taken(self, number: int, options: dict[str, Any]) -> None:
+        if not number:
+            return
+        name = options["new_consumer"]
+        if not name:
+            self.stderr.write(f"Skipped {number:,} received events that no consumer handles.")
+            return
+        text = f"Skipped {number:,} with topics that {shown_name(name)!r} does not handle."
+        if is_registered(name) and not consumer_named(name).patterns and not options["is_chosen"]:
+            text += (
+                " It has no topics, so it gets only the received events that it has had. To give it"
+                " others, use --new-consumer with --topic or --id."
             )
+        self.stderr.write(text)
+
+
+def _taken_among(rows: OutboxMessageQuerySet, options: dict[str, Any]) -> set[int]:
+    """Return the primary keys of the messages that the named consumer takes."""
+    name = options["new_consumer"]
+    found = list(rows.values_list("id", "message_id", "topic", "kind", named=True))
+    topics = {each.message_id: each.topic for each in found if each.kind == Kind.RECEIVED}
+    received = taken_among_received(name, topics, is_chosen=options["is_chosen"])
+    with destination_of(name, options["queue"]) as destination:
+        own = {it.id for it in found if it.kind != Kind.RECEIVED and destination.takes(it.topic)}
+    return own | {each.id for each in found if each.message_id in received}
 
 
 def _included(options: dict[str, Any]) -> Include:

@@ -16,6 +16,7 @@ from django_outbox.messages import Message
 from django_outbox.models import (
     Delivery,
     Destination,
+    DestinationKind,
     OutboxMessage,
 )
 from django_outbox.operations.dead_letters.actions import (
@@ -62,7 +63,9 @@ class DeadDeliveries:
 
         It has no queues if the database has no table of deliveries.
         """
-        return cls(alias, {queue_of(each): each.id for each in operable_destinations(alias)})
+        # Nothing is attempted there, and its name is that of a broker's queue.
+        stored = operable_destinations(alias).exclude(kind=DestinationKind.UNHANDLED)
+        return cls(alias, {queue_of(each): each.id for each in stored})
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
         """Return the names of all queues of dead deliveries, or only of those in ``names``.

@@ -151,9 +151,18 @@ class Inboxes:
         own = (each for each in broker_queues() if each.dead_letter_queue in self._names)
         return {name for queue in own for name in queue.consumers}
 
+    @cached_property
+    def _is_stored(self) -> bool:
+        """Whether the durable inbox reads the queue, and so gives an event to every matching consumer."""
+        stored = outbox_settings().celery.stored_queues
+        own = (each for each in broker_queues() if each.dead_letter_queue in self._names)
+        return bool(stored) and any(each.name in stored for each in own)
+
     def _find_consumers(self, topic: str, task: str) -> tuple[Consumer, ...]:
         if task:
             return (self._tasks[task],) if task in self._tasks else ()
+        if self._is_stored:
+            return tuple(consumers_for(topic))
         if self._listed:
             return tuple(each for each in consumers_for(topic) if each.name in self._listed)
         return tuple(each for each in consumers_for(topic) if not each.is_celery_task)

@@ -25,6 +25,7 @@ from django_outbox.operations.messages.forgotten import (
     skipped_among,
     skipped_by_requeue,
 )
+from django_outbox.operations.messages.received_events import replay_received
 from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.task_names import is_call
@@ -66,6 +67,8 @@ class Changed:
     """The number of messages that a replay skipped because of their discard."""
     partly: int = 0
     """How many of the skipped messages a replay still delivers to some of their consumers."""
+    unhandled: int = 0
+    """How many of ``others`` are received events for which a replay has found no consumer."""
 
 
 #: A callback that is called inside each chunk's transaction. If it raises an exception, the chunk is undone.
@@ -135,11 +138,15 @@ def _replay(rows: OutboxMessageQuerySet, reason: str) -> int:
     They are sent in their original order, but after any messages that have been published since.
     Consumers and publishers that have finished or dead deliveries of them get them again, but
     webhook endpoints do not. Messages on a Debezium route are handed to Debezium again instead of
-    becoming pending.
+    becoming pending. Received events stay published, and get their deliveries at once.
     """
     rows = rows.filter(REPLAY.takes)
+    renewed = 0
     if has_deliveries(rows.db):
-        clear_for_replay(list(rows.published().values_list("message_id", flat=True)), rows.db)
+        kinds = dict(rows.published().values_list("message_id", "kind"))
+        if received := [each for each, kind in kinds.items() if kind == Kind.RECEIVED]:
+            renewed = replay_received(received, rows.db)
+        clear_for_replay(kinds.keys() - received, rows.db)
     if calls := list(rows.filter(kind=Kind.CELERY_TASK).values_list("id", flat=True)):
         on_use("brokers.celery.calls.storing.remove_expiry")(every_message().filter(id__in=calls))
     # Use each topic's current route, regardless of whether a relay or Debezium published it before.
@@ -153,7 +160,7 @@ def _replay(rows: OutboxMessageQuerySet, reason: str) -> int:
             if (route := routes.route_for(topic)) and route.kind is Kind.DEBEZIUM
         ]
         database_for(rows.db).capture_again(captured)
-    return len(captured) + lifecycle.replay(rows.exclude(id__in=captured))
+    return renewed + len(captured) + lifecycle.replay(rows.exclude(id__in=captured))
 
 
 def id_chunks(messages: QuerySet[Any] | MessageSearch, size: int = CHUNK) -> Iterator[list[int]]:
@@ -203,7 +210,7 @@ class Action:
         if not self.reruns_tasks or selection.message_ids:
             return self.takes
         named = {pattern.partition(".")[0] for pattern in selection.topics}
-        kinds = list(EVENT_KINDS)
+        kinds = [*EVENT_KINDS, Kind.RECEIVED]
         if CELERY_TASKS in named or selection.correlation_id:
             kinds.append(Kind.CELERY_TASK)
         if INCOMING_WEBHOOKS in named or selection.correlation_id:
@@ -230,7 +237,7 @@ class Action:
         database aborts a transaction, the chunk is retried. ``include`` says which old messages
         are sent although an inbox may have forgotten them.
         """
-        changed = in_flight = forgotten = discarded = partly = seen = 0
+        changed = in_flight = forgotten = discarded = partly = unhandled = seen = 0
         database = database_for(every_message().db)
 
         def change(ids: list[int], skipped: Skipped) -> Changed:
@@ -258,13 +265,14 @@ class Action:
             forgotten += done.forgotten
             discarded += done.discarded
             partly += done.partly
+            unhandled += len(skipped.unhandled)
             seen += len(ids)
             if progress is not None:
                 progress(seen)
         if changed:
             database.wake_relays()
         others = seen - changed - in_flight - forgotten - discarded
-        return Changed(changed, in_flight, others, forgotten, discarded, partly)
+        return Changed(changed, in_flight, others, forgotten, discarded, partly, unhandled)
 
 
 #: These are selected too, so that an action can report that it has skipped them.

@@ -44,8 +44,8 @@ from django_outbox.recovery.rules import Rule, Verb, may, ruled
 
 
 def operable_destinations(using: str | None = None) -> QuerySet[Destination]:
-    """Return the stored consumers, and the publishers of routes that have several."""
-    kinds = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
+    """Return the stored consumers, the publishers of routes that have several, and where unhandled events wait."""
+    kinds = DestinationKind.values
     rows = Destination.objects.using(using or outbox_alias()).filter(kind__in=kinds)
     return rows.order_by("kind", "name") if has_deliveries(rows.db) else rows.none()
 
@@ -56,7 +56,7 @@ def option_value(kind: str, name: str) -> str:
 
 
 def consumer_named(name: str) -> Destination:
-    """Return the stored consumer, or the publisher for ``publisher:ALIAS``, or raise ``OutboxError``."""
+    """Return the stored consumer, or the destination for ``KIND:NAME``, or raise ``OutboxError``."""
     stored = list(operable_destinations())
     for each in stored:
         if name in (option_value(each.kind, each.name), f"{each.kind}:{each.name}"):

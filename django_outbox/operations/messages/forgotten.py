@@ -10,8 +10,8 @@ may have brought it there.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from enum import Enum, auto
 from functools import cache
@@ -33,7 +33,8 @@ from django_outbox.deliveries.destinations import (
 from django_outbox.deliveries.lifecycle import State, has_none
 from django_outbox.deliveries.replay import deliver_again
 from django_outbox.messages import Message
-from django_outbox.messages.routing import TASK_CONSUMER, subscribes
+from django_outbox.messages.received import ReceivedMessage, as_stored
+from django_outbox.messages.routing import TASK_CONSUMER, Kind, subscribes
 from django_outbox.models import (
     Delivery,
     DeliveryStatus,
@@ -44,10 +45,12 @@ from django_outbox.models import (
 )
 from django_outbox.operations.inbox_retention import Memory, is_in_cache, recall, unseen_retention
 from django_outbox.operations.messages.loading import in_parts
+from django_outbox.operations.messages.received_events import destinations_of_received
 from django_outbox.operations.receivers import (
     bypasses_deliveries,
     called_tasks,
     external_publishers,
+    finishing_consumer,
     is_outward,
     outward_publishers,
     publishers_of,
@@ -80,6 +83,8 @@ class Skipped:
     """Messages that would reach a consumer for which they were discarded, or are discarded for all."""
     owed: dict[int, list[UUID]] = field(default_factory=lambda: defaultdict(list))
     """Those that each destination has failed on, or that were published before it was added."""
+    unhandled: set[UUID] = field(default_factory=set)
+    """Received events that no consumer would get. They need no skipping, and are not in ``ids``."""
 
     @property
     def ids(self) -> set[UUID]:
@@ -138,7 +143,7 @@ def is_ageing() -> Q:
     """Return a filter for the messages that are not old yet, but may be when a backlog has been handled."""
     if (age := unseen_retention()) is None:
         return Q(pk=None)
-    return Q(~_is_old(), created_at__lt=DatabaseNow() - age / 2)
+    return Q(~_is_old(), ~Q(kind=Kind.RECEIVED), created_at__lt=DatabaseNow() - age / 2)
 
 
 def ageing_warning(topics: Iterable[str]) -> str:
@@ -154,18 +159,34 @@ def ageing_warning(topics: Iterable[str]) -> str:
 
 def skipped_among(rows: OutboxMessageQuerySet, include: Include = Include.NONE) -> Skipped:
     """Find the messages in one chunk of the outbox that a replay to all consumers skips."""
-    found = Skipped(discarded=discarded_among(rows) | _discarded_for_all(rows))
+    kinds: dict[UUID, str] = {}
+    if has_deliveries(rows.db):
+        kinds.update(rows.published().values_list("message_id", "kind"))
+    received = destinations_of_received(
+        [each for each, kind in kinds.items() if kind == Kind.RECEIVED], rows.db
+    )
+    found = Skipped(
+        discarded=discarded_among(rows) | _discarded_for_all(rows, list(kinds), received),
+        unhandled={each for each, destinations in received.items() if not destinations},
+    )
     old = _is_old() if include is not Include.ALL else Q(pk__in=[])
     history = _History(rows.published().filter(old | Q(message_id__in=found.discarded)))
     receivers, outward = cache(history.receivers_of), cache(outward_publishers)
     unproven = defaultdict[Consumer | None, list[Message]](list)
     owed: list[tuple[int, UUID]] = []
-    for message in history.messages:
-        places: list[tuple[str, str, Consumer | None]] = [
+    consumer_of = cache(consumer_or_default)
+
+    def places_of(message: Message) -> list[tuple[str, str, Consumer | None]]:
+        if message.id in received:
+            own = (it for it in received[message.id] if it.kind == DestinationKind.CONSUMER)
+            return [(each.kind, each.name, consumer_of(each.name)) for each in own]
+        return [
             *((DestinationKind.CONSUMER, each.name, each) for each in receivers(message.topic)),
             *((DestinationKind.PUBLISHER, alias, None) for alias in outward(message.topic)),
         ]
-        for kind, name, consumer in places:
+
+    for message in history.messages:
+        for kind, name, consumer in places_of(message):
             stored = history.stored.get((kind, name))
             if consumer is None and include is Include.NONE:
                 unproven[None].append(message)
@@ -230,13 +251,14 @@ def _is_old() -> Q:
 
 
 def _forgotten(consumer: Consumer | None, messages: list[Message], using: str) -> set[UUID]:
-    # The outbox keeps neither an entry in a cache nor an inbox row with a derived id. Such a record
-    # may be gone when the message arrives, so it counts no more than that of another service.
+    # The outbox keeps neither an entry in a cache nor an inbox row with an id that was derived from
+    # one of its own. Such a record may be gone when the message arrives, so it counts no more than that of another service.
     if consumer and is_in_cache(consumer):
         consumer = None
     now, by_inbox = read_clock(using), defaultdict[Consumer | None, list[Message]](list)
     for each in messages:
-        by_inbox[consumer if each.identified().id == each.id else None].append(each)
+        is_kept = isinstance(each, ReceivedMessage) or each.identified().id == each.id
+        by_inbox[consumer if is_kept else None].append(each)
     return {
         message.id
         for inbox, own in by_inbox.items()
@@ -247,9 +269,10 @@ def _forgotten(consumer: Consumer | None, messages: list[Message], using: str) -
 
 def bypassed_discards(deliveries: QuerySet[Delivery]) -> Q:
     """Return a filter for those of the deliveries whose discard a replay must respect, but would get around."""
-    own = deliveries.filter(
-        _STAYS_DISCARDED, destination__kind__in=DestinationKind.values
-    ).order_by()
+    # A received event reaches its consumers only through deliveries.
+    received = OutboxMessage.objects.filter(kind=Kind.RECEIVED, message_id=OuterRef("message_id"))
+    stands = _STAYS_DISCARDED & has_none(received)
+    own = deliveries.filter(stands, destination__kind__in=DestinationKind.values).order_by()
     columns = ("destination_id", "destination__kind", "destination__name", "topic")
     topics = defaultdict[int, list[str]](list)
     for pk, kind, name, topic in own.values_list(*columns).distinct():
@@ -258,7 +281,7 @@ def bypassed_discards(deliveries: QuerySet[Delivery]) -> Q:
         if bypasses_deliveries(name, topic) if is_consumer else publishers_of(topic) == [name]:
             topics[pk].append(topic)
     places = (Q(destination_id=pk, topic__in=its) for pk, its in topics.items())
-    return _STAYS_DISCARDED & Q(*places, _connector=Q.OR) if topics else Q(pk__in=[])
+    return stands & Q(*places, _connector=Q.OR) if topics else Q(pk__in=[])
 
 
 def discarded_among(rows: OutboxMessageQuerySet, names: Collection[str] | None = None) -> set[UUID]:
@@ -282,18 +305,19 @@ def discarded_among(rows: OutboxMessageQuerySet, names: Collection[str] | None =
     return found
 
 
-def _discarded_for_all(rows: OutboxMessageQuerySet) -> set[UUID]:
+def _discarded_for_all(
+    rows: OutboxMessageQuerySet, ids: Sequence[UUID], received: Mapping[UUID, Sequence[Destination]]
+) -> set[UUID]:
     """Return the ids of the messages whose replay would reach nobody, because each delivery stays discarded."""
-    if not has_deliveries(rows.db):
+    if not ids:
         return set()
-    ids = list(rows.published().values_list("message_id", flat=True))
     deliveries = Delivery.objects.using(rows.db).filter(_STAYS_DISCARDED, message_id__in=ids)
     columns = ("message_id", "destination__kind", "destination__name")
     ended = set(deliveries.values_list(*columns))
     history = _History(rows.filter(message_id__in={each[0] for each in ended}))
 
     @cache
-    def places_of(topic: str) -> list[tuple[str, str]]:
+    def places_of_topic(topic: str) -> list[tuple[str, str]]:
         others = set(publishers_of(topic)).difference(database_publishers())
         consumers = (*consumers_for(topic), *history.receivers_of(topic))
         return [
@@ -301,26 +325,33 @@ def _discarded_for_all(rows: OutboxMessageQuerySet) -> set[UUID]:
             *((DestinationKind.CONSUMER, it.name) for it in consumers if _has_deliveries(topic)),
         ]
 
+    def places_of(message: Message) -> list[tuple[str, str]]:
+        if message.id in received:
+            return [(each.kind, each.name) for each in received[message.id]]
+        return places_of_topic(message.topic)
+
     return {
         each.id
         for each in history.messages
-        if (places := places_of(each.topic)) and all((each.id, *it) in ended for it in places)
+        if (places := places_of(each)) and all((each.id, *it) in ended for it in places)
     }
 
 
 def _without_bodies(rows: OutboxMessageQuerySet) -> Iterator[tuple[Message, datetime | None]]:
     """Yield each message with the time at which it was published."""
     source = outbox_settings().source
-    for row in rows.only("message_id", "topic", "headers", "created_at", "published_at"):
+    columns = ("message_id", "topic", "headers", "created_at", "published_at", "event_id", "source")
+    for row in rows.only(*columns):
         message = Message(
             id=row.message_id,
             topic=row.topic,
             body="",
             headers=row.headers if isinstance(row.headers, dict) else {},
             source=source,
-            created_at=as_utc(row.created_at),
         )
-        yield message, row.published_at
+        # The inbox rows of a received event are kept from its arrival on, whatever its own time is.
+        stored = as_stored(message, row.event_id, row.source, None)
+        yield replace(stored, created_at=as_utc(row.created_at)), row.published_at
 
 
 class _History:
@@ -369,14 +400,17 @@ class _History:
     def is_owed(self, stored: Destination, message: Message) -> bool:
         """Return whether a replay to all consumers would renew this delivery, which has not succeeded."""
         key = stored.pk, message.id
-        if stored.kind == DestinationKind.CONSUMER and not _has_deliveries(message.topic):
+        is_delivered = isinstance(message, ReceivedMessage) or _has_deliveries(message.topic)
+        if stored.kind == DestinationKind.CONSUMER and not is_delivered:
             return False
         return key in self._replayable or key not in self._has_succeeded
 
 
 def consumer_or_default(name: str) -> Consumer:
     """Return the consumer with this name, or one with default options if this process lacks its code."""
-    return consumer_named(name) if is_registered(name) else Consumer(name=name, handler=id)
+    if is_registered(name):
+        return consumer_named(name)
+    return finishing_consumer(name) or Consumer(name=name, handler=id)
 
 
 def _has_deliveries(topic: str) -> bool:

@@ -2,7 +2,7 @@
 
 The outbox rows are not changed. The messages are sent directly to the consumer's queue with their
 original ids, and the broker confirms each one. With the database transport, the consumer gets new
-deliveries instead. Messages of the same aggregate are sent in order.
+deliveries instead, as it always does for received events. Messages of the same aggregate are sent in order.
 """
 
 from __future__ import annotations
@@ -13,11 +13,12 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
+from uuid import UUID
 
 from django.db.models import Q
 
 from django_outbox.brokers.celery.events.format import task_for
-from django_outbox.conf import outbox_settings
+from django_outbox.conf import has_durable_inbox, has_receive_setting, outbox_settings
 from django_outbox.consumers.inbox import forget, remembered
 from django_outbox.consumers.registry import (
     REACTION_SUFFIX,
@@ -38,6 +39,7 @@ from django_outbox.deliveries.replay import deliver_again
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import NoQueueOfConsumer, ReplayStopped, UnknownConsumer
 from django_outbox.messages import Message
+from django_outbox.messages.received import ReceivedMessage
 from django_outbox.messages.routing import (
     EVENT_KINDS,
     TASK_CONSUMER,
@@ -58,8 +60,9 @@ from django_outbox.operations.messages.forgotten import (
 )
 from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.outcomes import has_delivery
+from django_outbox.operations.messages.received_events import had_by
 from django_outbox.operations.messages.selection import every_message
-from django_outbox.operations.receivers import sharing_a_queue
+from django_outbox.operations.receivers import finishing_consumer, sharing_a_queue
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.publishers.broker import Destination
 from django_outbox.publishers.registry import configured_brokers, publisher_for
@@ -85,6 +88,8 @@ def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destina
     if alias := _publisher_of_task(name, queue):
         tasks = outbox_settings().publishers[alias].options["TASKS"]
         return nullcontext(Destination(partial(_publish, alias), partial(_calls, tasks, name)))
+    if not queue and _gets_only_received(name):
+        return nullcontext(Destination(partial(_deliver, name), lambda topic: False))
     return configured_brokers()[0].destination(name, queue)
 
 
@@ -130,8 +135,11 @@ def forced_consumer(name: str, queue: str = "") -> Consumer:
 
     :raises UnknownConsumer: If this project declares no such consumer or consumer task.
     """
-    if is_registered(name) or not (alias := _publisher_of_task(name, queue)):
+    if is_registered(name):
         return consumer_named(name)
+    if not (alias := _publisher_of_task(name, queue)):
+        is_stored = not queue and _gets_only_received(name)
+        return (finishing_consumer(name) if is_stored else None) or consumer_named(name)
     from django_outbox.brokers.celery.task import consumer_task_named
 
     task = consumer_task_named(name, outbox_settings().publishers[alias].options.get("APP", ""))
@@ -147,13 +155,15 @@ def forced_consumer(name: str, queue: str = "") -> Consumer:
 def kinds_for(name: str, queue: str = "", *, force: bool = False) -> tuple[Kind, ...]:
     """Return the kinds of outbox rows that can be replayed to the consumer ``name``.
 
-    Events always can. Incoming webhooks never reach a broker, so they are included only if the
-    consumer uses the database transport and no broker ``queue`` is given. The calls of durable tasks
+    Events always can. Incoming webhooks and received events never reach a broker, so they are included
+    only if the consumer uses the database transport and no broker ``queue`` is given. The calls of durable tasks
     also need ``force``.
     """
-    if queue or not _patterns_in_database(name):
+    if queue:
         return EVENT_KINDS
-    return (*EVENT_KINDS, Kind.INCOMING_WEBHOOK, *[Kind.DURABLE_TASK] * force)
+    if not _patterns_in_database(name):
+        return (*EVENT_KINDS, Kind.RECEIVED) if _gets_only_received(name) else EVENT_KINDS
+    return (*EVENT_KINDS, Kind.RECEIVED, Kind.INCOMING_WEBHOOK, *[Kind.DURABLE_TASK] * force)
 
 
 def replayable_to(name: str, *, is_named: bool) -> Q:
@@ -187,14 +197,45 @@ def _patterns_in_database(name: str) -> Sequence[str]:
     raise UnknownConsumer(name, sorted(stored_consumers().values_list("name", flat=True)))
 
 
+def _gets_only_received(name: str) -> bool:
+    """Return whether this consumer, which has no patterns, gets deliveries of the events that name it."""
+    if not has_receive_setting():
+        return False
+    if is_registered(name):
+        return has_durable_inbox()
+    if not (has_durable_inbox() or finishing_consumer(name)):
+        return False
+    return has_deliveries(outbox_alias()) and stored_consumers().filter(name=name).exists()
+
+
+def taken_among_received(name: str, topics: Mapping[UUID, str], *, is_chosen: bool) -> set[UUID]:
+    """Return the ids of those received events, which are given with their topics, that the consumer takes.
+
+    A task without topics takes only the events that it has had, unless the operator has chosen
+    others for it (``is_chosen``).
+    """
+    if not topics:
+        return set()
+    if patterns := _patterns_in_database(name):
+        return {
+            key for key, topic in topics.items() if topic == name or _subscribes(patterns, topic)
+        }
+    return set(topics) if is_chosen else had_by(name, list(topics), outbox_alias())
+
+
 def _subscribes(patterns: Sequence[str], topic: str) -> bool:
     return any(subscribes(pattern, topic) for pattern in patterns)
 
 
-def _deliver(name: str, messages: Sequence[Message]) -> list[Receipt]:
+def _renew(name: str, messages: Sequence[Message]) -> set[UUID]:
+    """Give the consumer deliveries of the messages, and return the ids of those that still exist."""
     declared = [consumer_named(name)] if is_registered(name) else []
     [stored] = store_consumers(declared) or [stored_consumers().get(name=name)]
-    existing = deliver_again(messages, stored.id, outbox_alias())
+    return deliver_again(messages, stored.id, outbox_alias())
+
+
+def _deliver(name: str, messages: Sequence[Message]) -> list[Receipt]:
+    existing = _renew(name, messages)
     return [
         Receipt(each.id, Outcome.CONFIRMED)
         if each.id in existing
@@ -241,6 +282,7 @@ def replay_to_consumer(
     force: bool = False,
     include: Include = Include.NONE,
     is_named: bool = False,
+    is_chosen: bool = False,
     chunk: int = CHUNK,
     progress: Progress | None = None,
 ) -> Sent:
@@ -256,6 +298,7 @@ def replay_to_consumer(
     With ``force``, the messages are first removed from the consumer's inbox, so that its handler runs again.
     Without it, old messages are skipped if the inbox may have forgotten them, unless ``include`` covers them.
     Revoked calls are skipped, except for dead ones if the operator has named them (``is_named``).
+    With ``is_chosen``, a task without topics also gets the received events that it has not had.
 
     :raises NoQueueOfConsumer: If the consumer's queue cannot be determined.
     :raises UnknownConsumer: If ``force`` is set and this project does not declare the consumer.
@@ -268,15 +311,23 @@ def replay_to_consumer(
         for ids in id_chunks(messages, chunk):
             rows = every_message().published().filter(kind__in=kinds, id__in=ids)
             rows = rows.filter(replayable_to(name, is_named=is_named))
+            # A reversed migration has dropped the source of such an event.
+            rows = rows.exclude(kind=Kind.RECEIVED, event_id=None)
             unsent = skipped_for(name, queue, rows, Include.ALL if force else include)
             skipped = unsent.ids
             for found in in_parts(rows):
-                taken = [message for message in found if destination.takes(message.topic)]
+                topics = {it.id: it.topic for it in found if isinstance(it, ReceivedMessage)}
+                received = taken_among_received(name, topics, is_chosen=is_chosen)
+                taken = [it for it in found if it.id not in topics and destination.takes(it.topic)]
+                taken += [it for it in found if it.id in received]
                 wanted = [message for message in taken if message.id not in skipped]
                 if forced is not None:
                     _forget(forced, wanted)
-                _send(destination, wanted, sent)
-                sent += len(wanted)
+                own = [message for message in wanted if message.id not in received]
+                _send(destination, own, sent)
+                sent += len(own)
+                if stored := [message for message in wanted if message.id in received]:
+                    sent += len(_renew(name, stored))
                 not_taken += len(found) - len(taken)
                 forgotten += sum(each.id in unsent.forgotten for each in taken)
                 discarded += sum(each.id in unsent.discarded for each in taken)
@@ -287,7 +338,8 @@ def replay_to_consumer(
 
 
 def _forget(consumer: Consumer, messages: Sequence[Message]) -> None:
-    received = [each.identified() for each in messages]
+    # The page of a received event finds its history by the id of its row.
+    received = [it if isinstance(it, ReceivedMessage) else it.identified() for it in messages]
     handled = remembered(consumer, received)
     # Behind a broker, nothing else records the success, which a discard must restore.
     note_changes(FORCED, [(each, consumer.name) for each in handled])
@@ -301,7 +353,8 @@ def _forget(consumer: Consumer, messages: Sequence[Message]) -> None:
 
 def skipped_for(name: str, queue: str, rows: OutboxMessageQuerySet, include: Include) -> Skipped:
     """Find the messages in one chunk of the outbox that a replay to the consumer ``name`` skips."""
-    found, is_on_broker = Skipped(), bool(queue) or not _patterns_in_database(name)
+    found = Skipped()
+    is_on_broker = Kind.RECEIVED not in kinds_for(name, queue)
     if is_on_broker and not _publisher_of_task(name, queue):
         found.discarded = discarded_among(rows, sharing_a_queue(name, queue))
     try:
