@@ -15,6 +15,8 @@ from tests.support.pages import section
 ROOT = Path(__file__).parents[2]
 #: The commit of version 0.7.0.
 RELEASE = "ec5b3b31"
+#: The commit of version 0.8.0.
+BEFORE_DURABLE_INBOX = "e0e73d98"
 #: The commit of version 0.5.0.
 BEFORE_DURABLE_TASKS = "9a13b7b"
 #: The commit of version 0.3.0, for projects that skip a release.

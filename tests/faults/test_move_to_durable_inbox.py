@@ -1,0 +1,268 @@
+"""A receiver of 0.8.0 moves to the durable inbox, while a sender of 0.8.0 keeps sending."""
+
+import sqlite3
+import sys
+from contextlib import ExitStack, closing
+from uuid import uuid4
+
+import psycopg
+import pytest
+
+from tests.support import services
+from tests.support.children import python_path
+from tests.support.previous_release import BEFORE_DURABLE_INBOX, ROOT, shared_release
+from tests.support.small_project import SETTINGS, small_project
+from tests.support.threads import wait_until
+from tests.support.workers import Process
+
+# The test starts many processes one after another, which takes long on a busy machine.
+pytestmark = pytest.mark.timeout(900)
+
+#: The numbers of the events that are retried, or rejected, until the handler is repaired.
+RETRIED, REJECTED = {1, 2, 3}, {4, 5, 6}
+
+SHARED_SETTINGS = """
+import django_outbox
+
+assert django_outbox.__file__.startswith(env("PACKAGE")), django_outbox.__file__
+QUEUE = env("QUEUE")
+CELERY_BROKER_URL = env("BROKER")
+CELERY_WORKER_ENABLE_REMOTE_CONTROL = False  # Other tests' workers may use the same virtual host.
+"""
+SENDER_SETTINGS = """
+DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE", "init_command": "PRAGMA journal_mode=WAL;"}
+CELERY_TASK_DEFAULT_QUEUE = f"{QUEUE}-billing"
+OUTBOX = {
+    "SOURCE": "/billing",
+    "CELERY": {"APP": "shop.celery:app", "SEND_TO": {QUEUE: {"invoice.*": "ledger.book_invoice"}}},
+}
+"""
+RECEIVER_SETTINGS = """
+CELERY_TASK_DEFAULT_QUEUE = f"{QUEUE}-ledger"
+OUTBOX = {
+    "SOURCE": "/ledger",
+    "CELERY": {"APP": "shop.celery:app", "RECEIVE_FROM": [QUEUE], "TICK": 1},
+    "CONSUMERS": {"MAX_ATTEMPTS": 1000, "BACKOFF_CAP": 1},
+    "TOPOLOGY": {"EXCHANGE": QUEUE, "QUEUES": {QUEUE: {"TYPE": env("TYPE"), "RETRY_DELAYS": [1]}}},
+}
+if env("RELEASE") == "new":
+    OUTBOX["CELERY"]["DURABLE_INBOX"] = True
+OUTBOX_ENCRYPTION["KEYRINGS"]["default"] = "a:primary:1aMqUOFKmlgCQ/ktgDRnO9IBOzXoUu/t+TTwOemqeIM="
+OUTBOX_ENCRYPTION["TOPIC_KEYS"] = {
+    "invoice.issued": {"BACKEND": "django_outbox.encryption.providers.EnvironmentKeys", "VARIABLE": "KEY"},
+}
+"""
+CELERY_APP = """
+from celery import Celery
+from django_outbox.contrib.celery import add_periodic_tasks
+
+app = Celery("shop")
+app.config_from_object("django.conf:settings", namespace="CELERY")
+app.autodiscover_tasks()
+add_periodic_tasks(app)
+"""
+EVENTS = """
+from django_outbox.event_types import event_type
+
+@event_type("invoice.issued")
+class InvoiceIssued:
+    schema = {
+        "type": "object",
+        "properties": {
+            "number": {"type": "integer"},
+            "tax_number": {"type": "string", "x-gdpr-sensitive": True},
+        },
+    }
+"""
+PRODUCER = f"""
+import itertools, time
+import django
+
+django.setup()
+from django.db import transaction
+from django_outbox import enqueue
+
+for number in itertools.count(1):
+    # An event that keeps failing would hold up its customer's later ones.
+    customer = -number if number in {RETRIED | REJECTED} else number % 3
+    with transaction.atomic():
+        payload = {{"number": number, "tax_number": f"tax #{{number}}"}}
+        enqueue("invoice.issued", payload, aggregate=("customer", customer))
+    time.sleep(0.1 if number < 300 else 0.5)  # A busy machine must be able to catch up.
+"""
+MODELS = """
+from django.db import models
+
+class Entry(models.Model):
+    number = models.IntegerField()
+    tax_number = models.TextField()
+    source = models.TextField()
+    release = models.TextField()
+"""
+TASKS = f"""
+import os
+from pathlib import Path
+from celery import Task, shared_task
+from django_outbox.contrib.celery import ConsumerMixin
+from django_outbox.exceptions import RejectMessage
+from shop.models import Entry
+
+class EventTask(ConsumerMixin, Task): ...
+
+@shared_task(base=EventTask, name="ledger.book_invoice")
+def book_invoice(message):
+    Entry.objects.create(**message.payload, source=message.source, release=os.environ["RELEASE"])
+    number = message.payload["number"]
+    is_broken = not Path("repaired").exists()
+    if is_broken and number in {REJECTED}:
+        raise RejectMessage("This event is rejected on purpose.")
+    if (is_broken and number in {RETRIED}) or (number % 10 == 0 and message.attempt == 1):
+        raise RuntimeError("This attempt fails on purpose.")
+"""
+WORKER = "celery -A shop worker -lINFO --concurrency=2 --without-mingle --without-gossip"
+
+
+class Services:
+    """The projects ``billing`` and ``ledger``, each with its own database and keys."""
+
+    def __init__(self, billing, ledger, stack):
+        self.billing, self.ledger, self._stack = billing, ledger, stack
+        self._running = []
+
+    def start(self, project, name, command):
+        # In the checkout's directory, Python and Celery would import the new code instead of the old.
+        python = ["env", f"--chdir={project.directory}", sys.executable, "-m"]
+        log = project.directory / f"{name}.log"
+        process = Process([*python, *command.split()], dict(project.env), log)
+        self._stack.callback(lambda: print(f"--- {name}\n{process.text[-4000:]}"))
+        self._stack.callback(process.close)
+        self._running.append(process)
+        return process
+
+    def stop(self, process):
+        """Stop the process with SIGTERM, and return its exit code."""
+        self._running.remove(process)
+        return process.stop()
+
+    def wait(self, condition, what):
+        def is_met():
+            assert [each.log.name for each in self._running if not each.is_alive] == []
+            return condition()
+
+        wait_until(is_met, what, every=0.2, patience=180)
+
+    def issued(self):
+        """Return the number of committed events, which is also the highest number."""
+        with closing(sqlite3.connect(self.billing.directory / "db.sqlite3")) as connection:
+            return connection.execute(
+                "SELECT count(*) FROM django_outbox_outboxmessage"
+            ).fetchone()[0]
+
+    def query(self, sql):
+        with psycopg.connect(self.ledger.env["DATABASE_URL"]) as connection:
+            return connection.execute(sql).fetchall()
+
+    def booked(self, release="%"):
+        rows = self.query(
+            f"SELECT number FROM shop_entry WHERE release LIKE '{release}' ORDER BY id"
+        )
+        return [number for (number,) in rows]
+
+    def wait_for_traffic(self, release, events=10):
+        """Wait until the release has booked this many events that are yet to be issued."""
+        issued = self.issued()
+        self.wait(
+            lambda: sum(each > issued for each in self.booked(release)) >= events,
+            f"the {release} release books events",
+        )
+
+    def count(self, rows):
+        return self.query(f"SELECT count(*) FROM django_outbox_{rows}")[0][0]
+
+
+def use(project, release, package):
+    project.env |= {
+        "RELEASE": release,
+        "PYTHONPATH": python_path(project.directory, package),
+        "PACKAGE": str(package / "django_outbox"),
+    }
+
+
+@pytest.fixture
+def pair(request, tmp_path, tmp_path_factory, rabbitmq, django_db_blocker):
+    """Both services, installed with 0.8.0. The parameter is the type of the queue between them."""
+    services.require(services.POSTGRESQL_URL, "PostgreSQL")
+    old = shared_release(tmp_path_factory, BEFORE_DURABLE_INBOX)
+    queue, apps = f"invoices-{uuid4().hex[:8]}", ("django_outbox", "shop")
+    with django_db_blocker.unblock(), ExitStack() as stack:
+        billing = stack.enter_context(small_project(tmp_path / "billing", "sqlite", *apps))
+        ledger = stack.enter_context(small_project(tmp_path / "ledger", "postgresql", *apps))
+        for end in ("", ".dead", ".retry.1s", "-billing", "-ledger"):
+            stack.callback(rabbitmq.remove, queue + end, queue + end)
+        for project, settings in [(billing, SENDER_SETTINGS), (ledger, RECEIVER_SETTINGS)]:
+            project.write("settings.py", SETTINGS + SHARED_SETTINGS + settings)
+            project.write("shop/celery.py", CELERY_APP)
+            project.write("shop/__init__.py", "from shop.celery import app as celery_app")
+            project.env |= {"BROKER": rabbitmq.url, "QUEUE": queue, "TYPE": request.param}
+            del project.env[
+                "PYTHONDONTWRITEBYTECODE"
+            ]  # Each process would compile the old release.
+            use(project, "old", old)
+        billing.write("shop/events.py", EVENTS)
+        billing.write("producer.py", PRODUCER)
+        ledger.write("shop/models.py", MODELS)
+        ledger.write("shop/tasks.py", TASKS)
+        output = billing.run(
+            "$ migrate", "$ outbox_keys export --topic invoice.issued --for ledger"
+        )
+        [ledger.env["KEY"]] = [line for line in output.splitlines() if line.startswith("{")]
+        ledger.run("$ makemigrations shop", "$ migrate", "$ outbox_topology")
+        yield Services(billing, ledger, stack)
+
+
+@pytest.mark.parametrize(
+    "pair", ["classic", pytest.param("quorum", marks=pytest.mark.deep)], indirect=True
+)
+def test_no_event_retry_or_dead_letter_is_lost_or_repeated(pair):
+    billing, ledger = pair.billing, pair.ledger
+    queue = ledger.env["QUEUE"]
+    worker = f"{WORKER} -Q {queue},{queue}-ledger"
+    old = pair.start(ledger, "old worker", worker)
+    pair.start(billing, "relay", "django outbox_relay")
+    producer = pair.start(billing, "producer", "producer")
+    dead_letters = "storeddeadletter WHERE status = 'dead'"
+    pair.wait(
+        lambda: pair.count(dead_letters) == len(REJECTED), "the dead letters are in the table"
+    )
+
+    use(ledger, "new", ROOT)
+    ledger.run("$ migrate")
+    new = pair.start(ledger, "new worker", worker)
+    pair.wait(lambda: "Another process reads the queue" in new.text, "the new worker stands by")
+    pair.wait_for_traffic("old")
+    assert pair.count("outboxmessage") == 0
+
+    assert pair.stop(old) == 0
+    issued_before_move = pair.issued()
+    pair.wait_for_traffic("new", events=25)
+    retries = "outboxmessage WHERE aggregate_id LIKE '-%'"
+    pair.wait(lambda: pair.count(retries) == len(RETRIED), "the old retries are stored")
+    assert not (RETRIED | REJECTED) & set(pair.booked())
+
+    (ledger.directory / "repaired").touch()
+    ledger.run("$ outbox_dead_letters --requeue --all")
+    pair.wait(lambda: set(pair.booked("new")) >= RETRIED | REJECTED, "the failed events are booked")
+
+    # The events that 0.8.0 has handled are not stored, so only its inbox rows prevent a repeat.
+    pair.stop(producer)
+    billing.run("$ outbox_replay --all")
+    pair.wait(lambda: pair.count("delivery WHERE status = 'done'") == pair.issued(), "all are done")
+
+    numbers = range(1, pair.issued() + 1)
+    entries = pair.query("SELECT number, tax_number, source FROM shop_entry ORDER BY number")
+    assert entries == [(number, f"tax #{number}", "/billing") for number in numbers]
+    assert pair.count(dead_letters) == 0
+    assert pair.count("outboxmessage WHERE payload::text LIKE '%tax #%'") == 0
+    for customer in range(3):
+        own = [each for each in pair.booked() if each > issued_before_move and each % 3 == customer]
+        assert own == sorted(own)
