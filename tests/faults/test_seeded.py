@@ -13,10 +13,17 @@ from tests.support.rabbitmq import Node
 
 SERVERS = {"postgresql": PostgreSQLServer, "mariadb": MariaDBServer}
 EVERYTHING = {"webhooks": True, "tasks": django.VERSION >= (6, 0), "drop_stale": True}
+QUICK_SERVICES = {"broker": True, "gevent": False, "handler_seconds": 0.001}
 
 
 def run(folder, server, arguments, **options):
     """Run one schedule, and return its result. The logs stay in the folder."""
+    [result] = run_series(folder, server, arguments, **options)
+    return result
+
+
+def run_series(folder, server, arguments, **options):
+    """Run the schedules on the same servers, and return their results."""
     SERVERS[server].require()
     if options["broker"]:
         Node.require()
@@ -29,9 +36,9 @@ def run(folder, server, arguments, **options):
         finally:
             runner.terminate()  # After a timeout, this lets the runner stop its servers.
     assert output, "The runner has failed. See its error output."
-    result = json.loads(output)
-    assert runner.returncode == bool(result["violations"])
-    return result
+    results = [json.loads(line) for line in output.splitlines()]
+    assert runner.returncode == any(each["violations"] for each in results)
+    return results
 
 
 @pytest.mark.parametrize(
@@ -101,6 +108,47 @@ def test_durable_tasks_on_redis_survive_kills_flushes_duplicates_and_backend_out
     assert result["violations"] == {}
     assert {each.split()[1] for each in result["faults"]} == set(kinds.split())
     assert result["durable_calls"] > 0
+
+
+@pytest.mark.timeout(600)
+def test_two_services_keep_effects_and_order_while_the_reader_fails(tmp_path):
+    kinds = "reader.kill reader.pause.before_commit database.unreachable broker.unreachable"
+    arguments = f"--transport=inbox --seed=562 --schedules=2 --seconds=4 --most=4 --only {kinds}"
+
+    classic, quorum = run_series(tmp_path, "postgresql", arguments, **QUICK_SERVICES)
+
+    assert not classic["options"]["quorum"]
+    assert quorum["options"]["quorum"]
+    assert classic["options"]["cloud_events"] != quorum["options"]["cloud_events"]
+    for result in (classic, quorum):
+        assert result["violations"] == {}
+        assert result["effects"] > 0
+        assert result["held_readers"] == sum("reader." in each for each in result["faults"])
+    faults = {each.split()[1] for each in classic["faults"] + quorum["faults"]}
+    assert len(faults) == 5
+
+
+@pytest.mark.deep
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("server", SERVERS)
+def test_two_services_keep_their_guarantees_under_all_faults(tmp_path, server):
+    results = run_series(tmp_path, server, "--transport=inbox --schedules=4", broker=True)
+
+    assert [each["violations"] for each in results] == [{}] * 4
+
+
+@pytest.mark.deep
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("mutation", "code"),
+    [("ack_before_commit", "effect_lost"), ("no_order", "effect_out_of_order")],
+)
+def test_the_oracle_notices_deliberate_bugs_in_the_durable_inbox(tmp_path, mutation, code):
+    arguments = "--transport=inbox --seed=4 --only reader.kill.before_commit --most=2 --patience=30"
+
+    result = run(tmp_path, "postgresql", arguments, mutations=[mutation], **QUICK_SERVICES)
+
+    assert code in result["violations"]
 
 
 @pytest.mark.deep

@@ -19,6 +19,7 @@ from tests.faults.seeded.faults import Injector, plan
 from tests.faults.seeded.options import choose
 from tests.faults.seeded.oracle import Oracle
 from tests.faults.seeded.queues import Queues
+from tests.faults.seeded.two_services import TwoServices
 from tests.support.database_servers import MariaDBServer, PostgreSQLServer
 
 _SERVERS = {"postgresql": PostgreSQLServer, "mariadb": MariaDBServer}
@@ -28,7 +29,7 @@ def parse_arguments():
     parser = argparse.ArgumentParser(prog="python -m tests.faults.seeded", description=__doc__)
     add = parser.add_argument
     add("--database", choices=_SERVERS, default="postgresql")
-    add("--transport", choices=["database", "rabbitmq"], default="database")
+    add("--transport", choices=["database", "rabbitmq", "inbox"], default="database")
     add("--seed", type=int, default=1, help="The seed of the first schedule.")
     add("--schedules", type=int, default=1, help="How many consecutive seeds to run.")
     add("--seconds", type=float, default=12, help="For how long new faults begin.")
@@ -41,9 +42,10 @@ def parse_arguments():
     return parser.parse_args()
 
 
-def run_schedule(options, arguments, folder, database, node):
-    """Run one schedule from empty tables, and return its result."""
-    has_standby = hasattr(database, "switch_over")
+def run_schedule(options, arguments, folder, databases, node):
+    """Run one schedule from empty tables, and return its result. The last database gets the effects."""
+    database = databases[-1]
+    has_standby = hasattr(database, "switch_over") and not options.has_two_services
     faults = plan(options, arguments.seconds, arguments.only, has_standby=has_standby)[
         : arguments.most
     ]
@@ -54,7 +56,10 @@ def run_schedule(options, arguments, folder, database, node):
         if backend:
             cleanup.callback(backend.kill)
             backend.start()
-        deployment = Deployment(options, folder, database, node, backend, endpoints)
+        if options.has_two_services:
+            deployment = TwoServices(options, folder, databases, node, endpoints)
+        else:
+            deployment = Deployment(options, folder, database, node, backend, endpoints)
         oracle = Oracle(deployment, queues)
         if queues:
             queues.delete()
@@ -82,6 +87,7 @@ def run_schedule(options, arguments, folder, database, node):
         **oracle.statistics(),
         **progress,
         "duplicated_messages": deployment.duplicated_messages,
+        "held_readers": deployment.held_readers,
         "caught_up_in": round(catching_up, 1),
         "seconds": round(time.monotonic() - began, 1),
         "options": asdict(options),
@@ -97,7 +103,9 @@ def main():
     has_failed, node = False, None
     with ExitStack() as cleanup:
         base = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="outbox_faults_")))
-        database = cleanup.enter_context(_SERVERS[arguments.database]())
+        databases = [cleanup.enter_context(_SERVERS[arguments.database]())]
+        if schedules[0].has_two_services:
+            databases.append(cleanup.enter_context(_SERVERS[arguments.database]()))
         if any(options.broker or options.redis for options in schedules):
             node = Redis(base) if schedules[0].redis else RabbitMQ(base)
             cleanup.callback(node.kill)
@@ -107,7 +115,7 @@ def main():
             shutil.rmtree(folder, ignore_errors=True)
             folder.mkdir(parents=True)
             used_node = node if options.broker or options.redis else None
-            result = run_schedule(options, arguments, folder.resolve(), database, used_node)
+            result = run_schedule(options, arguments, folder.resolve(), databases, used_node)
             print(json.dumps(result), flush=True)
             has_failed |= bool(result["violations"])
     return int(has_failed)

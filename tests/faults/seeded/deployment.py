@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime
 from functools import partial
+from typing import Any, NamedTuple
 
 from tests.faults.seeded.options import POOL_SIZES
 from tests.faults.seeded.processes import Process, Service, writing_to
@@ -18,7 +19,18 @@ from tests.support.proxy import TcpProxy
 from tests.support.threads import wait_until
 
 _SHOP = "tests.faults.seeded.shop"
-_KEYRING = f"a:primary:{base64.b64encode(os.urandom(32)).decode()}"
+
+
+class Project(NamedTuple):
+    """A module of settings in ``shop/``, with its own database and keys."""
+
+    settings: str
+    database: Any
+    keyring: str
+
+    @classmethod
+    def create(cls, settings, database):
+        return cls(settings, database, f"a:primary:{base64.b64encode(os.urandom(32)).decode()}")
 
 
 class Deployment:
@@ -28,7 +40,10 @@ class Deployment:
         self.options, self.folder = options, folder
         self.database, self.node, self.endpoints = database, node, endpoints
         self.backend = backend
+        self.projects = [Project.create("settings", database)]
+        """The first one has the producer."""
         self.duplicated_messages = 0
+        self.held_readers = 0
         self.services = []
         self.killed_children = []
         """The name of the service, for each time that a fault has killed one of its worker processes."""
@@ -45,8 +60,13 @@ class Deployment:
 
     def prepare(self):
         """Create or empty the tables, and create the shop's rows and queues."""
-        self.database.empty_tables()
-        self.run_script("prepare")
+
+        def prepare_one(project):
+            project.database.empty_tables()
+            self.run_script("prepare", project=project)
+
+        with ThreadPoolExecutor() as threads:
+            list(threads.map(prepare_one, self.projects))
 
     def task_results(self):
         """Return, for each task that has a result, its status and whether it has a ``finished_at``."""
@@ -54,9 +74,10 @@ class Deployment:
         return json.loads((self.folder / "results.json").read_text())
 
     def manage(self, *arguments, allowed):
-        """Run a management command without proxies, and report an exit code that is not allowed."""
-        if (code := self._run("django", *arguments)) not in allowed:
-            self.report("unexpected_exit", f"{arguments[0]} with code {code}")
+        """Run a command in each project without proxies, and report an exit code that is not allowed."""
+        for project in self.projects:
+            if (code := self._run(project, "django", *arguments)) not in allowed:
+                self.report("unexpected_exit", f"{arguments[0]} with code {code}")
 
     def start(self):
         """Start all services except for the producer."""
@@ -137,34 +158,36 @@ class Deployment:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 
-    def _add(self, roles, arguments, usual_codes=()):
+    def _add(self, roles, arguments, usual_codes=(), project=None):
+        project = project or self.projects[0]
         name = f"{roles[0]}-{len(self.with_role(roles[0]))}"
-        proxies = {server: TcpProxy("127.0.0.1", port) for server, port in self._ports().items()}
-        environment = self._environment({server: each.port for server, each in proxies.items()})
+        proxies = {each: TcpProxy("127.0.0.1", port) for each, port in self._ports(project).items()}
+        ports = {server: each.port for server, each in proxies.items()}
+        environment = self._environment(project, ports)
         start = partial(Process, arguments, environment, self.folder / f"{name}.log")
         self.services.append(Service(name, roles, start, proxies, self.report, usual_codes))
 
-    def run_script(self, name, *arguments):
-        if self._run(f"{_SHOP}.{name}", *arguments):
+    def run_script(self, name, *arguments, project=None):
+        if self._run(project or self.projects[0], f"{_SHOP}.{name}", *arguments):
             raise RuntimeError((self.folder / "commands.log").read_text())
 
-    def _run(self, *arguments):
-        environment = self._environment(self._ports())
+    def _run(self, project, *arguments):
+        environment = self._environment(project, self._ports(project))
         return Process(arguments, environment, self.folder / "commands.log").wait()
 
-    def _ports(self):
-        servers = {"database": self.database, "broker": self.node, "backend": self.backend}
+    def _ports(self, project):
+        servers = {"database": project.database, "broker": self.node, "backend": self.backend}
         return {name: server.port for name, server in servers.items() if server}
 
-    def _environment(self, ports):
+    def _environment(self, project, ports):
         broker = self.node.url(ports["broker"]) if self.node else ""
         return {
-            "DJANGO_SETTINGS_MODULE": f"{_SHOP}.settings",
+            "DJANGO_SETTINGS_MODULE": f"{_SHOP}.{project.settings}",
             "C_FORCE_ROOT": "1",
             "SHOP_OPTIONS": json.dumps(asdict(self.options)),
             "SHOP_CALLS": str(self.folder / "calls"),
-            "SHOP_DATABASE": self.database.url(ports["database"]),
-            "SHOP_KEYRING": _KEYRING,
+            "SHOP_DATABASE": project.database.url(ports["database"]),
+            "SHOP_KEYRING": project.keyring,
             "SHOP_BROKER": broker,
             "SHOP_BACKEND": self.backend.url(ports["backend"]) if self.backend else "",
             "SHOP_ENDPOINTS": json.dumps(self.endpoints.arguments()),

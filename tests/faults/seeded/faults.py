@@ -55,6 +55,11 @@ WEIGHTS = {
     "operator.requeue": 2,
     "operator.dead_letters": 2,
     "operator.replay": 3,
+    "reader.kill.before_commit": 8,
+    "reader.kill.after_commit": 8,
+    "reader.pause.before_commit": 6,
+    "reader.pause.after_commit": 3,
+    "database.unreachable": 6,
 }
 _PROMOTIONS = ("database.failover", "database.switchover")
 _COMMANDS = {
@@ -84,9 +89,8 @@ def plan(options, seconds, only=(), *, has_standby=False):
     now, faults = 0.5, []
     while kinds and now < seconds:
         [kind] = dice.choices(kinds, [WEIGHTS[each] for each in kinds])
-        outlasts_lease = (
-            kind.endswith(("pause", "stall", "abandon", "silent")) and dice.random() < 0.6
-        )
+        is_quiet = not {"pause", "stall", "abandon", "silent"}.isdisjoint(kind.split("."))
+        outlasts_lease = is_quiet and dice.random() < 0.6
         lasts = options.lease + dice.uniform(1, 3) if outlasts_lease else dice.uniform(0.5, 3)
         faults.append(Fault(round(now, 2), kind, round(lasts, 2), dice.randrange(12)))
         now += dice.uniform(0.1, 1.6)
@@ -96,14 +100,15 @@ def plan(options, seconds, only=(), *, has_standby=False):
 def _fits(kind, options):
     """Return whether the deployment has the parts that the fault needs."""
     present = {
-        "celery": options.celery or options.woken,
+        "celery": options.celery or options.woken or options.has_two_services,
+        "reader": options.has_two_services,
         "beat": options.woken and options.beat,
         "backend": options.results,
         "task": options.woken,
         "duplicate": options.woken,
         "purge": options.woken,
         "relay": not options.woken,
-        "consumer": not options.woken,
+        "consumer": not options.woken and not options.has_two_services,
         "sender": options.webhooks and not options.woken,
         "receiver": options.webhooks,
         "broker": options.broker or options.redis,
@@ -115,7 +120,9 @@ def _fits(kind, options):
     if kind == "consumer.child":
         return bool(options.processes)
     if kind == "celery.database.silent":  # Other Celery tasks have only Celery's time limits.
-        return options.woken
+        return options.woken or options.has_two_services
+    if kind == "database.unreachable":
+        return options.has_two_services
     return all(present.get(part, True) for part in kind.split("."))
 
 
@@ -133,7 +140,7 @@ class Injector:
 
     def __init__(self, deployment):
         self._deployment = deployment
-        servers = ("broker", "backend", "database", "task")
+        servers = ("broker", "backend", "database", "task", "reader")
         self._locks = defaultdict(nullcontext, {each: threading.Lock() for each in servers})
         self._errors = []
 
@@ -189,6 +196,8 @@ class Injector:
             server.switch_over(crash=what == "failover")
             for service in self._deployment.services:
                 service.proxies["database"].redirect(server.port)
+        elif what == "unreachable":
+            _reject(self._deployment.with_role("celery"), "database", fault.lasts)
         else:
             {"crash": server.crash, "disconnect": server.disconnect_clients}[what]()
 
@@ -209,6 +218,15 @@ class Injector:
             case "alarm":
                 with node.memory_alarm():
                     time.sleep(fault.lasts)
+
+    def _reader(self, what, fault):
+        action, moment = what.split(".")
+        with self._deployment.reader_held(moment) as processes:
+            for process in processes:
+                if action == "kill":
+                    process.kill()
+                else:
+                    process.pause(fault.lasts)
 
     def _backend(self, what, fault):
         if what == "full":

@@ -15,13 +15,20 @@ POOL_SIZES = {"prefork": 2, "gevent": 8}
 REMOVED_TASK = "new"
 #: The value of the one personal field. It must appear only in handlers and at endpoints with a grant.
 MARKER = "Marker-402719553861"
+#: The topics that the shop sends to the other service, if there is one.
+SENT_TOPICS = ("order.changed", "order.flagged")
+_NOT_WITH_TWO_SERVICES = {
+    **dict.fromkeys(["combined", "drop_stale", "tasks", "webhooks", "celery", "unruly"], False),
+    **dict.fromkeys(["max_messages", "batch", "processes"]),
+    "partitions": 0,
+}
 
 
 @dataclass(frozen=True)
 class Options:
     seed: int
     transport: str
-    """Where the consumers get their messages: ``database`` or ``rabbitmq``."""
+    """Where the consumers get their messages: ``database``, ``rabbitmq``, or the ``inbox`` of another service."""
     combined: bool
     """Whether ``outbox_consume --relay`` replaces the separate relays and webhook senders."""
     concurrency: int
@@ -59,6 +66,10 @@ class Options:
     """Whether beat runs beside these workers. No seed turns it off."""
     backlog: bool = False
     """Whether these workers run a standing backlog before the faults. See ``backlog.py``."""
+    quorum: bool = False
+    """Whether the queue between two services is a quorum queue."""
+    cloud_events: bool = False
+    """Whether ``SEND_TO`` has a list of topics, instead of a dict that names a task."""
     mutations: tuple[str, ...] = ()
     """The deliberate bugs from ``shop/mutations.py``."""
 
@@ -69,7 +80,7 @@ class Options:
 
     @property
     def pools(self):
-        """Return the pool of each Celery worker in a schedule with ``woken``."""
+        """Return the pool of each Celery worker in a schedule with ``woken`` or two services."""
         return "prefork", "gevent" if self.gevent else "prefork"
 
     @property
@@ -80,6 +91,10 @@ class Options:
     @property
     def on_database(self):
         return self.transport == "database"
+
+    @property
+    def has_two_services(self):
+        return self.transport == "inbox"
 
 
 def choose(seed, transport, overrides):
@@ -112,4 +127,8 @@ def choose(seed, transport, overrides):
         chosen = replace(chosen, broker=broker, unruly=False, processes=None, combined=False)
         chosen = replace(chosen, gevent=dice.random() < 0.5, results=dice.random() < 0.5)
         chosen = replace(chosen, backlog=True)
+    if chosen.has_two_services:
+        chosen = replace(chosen, **_NOT_WITH_TWO_SERVICES, gevent=dice.random() < 0.3)
+        # Four consecutive seeds cover all combinations.
+        chosen = replace(chosen, quorum=seed % 2 == 1, cloud_events=seed % 4 in (1, 2))
     return replace(chosen, **overrides)

@@ -43,7 +43,7 @@ class Oracle:
         deadline = time.monotonic() + patience
         while self._has_work():
             if time.monotonic() > deadline:
-                self._blame("standstill", [f"{self._query(_OPEN_ROWS)[0][0]} open rows"])
+                self._blame("standstill", [f"{self._open_rows()} open rows"])
                 return
             time.sleep(0.3)
 
@@ -61,7 +61,9 @@ class Oracle:
         self._check_plaintext()
         self._check_supervised()
         CallOracle(self._deployment).check(faults)
-        if self._queues:
+        if self._options.has_two_services:
+            self._check_stored()
+        elif self._queues:
             self._check_broker()
         if self._options.webhooks:
             for code, example in self._deployment.endpoints.violations(self._events):
@@ -86,8 +88,15 @@ class Oracle:
             **CallOracle(self._deployment).statistics(),
         }
 
+    def _query_all(self, statement):
+        """Return the statement's rows from the databases of all projects."""
+        return [row for each in self._deployment.projects for row in each.database.query(statement)]
+
+    def _open_rows(self):
+        return sum(count for (count,) in self._query_all(_OPEN_ROWS))
+
     def _has_work(self):
-        if self._query(_OPEN_ROWS)[0][0]:
+        if self._open_rows():
             return True
         if self._options.on_database:
             return False
@@ -100,7 +109,7 @@ class Oracle:
         return time.time() < last_call + 3 or self._queues.waiting()
 
     def _read(self):
-        rows = self._query(
+        rows = self._query_all(
             "SELECT message_id, topic, fate, account, aggregate, sequence FROM shop_change"
         )
         self._events = {key: Event(*columns) for key, *columns in rows}
@@ -115,7 +124,9 @@ class Oracle:
 
     def _consumers_of(self, event):
         if event.topic.startswith("order."):
-            return ["ledger", "audit"] if self._options.on_database else ["ledger"]
+            # A Celery message reaches only the task that it names.
+            has_audit = self._options.on_database or self._options.cloud_events
+            return ["ledger", "audit"] if has_audit else ["ledger"]
         main = {"note.made": "notes", "task": "django-tasks", "charge.due": "celery"}
         return [] if event.topic == _UNROUTABLE else [main[event.topic]]
 
@@ -132,7 +143,7 @@ class Oracle:
 
     def _check_order(self):
         """Check the order of each aggregate wherever it is promised."""
-        if self._options.on_database or self._options.partitions:
+        if self._options.transport != "rabbitmq" or self._options.partitions:
             for consumer in ("ledger", "audit"):
                 keys = [key for name, key in self._effects if name == consumer]
                 self._blame("effect_out_of_order", self._overtaken(keys))
@@ -181,7 +192,7 @@ class Oracle:
         self._blame("dead_letter_unexpected", dead - self._must_fail)
 
     def _check_outbox(self):
-        rows = self._query(
+        rows = self._query_all(
             "SELECT status, topic, lease_token, message_id, last_error FROM django_outbox_outboxmessage"
         )
         self._blame("message_left_open", [row for row in rows if row[0] == "pending" or row[2]])
@@ -235,12 +246,19 @@ class Oracle:
 
     def _check_plaintext(self):
         """Check that the personal value is in no table, log or queue."""
-        database = self._deployment.database
-        logs = [*self._deployment.folder.glob("*.log"), database.log]
-        places = {"the database": database.dump(), **{log.name: log.read_bytes() for log in logs}}
+        places = {log.name: log.read_bytes() for log in self._deployment.folder.glob("*.log")}
+        for project in self._deployment.projects:
+            places[f"the database of {project.settings}"] = project.database.dump()
+            places[f"the server's log of {project.settings}"] = project.database.log.read_bytes()
         for each in (*self._queues.published, *self._queues.dead) if self._queues else ():
             places[f"the message {each.id}"] = each.raw
         self._blame("plaintext", [name for name, raw in places.items() if MARKER.encode() in raw])
+
+    def _check_stored(self):
+        """Check that the receiver has stored every message, instead of leaving or dead-lettering it."""
+        self._blame("left_in_queue", self._queues.waiting())
+        moved = self._query("SELECT message_id, reason FROM django_outbox_storeddeadletter")
+        self._blame("dead_letter_unexpected", [*moved, *(each.id for each in self._queues.dead)])
 
     def _check_broker(self):
         """Check that the broker has got every committed order event, in order, and nothing else."""

@@ -44,6 +44,10 @@ class Process:
                 start_new_session=True,
             )
 
+    @property
+    def pid(self):
+        return self._child.pid
+
     def wait(self):
         """Wait for the end of the process, kill the children that it has left, and return its exit code."""
         self._child.wait()

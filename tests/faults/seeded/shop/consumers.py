@@ -14,7 +14,7 @@ if settings.SHOP.batch:
             with handling("ledger", message):
                 handle("ledger", message)
 
-else:
+elif not settings.SHOP.has_two_services:
 
     @consumer("order.*", name="ledger")
     def book(message):

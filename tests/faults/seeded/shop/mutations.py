@@ -5,9 +5,11 @@ Each function patches the package in every process of a schedule that names it i
 
 import itertools
 
+from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
 from django_outbox.celery_workers.durable import attempt, settling
 from django_outbox.celery_workers.durable.atomic import TaskTransaction
 from django_outbox.celery_workers.durable.line import Line
+from django_outbox.celery_workers.events.reader import QueueReader
 from django_outbox.databases import database_for
 from django_outbox.deliveries import fan_out
 from django_outbox.deliveries.source import DatabaseSource
@@ -26,6 +28,19 @@ def settle_before_handler():
 
     DatabaseSource.start = start_and_finish
     DatabaseSource.ack_in_transaction = lambda self, items, using: True
+
+
+def ack_before_commit():
+    """Acknowledge an event when it arrives, so that it is lost if the reader dies before its commit."""
+    ack = AmqpDelivery.ack
+    decode = QueueReader._decode
+
+    def ack_and_decode(self, delivery):
+        ack(delivery)
+        decode(self, delivery)
+
+    QueueReader._decode = ack_and_decode
+    AmqpDelivery.ack = lambda self: None
 
 
 def no_inbox():

@@ -7,6 +7,8 @@ import django
 from django.conf import settings
 from django.core.management import call_command
 
+from tests.faults.seeded.options import SENT_TOPICS
+
 
 def main():
     django.setup()
@@ -15,8 +17,12 @@ def main():
 
     call_command("migrate", run_syncdb=True, verbosity=0)
     Order.objects.bulk_create(Order(pk=number + 1) for number in range(ORDERS))
-    if not settings.SHOP.on_database:
+    if "TOPOLOGY" in settings.OUTBOX:
         call_command("outbox_topology")
+    if "SEND_TO" in settings.OUTBOX.get("CELERY", {}):
+        for topic in SENT_TOPICS:
+            with (settings.FOLDER / f"{topic}.key").open("w") as file:
+                call_command("outbox_keys", "export", "--topic", topic, "--for=ledger", stdout=file)
     if settings.SHOP.webhooks:
         for arguments in json.loads(os.environ["SHOP_ENDPOINTS"]):
             webhooks.create_endpoint(**arguments)

@@ -1,5 +1,7 @@
 """Settings with short leases and delays. The runner passes the options and addresses in the environment."""
 
+from pathlib import Path
+
 import environ
 import pymysql
 
@@ -8,6 +10,7 @@ from tests.faults.seeded.options import MAX_ATTEMPTS, Options
 env = environ.Env()
 SHOP = Options(**env.json("SHOP_OPTIONS"))
 BROKER = env.str("SHOP_BROKER")
+FOLDER = Path(env.str("SHOP_CALLS")).parent
 RESULT_BACKEND = env.str("SHOP_BACKEND")
 
 SECRET_KEY = "faults"
@@ -28,20 +31,20 @@ if _database["ENGINE"].endswith("mysql"):
     _database["OPTIONS"] = {"ssl_disabled": True, "isolation_level": _isolation}
 DATABASES = {"default": _database}
 
-_connection = {"URL": BROKER, "HEARTBEAT": 2, "STACK_TIMEOUT": 1, "SOCKET_TIMEOUT": 1}
+CONNECTION = {"URL": BROKER, "HEARTBEAT": 2, "STACK_TIMEOUT": 1, "SOCKET_TIMEOUT": 1}
 _publishers = {
     "database": {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"},
     "broker": {
         "BACKEND": "django_outbox.publishers.rabbitmq.RabbitMQPublisher",
         "EXCHANGE": "shop",
-        **_connection,
+        **CONNECTION,
     },
     "webhooks": {"BACKEND": "django_outbox.webhooks.WebhookPublisher"},
     "celery": {
         "BACKEND": "django_outbox.publishers.celery.CeleryPublisher",
         "QUEUE": "work",
         "TASKS": {"charge.*": "shop.charge"},
-        **_connection,
+        **CONNECTION,
     },
 }
 _used = {"default": _publishers["database" if SHOP.on_database else "broker"]}
@@ -74,7 +77,7 @@ if SHOP.woken:
     OUTBOX["CELERY"] = {"APP": "tests.faults.seeded.shop.celery:app", "DURABLE": ["#"]}
 if SHOP.unruly:
     OUTBOX["CONSUMERS"]["TIMEOUT"] = 4
-if not SHOP.on_database:
+if SHOP.transport == "rabbitmq":
     _queue = {"RETRY_DELAYS": [1]}
     OUTBOX["TOPOLOGY"] = {
         "QUEUES": {

@@ -1,0 +1,21 @@
+from tests.faults.seeded.options import SENT_TOPICS
+from tests.faults.seeded.shop.settings import *  # noqa: F403 - only the differences follow
+from tests.faults.seeded.shop.settings import CONNECTION, FOLDER, OUTBOX, OUTBOX_ENCRYPTION, SHOP
+
+del OUTBOX["PUBLISHERS"], OUTBOX["ROUTES"]
+OUTBOX["SOURCE"] = "/ledger"
+OUTBOX["CELERY"] = {
+    "APP": f"{__package__}.celery:app",
+    "RECEIVE_FROM": ["ledger"],
+    "DURABLE_INBOX": True,
+    "TICK": 1,
+}
+_queue = {"TYPE": "quorum" if SHOP.quorum else "classic", "RETRY_DELAYS": [1]}
+OUTBOX["TOPOLOGY"] = {**CONNECTION, "QUEUES": {"ledger": _queue}}
+OUTBOX_ENCRYPTION["TOPIC_KEYS"] = {
+    topic: {
+        "BACKEND": "django_outbox.encryption.providers.FileKeys",
+        "PATH": str(FOLDER / f"{topic}.key"),
+    }
+    for topic in SENT_TOPICS
+}

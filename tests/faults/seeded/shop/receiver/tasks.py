@@ -1,0 +1,14 @@
+from django_outbox.consumers.celery import ConsumerTask
+from tests.faults.seeded.shop.handling import handle, work
+from tests.faults.seeded.shop.receiver.celery import app
+
+
+@app.task(base=ConsumerTask, name="ledger", topics=["order.*"])
+def book(message):
+    handle("ledger", message)
+
+
+@app.task(base=ConsumerTask, name="audit", topics=["order.*"])
+def audit(message):
+    """Handle every CloudEvent, including those for which the ledger fails."""
+    work("audit", message.id, message.attempt, "good", message.payload["customer"])

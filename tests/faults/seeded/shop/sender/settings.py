@@ -1,0 +1,12 @@
+from tests.faults.seeded.shop.settings import *  # noqa: F403 - only the differences follow
+from tests.faults.seeded.shop.settings import OUTBOX, SHOP
+
+del OUTBOX["PUBLISHERS"], OUTBOX["ROUTES"]
+# The publishers of SEND_TO have the default timeouts, which must fit into half of the lease.
+OUTBOX["LEASE"] = 22
+if SHOP.retention:
+    OUTBOX["RETENTION"] = {"published": max(SHOP.retention, OUTBOX["LEASE"])}
+OUTBOX["CELERY"] = {
+    "APP": f"{__package__}.celery:app",
+    "SEND_TO": {"ledger": ["order.*"] if SHOP.cloud_events else {"order.*": "ledger"}},
+}
