@@ -453,6 +453,8 @@ def command_for(action: MessageAction, selection: Selection) -> str:
         return ""
     if selection.index_tags or selection.after or selection.before:
         return ""
+    if selection.source or selection.event_id:
+        return ""
     if selection.aggregate_id and not selection.aggregate_type:
         return ""
     options = {

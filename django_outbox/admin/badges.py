@@ -95,6 +95,9 @@ def note_outcomes(messages: Iterable[OutboxMessage]) -> None:
         elif own:
             summary = summary_of_delivery(own[0], outcome_of(own[0]))
             queue = queue or queue_of(own[0].destination.kind, own[0].destination.name)
+            is_unhandled = own[0].destination.kind == DestinationKind.UNHANDLED
+            if is_unhandled and summary.state is MessageOutcome.READY:
+                summary.state = Progress.UNHANDLED
         elif is_revoked:
             summary.state = Progress.REVOKED
         elif summary.state is MessageState.READY and message.topic in held:
@@ -154,6 +157,8 @@ def _durable_calls(keys: Collection[int]) -> dict[int, tuple[str, bool]]:
 
 
 def _in_outbox(message: OutboxMessage) -> Summary:
+    if message.kind == Kind.RECEIVED:
+        return Summary(Progress.RECEIVED, _("Received"), message.created_at)
     match state := state_of(message):
         case MessageState.PUBLISHED:
             at = message.published_at

@@ -51,6 +51,7 @@ from django_outbox.operations.messages.task_names import (
     patterns_of_task,
     task_of,
 )
+from django_outbox.operations.monitoring.backlog import delivery_row
 from django_outbox.operations.monitoring.figures import COUNTED, Count
 from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE
 from django_outbox.operations.monitoring.stats import Stats
@@ -136,7 +137,7 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
     name = request.GET.get("name", "")
     tasks = [name] if kind == TASK and _may_be_task(admin, request, stats, name) else []
     # A consumer's tabs list its deliveries. Its events in the outbox get a link of their own.
-    steps = steps_of(replace(stats, unrouted=()), diagnose(stats), links, tasks)
+    steps = steps_of(_with_unhandled(replace(stats, unrouted=())), diagnose(stats), links, tasks)
     same = [each for each in steps if (each.kind, each.name) == (kind, name) and kind in KINDS]
     if not same:
         text = _("There is no such consumer, task or queue. It may have been removed.")
@@ -170,7 +171,10 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
             each
             for each in stats.consumers
             if each.is_alive
-            and any(reader in ((CONSUMER, it.consumer), (QUEUE, it.queue)) for it in each.reports)
+            and any(
+                reader in ((CONSUMER, it.consumer), (QUEUE, it.queue))
+                for it in (*each.reports, *each.readers)
+            )
         ][:_PROCESSES],
     }
     if kind == TASK:
@@ -195,6 +199,13 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
         names = [each.name for each in (step, *related) if each.kind == CONSUMER]
         context["stored"] = _stored_failures(admin, request, names, step)
     return admin.respond(request, "consumer.html", context)
+
+
+def _with_unhandled(stats: Stats) -> Stats:
+    """Give each task name that no code has a row, so that its page can list its events."""
+    tasks = {(each.kind, each.name): each for each in stats.unhandled if each.kind == CONSUMER}
+    flow = (*map(delivery_row, tasks.values()), *stats.flow)
+    return replace(stats, tallies={**stats.tallies, **tasks}, flow=flow)
 
 
 def _may_be_task(admin: MessagesAdmin, request: HttpRequest, stats: Stats, name: str) -> bool:

@@ -275,7 +275,7 @@ def _lines(
             "delivery": row,
             "event": event,
             "url": url,
-            "name": cells.name(task_of(row.topic) or row.topic, cells.aggregate_of(event)),
+            "name": cells.name(task_of(row.topic) or row.topic, cells.note_of(event)),
             "badge": badge_of(summary.state),
             "id_link": cells.id_link(row.message_id, short[row.message_id], url),
             "queue": summary.queue or queue,

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from typing import Any
+from uuid import UUID
 
 from django.contrib import admin
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 from django.http import HttpRequest
 from django.template.loader import render_to_string
 from django.utils.html import format_html_join
@@ -96,7 +97,8 @@ class ConsumerProcessAdmin(ReadOnlyAdmin[ConsumerProcess]):
         """Return the last error of each consumer that has failed."""
         from django_outbox.operations.monitoring.flow import process_seen
 
-        failed = [each for each in process_seen(row).reports if each.error]
+        process = process_seen(row)
+        failed = [each for each in (*process.reports, *process.readers) if each.error]
         errors = dict.fromkeys((each.consumer or each.queue, each.error) for each in failed)
         return format_html_join("", "<div>{}: {}</div>", errors)
 
@@ -159,12 +161,27 @@ class ByMessageId(CompactAdmin[Row]):
             return queryset, False
         from django_outbox.operations.messages.pasted import readings, uuids_in
 
-        if not (found := uuids_in(term)):
+        found = uuids_in(term)
+        received = _received_ids(readings(term))
+        if not found and not (received and queryset.filter(_has_id(queryset, received)).exists()):
             return queryset.filter(consumer__in=readings(term)), False
         # Consumers may also have stored this service's event under an id derived from its source.
         ids = {*found, *(event_identity(outbox_settings().source, it) for it in readings(term))}
-        names = consumer_names(queryset.order_by())
-        return queryset.filter(consumer__in=names, message_id__in=ids), False
+        return queryset.filter(_has_id(queryset, ids | received)), False
+
+
+def _has_id(queryset: QuerySet[Any], ids: set[UUID]) -> Q:
+    return Q(consumer__in=consumer_names(queryset.order_by()), message_id__in=ids)
+
+
+def _received_ids(event_ids: list[str]) -> set[UUID]:
+    """Return the ids that consumers would have stored for another service's events with these ids."""
+    if not outbox_settings().celery.durable_inbox:
+        return set()
+    from django_outbox.operations.messages.received import identities_of, recently_received
+    from django_outbox.operations.messages.selection import every_message
+
+    return identities_of(event_ids, recently_received(every_message()))
 
 
 class ProcessedMessageAdmin(ByMessageId[ProcessedMessage]):

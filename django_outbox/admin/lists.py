@@ -20,6 +20,7 @@ from django.utils.translation import gettext_lazy as _
 from django_outbox.admin.badges import note_outcomes
 from django_outbox.admin.tabs import Tab, TabState, message_tabs
 from django_outbox.causes import CAUSE_LENGTH
+from django_outbox.conf import outbox_settings
 from django_outbox.databases.features import uses_sql
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.logs.times import local
@@ -92,6 +93,8 @@ class FilterForm(forms.Form):
     until = _time_field(_("Created before"))
     aggregate = forms.CharField(required=False, max_length=360)
     correlation = forms.CharField(required=False, max_length=255)
+    source = forms.CharField(required=False, max_length=2000, label=_("Received from"))
+    event = forms.CharField(required=False, max_length=2000)
     tag = forms.CharField(required=False, max_length=2000)
     unmatched = forms.BooleanField(required=False)
     after = _row_field()
@@ -140,6 +143,8 @@ class FilterForm(forms.Form):
             aggregate_type=aggregate_type,
             aggregate_id=aggregate_id,
             correlation_id=clean["correlation"],
+            source=clean["source"],
+            event_id=clean["event"],
             index_tags=tuple(tag for tag in clean["tag"].split(_BETWEEN_TAGS) if tag),
             after=clean["after"] or 0,
             before=clean["before"] or 0,
@@ -147,7 +152,10 @@ class FilterForm(forms.Form):
 
     def filters(self) -> list[forms.BoundField]:
         """Return the visible filter fields. The other fields are set by links and by the search."""
-        return [self[name] for name in ("topic", "task", "error", "since", "until")]
+        names = ["topic", "task", "error", "since", "until"]
+        if outbox_settings().celery.durable_inbox or self.data.get("source"):
+            names.insert(1, "source")
+        return [self[name] for name in names]
 
     def carried(self) -> list[tuple[str, str]]:
         """Return the name and value of each active filter that has no visible field, for the form's
@@ -155,7 +163,7 @@ class FilterForm(forms.Form):
 
         ``after`` and ``before`` are left out, so that submitting the form starts a new search.
         """
-        names = ("state", "outbox", "aggregate", "correlation", "tag")
+        names = ("state", "outbox", "aggregate", "correlation", "event", "tag")
         return [(name, value) for name in names if (value := self.data.get(name))]
 
     @staticmethod
@@ -174,7 +182,7 @@ class LetterForm(FilterForm):
     aggregate = forms.CharField(required=False, max_length=360, label=_("Aggregate"))
     since = _time_field(_("Dead since"))
     until = _time_field(_("Dead before"))
-    state = outbox = undo = task = correlation = tag = before = None  # type: ignore[assignment]  # Removes the fields.
+    state = outbox = undo = task = correlation = source = event = tag = before = None  # type: ignore[assignment]  # Removes the fields.
 
     def selection(self) -> Selection | None:
         """Return the selection that the filters describe, or None if one of them is invalid."""
@@ -207,7 +215,8 @@ def aggregate_query(message: OutboxMessage) -> str:
     from django_outbox.operations.messages.selection import Selection
 
     return query_string(
-        Selection(aggregate_type=message.aggregate_type, aggregate_id=message.aggregate_id)
+        Selection(aggregate_type=message.aggregate_type, aggregate_id=message.aggregate_id),
+        source=message.source,
     )
 
 
@@ -228,6 +237,8 @@ def query_parameters(selection: Selection, **changes: Any) -> dict[str, str]:
         "until": _as_input(selection.until),
         "aggregate": aggregate,
         "correlation": selection.correlation_id,
+        "source": selection.source,
+        "event": selection.event_id,
         "tag": _BETWEEN_TAGS.join(selection.index_tags),
         "after": selection.after,
         "before": selection.before,

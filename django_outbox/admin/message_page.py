@@ -84,11 +84,7 @@ def timeline(
     attempts are one summary entry, which a published message does not get.
     """
     clock: datetime = message.clock  # type: ignore[attr-defined]  # annotated
-    past = [
-        TimelineEntry(
-            message.created_at, _("Enqueued"), _("committed with its business transaction")
-        )
-    ]
+    past = list(_origin(message))
     for entry in reversed(entries):
         by = _("by %(user)s") % {"user": user_name(entry.user)}
         past.append(TimelineEntry(entry.action_time, entry.get_change_message(), by, "person"))
@@ -97,7 +93,7 @@ def timeline(
             "Debezium publishes the message when it reaches this point in the database's log"
         )
         past.append(TimelineEntry(message.published_at, _("For Debezium"), detail))
-    elif message.published_at is not None:
+    elif message.published_at is not None and message.kind != Kind.RECEIVED:
         waited = in_words(message.published_at - message.created_at)
         detail = _("%(time)s after it was enqueued") % {"time": waited}
         if message.kind == Kind.DURABLE_TASK:
@@ -107,6 +103,15 @@ def timeline(
     past += [*_by_operators(message), *_at_receivers(receivers, task_of(message.topic))]
     past.sort(key=lambda event: event.at or clock)
     return [*past, *_attempts(message), *_present_state(message, clock)]
+
+
+def _origin(message: OutboxMessage) -> Iterator[TimelineEntry]:
+    if message.kind == Kind.RECEIVED:
+        detail = _("from %s") % message.source if message.source else ""
+        yield TimelineEntry(message.created_at, _("Received"), detail)
+    else:
+        detail = _("committed with its business transaction")
+        yield TimelineEntry(message.created_at, _("Enqueued"), detail)
 
 
 def _by_operators(message: OutboxMessage) -> Iterator[TimelineEntry]:
@@ -271,6 +276,12 @@ def _headline(message: OutboxMessage, story: Story) -> tuple[SafeString, StrOrPr
                 top = badge(message) if is_open or is_revoked else badge_of(each.progress)
                 return top, _outcome_of_task(message, each)
     shown = shown_state(message)
+    if shown is Progress.UNHANDLED:
+        return badge(message), _("No consumer handles the event's topic, so it waits for one.")
+    if shown is Progress.RECEIVED:
+        return badge(message), _(
+            "The event has no deliveries. They were pruned, or no consumer has handled its topic."
+        )
     if isinstance(shown, MessageOutcome) and shown not in (
         MessageOutcome.HANDLED,
         MessageOutcome.PUBLISHED,
@@ -325,7 +336,8 @@ def _message_page(
     told = story_context(admin, request, message, story, revealed=revealed)
     cause, caused = cause_of(message, among), caused_by(message, among)
     note_outcomes([message, *filter(None, [cause]), *caused.messages])
-    chain = Selection(correlation_id=message.correlation_id or str(message.message_id))
+    event_id = as_received(message).canonical_event_id
+    chain = Selection(correlation_id=message.correlation_id or event_id)
     top, meaning = _headline(message, story)
     can_see_call = has_arguments(topic) and may_reveal_arguments(admin, request)
     is_hidden = is_personal or told["has_traceback"] or can_see_call
@@ -359,6 +371,8 @@ def _message_page(
         "has_failed": bool(told["dead_at"] or told["retrying_at"])
         and state is MessageState.PUBLISHED,
         "aggregate_link": message.aggregate_id and admin.list_address(aggregate_query(message)),
+        "source_link": message.source
+        and admin.list_address(query_string(Selection(source=message.source))),
         "correlation_link": message.correlation_id
         and admin.list_address(query_string(Selection(correlation_id=message.correlation_id))),
         **extra_context,

@@ -148,8 +148,8 @@ class OutboxMessageAdmin(MessagesAdmin):
 
     @admin.display(description=gettext_lazy("name"))
     def name(self, message: OutboxMessage) -> str:
-        """Return the task or the topic, followed by the aggregate."""
-        return rows.name(_task_of(message.topic) or message.topic, rows.aggregate_of(message))
+        """Return the task or the topic, followed by the aggregate and the source."""
+        return rows.name(_task_of(message.topic) or message.topic, rows.note_of(message))
 
     @admin.display(description=gettext_lazy("state"))
     def state(self, message: OutboxMessage) -> Any:

@@ -14,6 +14,7 @@ from django.utils.translation import gettext as _
 from django_outbox.databases.clock import as_utc
 from django_outbox.logs.text import SHOWN_ERROR_LENGTH, printable, shortened
 from django_outbox.logs.times import in_one_unit, with_zone
+from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage
 
 _SHORT_ID: Final = 8
@@ -77,6 +78,14 @@ def aggregate_of(message: OutboxMessage | None) -> str:
     if message is None or not message.aggregate_id:
         return ""
     return f"{message.aggregate_type} {message.aggregate_id}".strip()
+
+
+def note_of(message: OutboxMessage | None) -> str:
+    """Return what follows a message's name: its aggregate and, if it was received, its source."""
+    if message is None or message.kind != Kind.RECEIVED:
+        return aggregate_of(message)
+    origin = _("from %s") % message.source if message.source else _("received")
+    return f"{aggregate_of(message)} {origin}".strip()
 
 
 def _flat(text: object) -> str:

@@ -20,7 +20,7 @@ from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.deliveries import is_name
 from django_outbox.admin.lists import SECONDS, query_string, split_aggregate
 from django_outbox.admin.outboxes import in_outbox
-from django_outbox.conf import task_backends
+from django_outbox.conf import outbox_settings, task_backends
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.deliveries.destinations import has_deliveries
@@ -30,6 +30,7 @@ from django_outbox.logs.safety import get_logger
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessageQuerySet
 from django_outbox.operations.messages.outcomes import has_outcomes
 from django_outbox.operations.messages.pasted import ids_in, readings, unwrapped
+from django_outbox.operations.messages.received import identities_of, recently_received
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import declared_durable_tasks
 from django_outbox.operations.personal_data.index_tags import tags_to_search
@@ -93,7 +94,7 @@ def _search(admin: MessagesAdmin, request: HttpRequest, text: str) -> str | None
             return address
     if (pk := _by_short_id(among, unwrapped(text))) is not None:
         return admin.page_address(pk)
-    selection = _by_topic(among, unwrapped(text))
+    selection = _by_topic(among, unwrapped(text)) or _among_all_received(among, unwrapped(text))
     return None if selection is None else admin.list_address(query_string(selection))
 
 
@@ -101,14 +102,47 @@ def _search(admin: MessagesAdmin, request: HttpRequest, text: str) -> str | None
 def _search_exactly(
     admin: MessagesAdmin, request: HttpRequest, among: OutboxMessageQuerySet, text: str
 ) -> str | None:
-    if (pk := _by_message_id(among, text)) is not None:
-        return admin.page_address(pk)
-    # The search by aggregate sends the text to the database, which may log it.
-    is_withheld = _ADDRESS.fullmatch(unwrapped(text)) and people_can_be_searched()
+    is_withheld = _is_withheld(text)
+    own = _by_message_id(among, text)
+    found = set() if own is None else {own}
+    if outbox_settings().celery.durable_inbox and not is_withheld:
+        found |= _by_event_id(among, text)
+    if len(found) > 1:
+        return admin.list_address(query_string(Selection(event_id=text)))
+    if found:
+        return admin.page_address(found.pop())
     selection = None if is_withheld else _by_aggregate_or_correlation(admin, request, among, text)
     selection = selection or _by_person(admin, request, among, text)
     selection = selection or _by_task(among, text)
     return None if selection is None else admin.list_address(query_string(selection))
+
+
+@sensitive_variables()
+def _is_withheld(text: str) -> bool:
+    """Return whether the text must not be sent to the database, which may log it."""
+    return bool(_ADDRESS.fullmatch(unwrapped(text))) and people_can_be_searched()
+
+
+@sensitive_variables()
+def _by_event_id(among: OutboxMessageQuerySet, text: str) -> set[int]:
+    """Return the primary keys of a few received events to which their sender gave this id."""
+    if "\x00" in text:
+        return set()
+    recent = recently_received(among)
+    derived = among.filter(message_id__in=identities_of([text], recent)).order_by()
+    places = (derived, recent.filter(event_id=text))
+    return {pk for rows in places for pk in rows.values_list("pk", flat=True)[:2]}
+
+
+@sensitive_variables()
+def _among_all_received(among: OutboxMessageQuerySet, text: str) -> Selection | None:
+    """Return the received events with this source or id. Neither has an index, so this is tried last."""
+    if not outbox_settings().celery.receive_from or "\x00" in text or _is_withheld(text):
+        return None
+    for selection in (Selection(source=text), Selection(event_id=text)):
+        if selection.find(among=among, newest_first=True, most=1, seconds=SECONDS).matches:
+            return selection
+    return None
 
 
 @sensitive_variables()
@@ -253,7 +287,7 @@ def _by_task(among: OutboxMessageQuerySet, text: str) -> Selection | None:
 
 @sensitive_variables()
 def _by_topic(among: OutboxMessageQuerySet, text: str) -> Selection | None:
-    """Return the messages with this topic. No index has topics, so this is the last thing to try."""
+    """Return the messages with this topic. No index has topics, so this is tried late."""
     if not _TOPIC.fullmatch(text) or not is_name(text) or ids_in(text):
         return None
     declared = (it.topic for it in all_event_types() if it.topic.lower() == text.lower())

@@ -42,6 +42,7 @@ _KINDS = {
     "consumer": gettext_lazy("Consumer"),
     TASK: gettext_lazy("Task"),
     "webhook": gettext_lazy("Webhook endpoint"),
+    "unhandled": gettext_lazy("No consumer, from the queue"),
 }
 _FAILED_FIRST = {Progress.DEAD: 0, Progress.RETRYING: 1}
 

@@ -143,6 +143,8 @@ class ActivityReport:
     """The name by which Celery knows the worker, such as ``celery@host``."""
     reader: str = ""
     """The ``ReaderState`` in a report of the transport ``durable-inbox``. Its ``error`` has the problem."""
+    reader_for: float = 0.0
+    """The seconds for which the reader has been in that state. ``running_for`` has those of its step."""
     running: int = 0
     """The number of messages in the current call of the handler."""
     running_message: Attempted | None = None

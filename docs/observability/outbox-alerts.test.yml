@@ -196,6 +196,25 @@ tests:
         exp_samples:
           - { labels: '{job="billing"}', value: 1 }
 
+  - name: the durable inbox alerts for problems that last, but not for information
+    interval: 1m
+    input_series:
+      - series: 'django_outbox_problems{job="ledger", code="reader_failing", level="error", subject="invoices"}'
+        values: 1x20
+      - series: 'django_outbox_problems{job="shop", code="reader_standing_by", level="info", subject="invoices"}'
+        values: 1x20
+      - series: 'django_outbox_problems{job="ledger", code="events_unhandled", level="warning", subject="invoices"}'
+        values: 1x20
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxQueueNotStored", alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{job="ledger"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxEventsUnhandled", alertstate="firing"})
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{job="ledger"}', value: 1 }
+
   - name: problems that last
     interval: 15s
     input_series:

@@ -256,6 +256,26 @@ groups:
           description: >-
             Search the workers' logs for call_missing.
 
+      - alert: OutboxQueueNotStored
+        expr: max by (job, subject) (django_outbox_problems{code=~"reader_failing|reader_standing_by", level!="info"}) > 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-queue-is-not-stored
+          summary: The durable inbox has a problem with the queue {{ $labels.subject }}.
+          description: >-
+            Run manage.py outbox_stats, which shows the reader's error or the other consumer.
+
+      - alert: OutboxEventsUnhandled
+        expr: max by (job, subject) (django_outbox_problems{code="events_unhandled"}) > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#received-events-are-not-handled
+          summary: Received events wait at {{ $labels.subject }}, because no code handles them.
+          description: >-
+            Deploy a task that handles the events, or discard them.
+
       - alert: OutboxUnknownToWorkers
         expr: max by (job, subject) (django_outbox_problems{code="unknown_to_workers"}) > 0
         for: 15m

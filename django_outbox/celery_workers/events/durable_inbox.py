@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from time import monotonic
 from typing import Any
 
 from celery import bootsteps
@@ -50,9 +51,16 @@ class _ReaderActivity(Activity):
         self.has_changed.set()
 
     def reports(self) -> list[ActivityReport]:
+        now = monotonic()
         return [
             ActivityReport(
-                transport=QUEUE_READER, queue=each.queue, reader=each.state, error=each.problem
+                transport=QUEUE_READER,
+                queue=each.queue,
+                reader=each.state,
+                reader_for=round(now - each.state_since, 3),
+                running_for=round(now - (each.step_since or now), 3),
+                error=each.problem,
+                bindings=each.bindings,
             )
             for each in self.readers
         ]

@@ -71,6 +71,11 @@ class QueueReader:
         self.state = ReaderState.STARTING
         self.problem = ""
         """Why the reader is failing, or why it holds a message that must become a dead letter."""
+        self.state_since = monotonic()
+        self.step_since: float | None = None
+        """When the running step began, or None between two steps."""
+        self.bindings: dict[str, bool] = {}
+        """The topic patterns that the reader has tried to bind, and whether it could."""
         self._tasks = tasks
         self._on_state = on_state
         self._lane = Lane("reader", self)
@@ -109,6 +114,7 @@ class QueueReader:
             return None
         if (seconds := self._not_before - monotonic()) > 0:
             return seconds
+        self.step_since = monotonic()
         try:
             with untraced(), in_background():
                 return self._step()
@@ -116,6 +122,8 @@ class QueueReader:
             self._not_before = monotonic() + _AGAIN
             self._set_state(ReaderState.FAILING, _describe(error))
             return _AGAIN
+        finally:
+            self.step_since = None
 
     def _step(self) -> float | None:
         """Take one short step, and return the seconds until the next one, or None to wait for the broker."""
@@ -147,8 +155,10 @@ class QueueReader:
     def _declare(self) -> None:
         """Create what is missing. A refusal is ignored, because reading needs only the queue to exist."""
         planned = topology()
-        own = replace(planned, queues=(planned.work_queue(self.queue),))
-        list(declare(own, configured_connection()))
+        queue = planned.work_queue(self.queue)
+        findings = declare(replace(planned, queues=(queue,)), configured_connection())
+        declared = [each.item for each in findings if not each.is_bad]
+        self.bindings = {each.key: each in declared for each in planned.topic_bindings(queue)}
 
     def _forget_subscription(self) -> None:
         """Drop the messages of a closed subscription. RabbitMQ delivers them again."""
@@ -262,6 +272,8 @@ class QueueReader:
     def _set_state(self, state: ReaderState, problem: str = "") -> None:
         if (state, problem) == (self.state, self.problem):
             return
+        if state is not self.state:
+            self.state_since = monotonic()
         self.state = state
         self.problem = problem
         self._on_state()

@@ -287,7 +287,10 @@ def _figures(row: FlowRow) -> Iterator[str]:
         # The consumers of a broker's queue share these figures.
         yield "" if row.queue else "?" if value is None else str(value)
     for number in (row.attached, row.handled_per_minute, row.failed_per_minute):
-        yield "?" if number is None else f"{number:,.0f}"
+        unknown = (
+            "" if row.is_stored and row.attached is not None else "?"
+        )  # Its consumers have rates.
+        yield unknown if number is None else f"{number:,.0f}"
 
 
 def _queues(stats: Stats) -> Iterator[str]:

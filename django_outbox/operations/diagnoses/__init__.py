@@ -18,6 +18,7 @@ from django_outbox.operations.diagnoses import (
     outages,
     pauses,
     publishing,
+    receiving,
     renames,
     vacuum,
 )
@@ -43,6 +44,7 @@ CONDITIONS: tuple[Condition, ...] = (
     consuming.queue_missing,
     consuming.queue_misconfigured,
     consuming.subscription_missing,
+    receiving.queue_not_stored,
     consuming.no_consumer,
     durable.queue_unread,
     publishing.missing_key,
@@ -55,6 +57,7 @@ CONDITIONS: tuple[Condition, ...] = (
     publishing.too_old,
     consuming.unknown_to_workers,
     durable.task_unknown,
+    receiving.events_unhandled,
     consuming.consumer_behind,
     durable.queue_behind,
     at_limit,
@@ -73,6 +76,7 @@ CONDITIONS: tuple[Condition, ...] = (
     publishing.blocked,
     vacuum.vacuum_blocked,
     vacuum.not_pruned,
+    receiving.events_left_over,
     pauses.paused,
 )
 
@@ -81,6 +85,7 @@ CONDITIONS: tuple[Condition, ...] = (
 _DELAYS = (
     *("too_old", "calls_unresolved", "no_consumer", "consumer_behind"),
     *("consumer_blocked", "handler_hangs", "unknown_to_workers"),
+    *("reader_failing", "reader_standing_by"),
 )
 
 

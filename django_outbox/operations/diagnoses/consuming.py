@@ -12,7 +12,6 @@ from django.utils.translation import ngettext
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.registry import is_registered
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.logs.names import shown_name
 from django_outbox.logs.times import in_words, with_zone
@@ -30,6 +29,7 @@ from django_outbox.operations.monitoring.flow import (
     QUEUE,
     FlowRow,
 )
+from django_outbox.operations.monitoring.received import is_in_code
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import TASK, Cohort, Tallies, tasks_of
 
@@ -147,6 +147,8 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     for row in _with_backlog(stats):
         if row.attached != 0 or row.kind == PUBLISHER or row.is_missing:
             continue
+        if row.is_stored:
+            continue  # Its readers say more.
         if row.is_durable and celery.unread_queues(stats):
             continue  # Each queue is reported by itself.
         waiting, last = _waiting(row), row.last_process
@@ -194,7 +196,7 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             )
         elif row.is_durable and celery.wakes_workers():
             advice = celery.advice_without_worker(stats, row.name)
-        elif row.transport == "database" and not is_registered(row.name):
+        elif row.transport == "database" and not is_in_code(row.name):
             advice = _(
                 "This code does not declare the consumer. Start a worker with the code that does, or"
                 " remove the consumer with manage.py outbox_consumers --remove."

@@ -25,7 +25,7 @@ _NOBODY_WORKS: Final = ("no_relay", "no_consumer")
 _CAUSES: Final = {
     "too_old": ("no_relay", "broker_down"),
     **dict.fromkeys(LATE_SCHEDULES, ("no_relay",)),
-    "consumer_missing": _NOBODY_WORKS,
+    "consumer_missing": (*_NOBODY_WORKS, "reader_standing_by"),
     "consumer_behind": (
         *("no_consumer", "missing_key", "service_down"),
         *("worker_killed", "consumer_failing", "handler_hangs"),

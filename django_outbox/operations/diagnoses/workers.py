@@ -15,7 +15,6 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.registry import is_registered
 from django_outbox.logs.times import in_one_unit
 from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.operations.diagnoses import celery
@@ -25,6 +24,7 @@ from django_outbox.operations.diagnoses.merging import LATE_SCHEDULES
 from django_outbox.operations.monitoring.figures import ProcessSeen
 from django_outbox.operations.monitoring.flow import QUEUE
 from django_outbox.operations.monitoring.queue_table import stored_queues
+from django_outbox.operations.monitoring.received import is_in_code
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.waiting_events import events_for
 
@@ -116,6 +116,7 @@ def _of_missing_workers(diagnoses: Sequence[Diagnosis], stats: Stats) -> dict[in
     queues = sorted({name for each in found for name in each.queues})
     waits = {each.name: each.wait for each in stored_queues(stats)}
     if queues and not has_workers:  # Idle queues need a worker too, for new and requeued work.
+        queues += [name for row in stats.flow for name in row.stored_parts]
         reports = (report for each in stats.consumers for report in each.reports)
         queues = sorted({*queues, *waits, *(name for it in reports for name in it.celery_queues)})
     wait = max((it for name, it in waits.items() if name in queues or not queues), default=None)
@@ -150,7 +151,7 @@ def _needs_only_a_worker(diagnosis: Diagnosis, stats: Stats) -> bool:
     """Return False for a renamed or removed consumer, whose own advice must stay visible."""
     name = diagnosis.consumer
     is_renamed = any(name in (each.old, each.new) for each in stats.renames)
-    return name in ("", *TASK_CONSUMERS) or (is_registered(name) and not is_renamed)
+    return name in ("", *TASK_CONSUMERS) or (is_in_code(name) and not is_renamed)
 
 
 def _advice(found: Sequence[Diagnosis], queues: Sequence[str], stats: Stats) -> str:

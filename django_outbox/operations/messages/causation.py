@@ -8,11 +8,15 @@ enqueued right after the message, those with its correlation id, and pending one
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from uuid import UUID
 
+from django_outbox.conf import outbox_settings
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
+from django_outbox.operations.messages.received import identities_of, recently_received
 from django_outbox.operations.messages.states import with_state
+from django_outbox.operations.messages.story import as_received
 
 #: The maximum number of rows that each query of the search for caused messages reads.
 WINDOW = 2_000
@@ -33,11 +37,14 @@ class Caused:
 
 def cause_of(message: OutboxMessage, among: OutboxMessageQuerySet) -> OutboxMessage | None:
     """Return the message in ``among`` that this one's ``causation_id`` names, or None."""
-    try:
-        message_id = UUID(message.causation_id)
-    except ValueError:
-        return None
-    return with_state(among.filter(message_id=message_id)).first()
+    ids = set()
+    with suppress(ValueError):
+        ids.add(UUID(message.causation_id))
+    is_own_id = any(each.version in (4, 7) for each in ids)  # No other id is derived from it.
+    if message.causation_id and not is_own_id and outbox_settings().celery.durable_inbox:
+        ids |= identities_of([message.causation_id], recently_received(among))
+    found = among.filter(message_id__in=ids)
+    return with_state(found).order_by("-pk").first() if ids else None
 
 
 def caused_by(message: OutboxMessage, among: OutboxMessageQuerySet) -> Caused:
@@ -46,7 +53,7 @@ def caused_by(message: OutboxMessage, among: OutboxMessageQuerySet) -> Caused:
     Only a limited number of rows is read, so some can be missed unless the result's ``is_complete``
     is true.
     """
-    own = str(message.message_id)
+    own = as_received(message).canonical_event_id
     rows = OutboxMessage.objects.using(among.db).values_list("pk", "causation_id")
     # Most handlers run soon after the message was enqueued.
     read = list(rows.filter(pk__gt=message.pk).order_by("pk")[:WINDOW])

@@ -51,16 +51,23 @@ class Failure(NamedTuple):
 
 def failures_among(messages: Iterable[OutboxMessage]) -> dict[UUID, list[Failure]]:
     """Return the failures of each published message that has any, with the dead ones first."""
-    ids = {each.message_id for each in messages if each.status == Status.PUBLISHED}
+    published = [each for each in messages if each.status == Status.PUBLISHED]
+    ids = {each.message_id for each in published}
     found = defaultdict[UUID, list[Failure]](list)
     failures = list(_at_endpoints(ids))
     with suppress(DatabaseError):  # The list must work while an inbox's own database is down.
-        source = outbox_settings().source
-        received = {event_identity(source, str(each)): each for each in ids}
+        received = {_identity_of(each): each.message_id for each in published}
         failures += [(received[key], it) for key, it in _on_brokers(received)] if ids else ()
     for message_id, failure in failures:
         found[message_id].append(failure)
     return {message_id: sorted(own) for message_id, own in found.items()}
+
+
+def _identity_of(row: OutboxMessage) -> UUID:
+    """Return the id that consumers see. Unlike ``as_received()``, this does not load the headers."""
+    if row.event_id is None:
+        return event_identity(outbox_settings().source, str(row.message_id))
+    return event_identity(row.source or "", row.event_id)
 
 
 def _at_endpoints(ids: Collection[UUID]) -> Iterator[tuple[UUID, Failure]]:

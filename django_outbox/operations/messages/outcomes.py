@@ -75,9 +75,10 @@ class MessageOutcome(TextChoices):
             .order_by("rank")
             .values("rank")
         )
-        # A durable call never leaves for a broker, so its delivery must have been pruned.
+        # These never leave for a broker, so their deliveries must have been pruned.
         default = Case(
-            When(kind=Kind.DURABLE_TASK, then=-1), default=_rank(MessageOutcome.PUBLISHED)
+            When(kind__in=(Kind.DURABLE_TASK, Kind.RECEIVED), then=-1),
+            default=_rank(MessageOutcome.PUBLISHED),
         )
         worst = Case(
             When(has_dead_letter(), then=_rank(MessageOutcome.DEAD)),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
@@ -93,6 +94,10 @@ class Selection:
     aggregate_id: str = ""
     message_ids: tuple[UUID, ...] = ()
     correlation_id: str = ""
+    source: str = ""
+    """Match only the events that were received from this CloudEvents source."""
+    event_id: str = ""
+    """Match the received events to which their sender gave this id, and the message that has it itself."""
     index_tags: tuple[str, ...] = field(default=(), repr=False)
     """The blind index tags of a personal value, from ``tags_to_search()``. Never the value itself.
     """
@@ -155,6 +160,8 @@ class Selection:
             or self.aggregate_type
             or self.aggregate_id
             or self.correlation_id
+            or self.source
+            or self.event_id
             or self.state in (MessageState.BLOCKED, MessageState.OTHER_KIND)
             or self.after
             or self.before
@@ -333,6 +340,10 @@ class Selection:
             yield "id", _("message id"), ids
         if self.correlation_id:
             yield "correlation", _("correlation id"), self.correlation_id
+        if self.source:
+            yield "source", _("source"), self.source
+        if self.event_id:
+            yield "event", _("event id"), self.event_id
         if self.index_tags:
             yield "tag", _("person"), _("the one whose value was searched for")
         if self.after:
@@ -406,7 +417,12 @@ class Selection:
             from django_outbox.operations.personal_data.index_tags import has_one_of
 
             yield has_one_of(self.index_tags)
-        for name in ("aggregate_type", "aggregate_id", "correlation_id"):
+        if self.event_id:
+            has_id = Q(event_id=self.event_id)
+            with suppress(ValueError):
+                has_id |= Q(message_id=UUID(self.event_id))
+            yield has_id
+        for name in ("aggregate_type", "aggregate_id", "correlation_id", "source"):
             if value := getattr(self, name):
                 yield Q(**{name: value})
 

@@ -59,7 +59,13 @@ _MAX_NAMES: Final = 100
 _AT_WORK: Final = ("at work from ", "at work: ")
 #: The page is needed most when something is broken, so these errors only leave states unknown.
 _UNREADABLE: Final = (DatabaseError, ImproperlyConfiguredOutbox, UnknownTenant)
-_FOR_CONSUMERS: Final = (Kind.EVENT, Kind.DEBEZIUM, Kind.INCOMING_WEBHOOK, Kind.DURABLE_TASK)
+_FOR_CONSUMERS: Final = (
+    Kind.EVENT,
+    Kind.DEBEZIUM,
+    Kind.INCOMING_WEBHOOK,
+    Kind.DURABLE_TASK,
+    Kind.RECEIVED,
+)
 #: After any other failure, such as a crash, the end of the attempt was recorded late or not at all.
 _ENDED_IN_HANDLER: Final = (Cause.RAISED, Cause.HANDLER_REJECTED, Cause.TIMED_OUT)
 
@@ -74,6 +80,8 @@ class Progress(TextChoices):
     RETRYING = "retrying", _("retrying")
     POSTPONED = "postponed", _("scheduled")
     PUBLISHED = "published", _("published")
+    RECEIVED = "received", _("received")
+    UNHANDLED = "unhandled", _("unhandled")
     HANDLED = "handled", _("handled")
     EXPECTED = "expected", _("expected error")
     DELIVERED = "delivered", _("delivered")
@@ -217,6 +225,8 @@ def _of_delivery(delivery: Any) -> Receiver:
             progress = Progress(delivery.last_cause)
         case State.BLOCKED | State.PAUSED | State.DEAD | State.DISCARDED as state:
             progress = Progress(state)
+        case _ if destination.kind == DestinationKind.UNHANDLED:
+            progress = Progress.UNHANDLED
         case _:
             untried = Progress.POSTPONED if delivery.state == State.POSTPONED else Progress.WAITING
             progress = Progress.RETRYING if delivery.attempts else untried
@@ -297,7 +307,7 @@ def _consumers(
     handled: dict[str, datetime | None] = {}
     run = None
     with suppress(*_UNREADABLE):
-        declared = {each.name: each for each in all_consumers() if each.handles(row.topic)}
+        declared = {each.name: each for each in all_consumers() if _is_meant_for(each, row)}
     with suppress(*_UNREADABLE), in_tenant_of(message):
         handled = _in_inbox(message, list(declared.values()))
         if TASK_CONSUMER in declared:
@@ -322,6 +332,12 @@ def _consumers(
         if found.is_django_task and run is not None:
             found = _with_run(found, run)
         yield replace(found, failure=failure)
+
+
+def _is_meant_for(consumer: Consumer, row: OutboxMessage) -> bool:
+    if row.named_consumer:
+        return consumer.name == row.named_consumer
+    return consumer.handles(row.topic)
 
 
 def _of_failure(

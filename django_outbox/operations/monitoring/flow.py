@@ -14,7 +14,13 @@ from typing import Any, Final, TypeAlias
 from django.db import connections
 
 from django_outbox.causes import Cause
-from django_outbox.consumers.activity import REDELIVERY_GRACE, SENDER, ActivityReport
+from django_outbox.consumers.activity import (
+    QUEUE_READER,
+    REDELIVERY_GRACE,
+    SENDER,
+    ActivityReport,
+    ReaderState,
+)
 from django_outbox.databases.clock import as_moment
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import ConsumerProcess
@@ -46,6 +52,8 @@ class ConsumerSeen(ProcessSeen):
     handled: int
     failed: int
     reports: tuple[ActivityReport, ...]
+    readers: tuple[ActivityReport, ...] = ()
+    """The reports of its readers of the durable inbox. They handle nothing, so ``reports`` lacks them."""
 
     @property
     def state(self) -> str:
@@ -59,7 +67,8 @@ class ConsumerSeen(ProcessSeen):
         """Return what the process reads: the names of its broker queues and of its database
         consumers, and ``outgoing webhooks`` if it sends them.
         """
-        names = sorted({each.queue or each.consumer for each in self.reports} - {""})
+        reports = (*self.reports, *self.readers)
+        names = sorted({each.queue or each.consumer for each in reports} - {""})
         return [*names, "outgoing webhooks"] if self.sends_webhooks else names
 
     @property
@@ -103,9 +112,25 @@ class ConsumerSeen(ProcessSeen):
         }
 
 
+@dataclass(frozen=True, slots=True)
+class ReaderSeen:
+    """One process's reader of one queue of the durable inbox."""
+
+    process: ConsumerSeen
+    report: ActivityReport
+    age: timedelta
+    """The time since the reader entered its state, or since its process ended."""
+
+    @property
+    def is_running(self) -> bool:
+        """Return whether the reader reads its queue, or would do so if it could."""
+        return self.process.is_alive and self.report.reader != ReaderState.STOPPED
+
+
 def process_seen(row: Any) -> ConsumerSeen:
     """Convert a ``ConsumerProcess`` row, loaded through ``with_is_alive()``, to a ``ConsumerSeen``."""
     connection = connections[row._state.db]
+    reports = list(map(ActivityReport.from_json, row.reports))
     return ConsumerSeen(
         row.name,
         as_moment(row.started_at, connection),
@@ -116,7 +141,8 @@ def process_seen(row: Any) -> ConsumerSeen:
         row.problem,
         row.handled,
         row.failed,
-        tuple(map(ActivityReport.from_json, row.reports)),
+        tuple(each for each in reports if each.transport != QUEUE_READER),
+        tuple(each for each in reports if each.transport == QUEUE_READER),
     )
 
 
@@ -203,6 +229,14 @@ class FlowRow(Subject):
 
     Paused work is not reported as late.
     """
+    stored_parts: tuple[str, ...] = ()
+    """If the durable inbox stores this queue, the names of its partitions, or else its own name."""
+    readers: tuple[ReaderSeen, ...] = field(default=(), repr=False)
+
+    @property
+    def is_stored(self) -> bool:
+        """Return whether this is a queue of the durable inbox. Its consumers then have their own rows."""
+        return bool(self.stored_parts)
 
     @property
     def is_judged_by_progress(self) -> bool:

@@ -127,7 +127,9 @@ def _figures(
     steps = [row for row in flow if not row.queue]
     queues = {row.name: row for row in steps if row.kind == QUEUE}
     # Workers that send no heartbeat, such as those of another service, do not record attempts.
-    unreported = {name for name, row in queues.items() if row.handled_per_minute is None}
+    unreported = {
+        name for name, row in queues.items() if row.handled_per_minute is None and not row.is_stored
+    }
     attempts = UNKNOWN if unreported else _NO_ATTEMPTS
     found = {RELAYS: _NO_ATTEMPTS, TOTAL: _sum([outbox, *steps]).merged(attempts)}
     for name, row in queues.items():
@@ -168,7 +170,7 @@ def _figures(
 
 def _unread(queues: dict[str, FlowRow]) -> list[tuple[str, FlowRow]]:
     """Return each queue that no worker reads, once with each consumer that the settings list for it."""
-    unread = {name for name, row in queues.items() if row.attached == 0}
+    unread = {name for name, row in queues.items() if row.attached == 0 and not row.is_stored}
     configured = [each for each in broker_queues() if each.name in unread] if unread else []
     return [(name, queues[each.name]) for each in configured for name in each.consumers]
 

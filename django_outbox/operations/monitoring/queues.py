@@ -13,7 +13,7 @@ from django.db import connections
 
 from django_outbox.databases.clock import as_moment
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.messages.routing import matches
+from django_outbox.messages.routing import Kind, matches
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.monitoring.flow import QUEUE, FlowRow
 from django_outbox.operations.receivers import broker_queues
@@ -42,7 +42,8 @@ def with_configured_queues(rows: Sequence[FlowRow], alias: str, now: datetime) -
     @cache
     def latest() -> list[Any]:
         published = OutboxMessage.objects.using(alias).published().order_by("-published_at")
-        return list(published.values_list("topic", "published_at")[:_LATEST])
+        found = published.values_list("topic", "published_at", "kind")[:_LATEST]
+        return [(topic, at) for topic, at, kind in found if kind != Kind.RECEIVED]
 
     def waited(name: str, backlog: int) -> timedelta | None:
         topics = {topic for topic, _ in latest()}
@@ -52,7 +53,7 @@ def with_configured_queues(rows: Sequence[FlowRow], alias: str, now: datetime) -
         return oldest and max(now - as_moment(oldest, connections[alias]), timedelta(0))
 
     def completed(row: FlowRow) -> FlowRow:
-        if row.kind != QUEUE:
+        if row.kind != QUEUE or row.is_stored:
             return row
         if row.name not in patterns:
             is_read = row.last_process is not None and row.last_process.is_alive

@@ -85,6 +85,13 @@ def count_messages(
     of_kind = waiting.not_leased().annotate(is_other=is_other).values("is_other")
     in_order = waiting.annotate(is_blocked=IsBlocked()).values("is_blocked")
     oldest_due = messages.due().order_by("available_at", "id")
+    # A filter on the kind could scan any number of received events before it finds enough others.
+    is_received = Case(When(kind=Kind.RECEIVED, then=True), default=False)
+    latest = messages.published().order_by("-published_at").annotate(is_received=is_received)
+    of_received = []
+    if outbox_settings().celery.receive_from:
+        kinds_of_latest = latest.values("is_received")[: COUNTED + 1]
+        of_received.append(ScalarQuery(kinds_of_latest, where="is_received"))
     now, oldest, requeued, pending, blocked, other_kind, *others = database_for(
         messages.db
     ).scalars(
@@ -95,9 +102,14 @@ def count_messages(
             ScalarQuery(in_order[:COUNTED], where="is_blocked"),
             ScalarQuery(of_kind[:COUNTED], where="is_other"),
             *(ScalarQuery(state.values("id")[: COUNTED + 1]) for state in states.values()),
+            *of_received,
         ]
     )
+    received = others.pop() if of_received else 0
     counts = dict(zip(states, map(Count, others), strict=True))
+    if received:
+        total = counts["published"].number
+        counts["published"] = Count(total - received, is_estimate=total > COUNTED)
     # Almost all due pending messages were never attempted, but the query planner does not know that
     # and would underestimate a backlog. So estimate the due messages without the attempts
     # condition.
@@ -242,14 +254,13 @@ def throughput(
     A value is None if it is unknown. Both are unknown if messages are deleted as soon as they are
     published (``"published": 0`` in ``RETENTION``).
     """
-    connection = connections[messages.db]
     rows = messages.published().order_by("-published_at")
     columns = ("created_at", "available_at", "attempts", "last_error", "kind", "published_at")
     sample = list(rows.values_list(*columns, named=True)[:SAMPLE])
     if not sample:
         keeps_none = outbox_settings().retention.published == timedelta(0)
         return (None if keeps_none else 0.0), None
-    rate = _per_minute(rows, [as_moment(row.published_at, connection) for row in sample], now)
+    rate = _per_minute(rows, sample, now)
     waits = sorted(max(wait, timedelta(0)) for wait in map(_wait, sample) if wait is not None)
     if not waits:
         return rate, None
@@ -257,8 +268,8 @@ def throughput(
 
 
 def _wait(row: Any) -> timedelta | None:
-    """Return the latency of one message, or None if it was requeued or published by Debezium."""
-    if row.kind == Kind.DEBEZIUM:
+    """Return the latency of one message, or None if it was requeued or needed no relay."""
+    if row.kind in (Kind.DEBEZIUM, Kind.RECEIVED):
         return None
     # After a failure, the due time is another one. For a scheduled or replayed message, the time
     # before it was due does not count as latency.
@@ -266,13 +277,14 @@ def _wait(row: Any) -> timedelta | None:
     return wait if row.attempts > 1 or not row.last_error else None
 
 
-def _per_minute(
-    latest_first: OutboxMessageQuerySet, sampled: list[datetime], now: datetime
-) -> float:
-    if len(sampled) < SAMPLE or sampled[-1] <= now - _MINUTE:
-        return sum(now - _MINUTE < moment <= now for moment in sampled)
-    # More messages were published in the last minute than the sample contains.
+def _per_minute(latest_first: OutboxMessageQuerySet, sample: Sequence[Any], now: datetime) -> float:
     connection = connections[latest_first.db]
+    if len(sample) < SAMPLE or as_moment(sample[-1].published_at, connection) <= now - _MINUTE:
+        own = (as_moment(it.published_at, connection) for it in sample if it.kind != Kind.RECEIVED)
+        return sum(now - _MINUTE < moment <= now for moment in own)
+    # More messages were published in the last minute than the sample contains.
+    if any(each.kind == Kind.RECEIVED for each in sample):
+        latest_first = latest_first.exclude(kind=Kind.RECEIVED)
     since, until = as_parameter(now - _MINUTE, connection), as_parameter(now, connection)
     recent = latest_first.filter(published_at__gt=since, published_at__lte=until)[:MOST_PUBLISHED]
     found = recent.aggregate(number=CountOf("*"), since=Min("published_at"))
@@ -414,6 +426,26 @@ class LimitSeen:
 
 
 @dataclass(frozen=True, slots=True)
+class UnhandledTopic:
+    """The received events of one topic that wait for a consumer, or for a task that no code has."""
+
+    kind: str
+    """``unhandled`` if ``name`` is that of their queue, and ``consumer`` if it is that of the task."""
+    name: str
+    topic: str
+    count: Count
+    oldest: timedelta
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the figures as a JSON-serialisable dictionary."""
+        return {
+            **{each: getattr(self, each) for each in ("kind", "name", "topic")},
+            **self.count.as_json(),
+            "oldest_seconds": in_seconds(self.oldest),
+        }
+
+
+@dataclass(frozen=True, slots=True)
 class Stats:
     """A snapshot of the statistics of one outbox. Times are by the database's clock."""
 
@@ -460,6 +492,12 @@ class Stats:
     """The stored deliveries of each consumer, task and publisher by state. The keys are ``(kind, name)``."""
     unrouted: tuple[Unrouted, ...] = field(default=(), kw_only=True)
     """The due events that wait for Celery's workers to relay them. ``tallies`` leaves them out."""
+    unhandled: tuple[Tallies, ...] = field(default=(), kw_only=True)
+    """The destinations at which received events wait for new code. ``tallies`` leaves those events out."""
+    unhandled_topics: tuple[UnhandledTopic, ...] = field(default=(), kw_only=True)
+    """The same events by their topic."""
+    left_over_events: Count | None = field(default=None, kw_only=True)
+    """The number of received events with open or dead deliveries, if the durable inbox is off."""
     reported: tuple[Tallies, ...] = field(default=(), kw_only=True)
     """The running and unfinished messages of each consumer and task on a broker, from the heartbeats."""
     limited: tuple[LimitSeen, ...] = field(default=(), kw_only=True)
@@ -540,6 +578,10 @@ class Stats:
 
         The keys are stable and are listed in docs/reference/commands.md.
         """
+        optional = {
+            "unhandled_events": [each.as_json() for each in self.unhandled_topics],
+            "left_over_events": self.left_over_events and self.left_over_events.as_json(),
+        }
         return {
             "taken_at": self.taken_at.isoformat(),
             "counts": {state: count.as_json() for state, count in self.counts.items()},
@@ -590,6 +632,7 @@ class Stats:
             ],
             "task_queues": [each.as_json() for each in self.task_queues],
             "consumers": [each.as_json() for each in self.consumers],
+            **{key: value for key, value in optional.items() if value},
         }
 
 

@@ -30,6 +30,13 @@ from django_outbox.operations.monitoring.mail import refusing_mailers
 from django_outbox.operations.monitoring.missing_calls import missing_calls
 from django_outbox.operations.monitoring.outages import outages
 from django_outbox.operations.monitoring.queues import with_configured_queues
+from django_outbox.operations.monitoring.readers import with_readers
+from django_outbox.operations.monitoring.received import (
+    apart_from_unhandled,
+    finishing_names,
+    left_over_events,
+    unhandled_topics,
+)
 from django_outbox.operations.monitoring.renames import likely_renames
 from django_outbox.operations.monitoring.reported import reported_tallies
 from django_outbox.operations.monitoring.retention import unpruned_for
@@ -39,6 +46,7 @@ from django_outbox.operations.monitoring.tallies import count_deliveries
 from django_outbox.operations.monitoring.waiting_calls import with_calls_in_outbox
 from django_outbox.operations.monitoring.waiting_events import unrouted_events
 from django_outbox.operations.receivers import broker_queues
+from django_outbox.startup.lazy import on_use
 
 
 def collect_status(
@@ -77,6 +85,8 @@ def collect_status(
         stats = replace(stats, connector=connector_state(alias))
     stats = with_flow(stats, alias, with_brokers=with_brokers)
     stats = replace(stats, flow=with_subscriptions(stats, alias), reported=reported_tallies(stats))
+    stats = replace(stats, unhandled_topics=unhandled_topics(stats, alias))
+    stats = replace(stats, left_over_events=left_over_events(stats, alias))
     stats = replace(stats, limited=tuple(reached_limits(stats, alias)))
     return replace(stats, outages=tuple(outages(stats, alias)))
 
@@ -86,11 +96,13 @@ def with_flow(stats: Stats, alias: str, *, with_brokers: bool) -> Stats:
 
     The dashboard and the history both get their backlogs and waiting times from these rows.
     """
+    stats = apart_from_unhandled(stats)
     reported = reported_queues(stats.consumers, stats.taken_at)
     with_brokers &= not is_secondary(alias)  # The brokers' consumers report to the main outbox.
     brokers = read_brokers(reported) if with_brokers else BrokerReadings()
     found = with_reports([*delivery_rows(stats), *brokers.rows], stats.consumers, stats.taken_at)
-    rows = with_configured_queues(list(found), alias, stats.taken_at)
+    rows = with_readers(list(found), stats.consumers, stats.taken_at)
+    rows = with_configured_queues(rows, alias, stats.taken_at)
     flow = tuple(_with_pause(row, stats) for row in rows)
     stats = replace(stats, flow=flow, dead_letters=brokers.dead_letters, brokers=brokers.problems)
     for extension in extensions():
@@ -107,7 +119,11 @@ def _with_stored_consumers(process: ConsumerSeen, stats: Stats) -> ConsumerSeen:
         return process
     reports = tuple(
         each
-        for each in (*process.reports, *_for_stored_calls(process))
+        for each in (
+            *process.reports,
+            *_for_stored_calls(process),
+            *_for_stored_events(process, stats),
+        )
         if each.transport != "database" or (CONSUMER, each.consumer) in stats.tallies
     )
     return replace(process, reports=reports)
@@ -130,6 +146,19 @@ def _for_stored_calls(process: ConsumerSeen) -> list[ActivityReport]:
     ]
 
 
+def _for_stored_events(process: ConsumerSeen, stats: Stats) -> list[ActivityReport]:
+    """Return the reports for a Celery worker without ``DURABLE_INBOX``, whose tasks finish stored events."""
+    read = {name for each in process.reports for name in each.celery_queues}
+    reported = {each.consumer for each in process.reports if each.transport == "database"}
+    stored = {name for kind, name in stats.tallies if kind == CONSUMER}
+    return [
+        ActivityReport(transport="database", consumer=name, celery_queue=queue)
+        for name in sorted((finishing_names() & stored) - reported)
+        for queue in on_use("brokers.celery.wakeups.routes.queue_names")(name)
+        if queue in read
+    ]
+
+
 def _with_queues(pause: PauseSeen) -> PauseSeen:
     """Return a copy of a consumer's pause, with ``queues`` set to the consumer's broker queues.
 
@@ -142,7 +171,8 @@ def _with_queues(pause: PauseSeen) -> PauseSeen:
         queues = [queue.name for queue in broker_queues() if queue.receivers(paused)]
     except ImproperlyConfiguredOutbox:  # The system checks report it.
         return pause
-    return replace(pause, queues=tuple(queues))
+    stored = outbox_settings().celery.stored_queues  # Their readers ignore a consumer's pause.
+    return replace(pause, queues=tuple(each for each in queues if each not in stored))
 
 
 def _with_pause(row: FlowRow, stats: Stats) -> FlowRow:

@@ -82,6 +82,12 @@ def with_subscriptions(stats: Stats, alias: str) -> tuple[FlowRow, ...]:
                 if is_bound or process.is_alive:
                     (bound if is_bound else refused)[report.queue].add(pattern)
 
+    for row in stats.flow:
+        for reader in row.readers:
+            for pattern, is_bound in reader.report.bindings.items():
+                if is_bound or reader.is_running:
+                    (bound if is_bound else refused)[row.name].add(pattern)
+
     def completed(row: FlowRow) -> FlowRow:
         key = row.kind, row.name
         if row.kind == CONSUMER and not row.queue and stored.get(key):

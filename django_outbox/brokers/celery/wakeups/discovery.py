@@ -98,6 +98,14 @@ def _add_finishing(found: ProjectTasks, task: ConsumerMixin) -> None:
             found.by_consumer[consumer.name] = task
 
 
+def finishing_consumers() -> list[Consumer]:
+    """Return ``ProjectTasks.finishing``, or nothing if the app cannot be imported."""
+    try:
+        return project_tasks().finishing
+    except ImproperlyConfiguredOutbox:  # The system checks report it.
+        return []
+
+
 def task_consumers() -> list[Consumer]:
     """Return the consumers that stand for the app's tasks, or none if the app cannot be imported."""
     try:
