@@ -106,7 +106,7 @@ FAULTS = {
     "claims-ignore-a-stop": Fault("worker", "if each.delivery.is_stopped:", "if False:"),
     # Locks and deadlines of tasks.
     "dead-tasks-keep-their-lock": Fault(
-        "worker", "None if message.topic.startswith(_TASKS) else ", ""
+        "worker", "not (message.topic.startswith(_TASKS) or ", "not ("
     ),
     "late-tasks-run": Fault("worker", "_first_start(message, delivery) <= deadline", "True"),
     # The inbox.
