@@ -23,12 +23,13 @@ from django_outbox.consumers import Consumer, consumer, once_outside, process_on
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.contrib.health.views import HealthView
 from django_outbox.databases import serving
+from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.runners import needed_runners, registered_runners
 from django_outbox.encryption.management import database_errors_in_words
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, WrongDatabase
 from django_outbox.mail import EmailBackend, forget_recipient
 from django_outbox.messages import Message
-from django_outbox.models import OutboxMessage, Status
+from django_outbox.models import Delivery, OutboxMessage, Status
 from django_outbox.producer import uuid7
 from django_outbox.producer.placement import named
 from django_outbox.tasks import relay
@@ -38,6 +39,7 @@ from django_outbox.webhooks.outgoing import capture, publisher
 from tests.support.celery_apps import no_app_stays  # noqa: F401 - a fixture
 from tests.support.databases import needs_postgresql
 from tests.support.deliveries import SETTINGS
+from tests.support.receiving import foreign, receive
 from tests.support.tables import empty_tables
 from tests.support.tasks import default_task_backend, task
 from tests.support.tenants import OwnTables, active, tenant
@@ -462,3 +464,18 @@ def test_the_key_commands_name_the_database_that_is_down(listed, monkeypatch):
             database_errors_in_words(),
         ):
             stored()
+
+
+def test_a_received_event_is_replayed_in_the_outbox_that_has_it(settings):
+    settings.OUTBOX = {**SETTINGS, "DATABASES": ["default", OTHER]}
+    deliveries = Delivery.objects.using(OTHER)
+    with isolated_registry():
+        consumer("order.*", name="ledger")(lambda message: None)
+        with serving(OTHER):
+            store_consumers()
+            receive(foreign())
+        for options in ((), ("--consumer", "ledger", "--force")):
+            deliveries.update(status="dead")
+            call_command("outbox_replay", "--all", *options, stdout=StringIO())
+            assert deliveries.get().status == "pending"
+    assert stored() == [0, 1]
