@@ -29,7 +29,7 @@ from django_outbox.messages.policies import (
     Retention,
     RetryPolicy,
 )
-from django_outbox.messages.queue_routes import queues_by_pattern, with_queues
+from django_outbox.messages.queue_routes import ordered_in, queues_by_pattern, with_queues
 from django_outbox.messages.routing import (
     DJANGO_TASKS,
     DURABLE_TASKS,
@@ -714,7 +714,7 @@ def _queue_routes(
                 " names are stored, but one is too long.",
                 "Give each queue and publisher a name of at most 100 characters.",
             )
-    return routes
+    return ordered_in(routes, celery.plain_queues)
 
 
 def _aliases(value: Any) -> list[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from django_outbox.messages.routing import Route, covers, intersection
@@ -51,3 +51,19 @@ def with_queues(
         if names:
             add(Route(pattern), pattern, names)
     return merged
+
+
+def ordered_in(routes: Sequence[Route], queues: Collection[str]) -> list[Route]:
+    """Return the routes, with one target for all those that share a queue but differ in their publishers.
+
+    A relay publishes each target by itself. So an event for two queues could overtake an earlier event of
+    its aggregate that goes to only one of them.
+    """
+    mixed = {
+        queue
+        for queue in queues
+        if len({each.publishers for each in routes if queue in each.publishers}) > 1
+    }
+    shared = [each for each in routes if mixed.intersection(each.publishers)]
+    target = " + ".join(dict.fromkeys(alias for each in shared for alias in each.publishers))
+    return [replace(each, shared_target=target) if each in shared else each for each in routes]

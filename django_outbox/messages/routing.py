@@ -315,11 +315,18 @@ class Route:
     """The kind of outbox row, such as an event or a Celery task, that this route's topics have."""
     other_publishers: tuple[str, ...] = ()
     """The aliases of the route's further publishers, if it sends messages to more than one."""
+    shared_target: str = ""
+    """The ``target`` of several routes whose messages keep their order, although their publishers differ."""
 
     @property
     def publishers(self) -> tuple[str, ...]:
         """Return the aliases of all publishers of this route."""
         return (self.publisher, *self.other_publishers)
+
+    @property
+    def is_fanned_out(self) -> bool:
+        """Return whether each publisher gets a delivery of a message, instead of the message itself."""
+        return bool(self.other_publishers or self.shared_target)
 
     @cached_property
     def target(self) -> str:
@@ -327,7 +334,7 @@ class Route:
 
         This is the publisher's alias, or for several publishers a name such as ``broker + database``.
         """
-        return " + ".join(self.publishers)
+        return self.shared_target or " + ".join(self.publishers)
 
 
 @dataclass(frozen=True)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import ClassVar
+from uuid import UUID
 
 from django.db import Error as DatabaseError
 
@@ -13,7 +15,8 @@ from django_outbox.deliveries.fan_out import fan_out, fan_out_alias
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import Message
-from django_outbox.models import DestinationKind
+from django_outbox.messages.routing import Routes
+from django_outbox.models import Destination, DestinationKind
 from django_outbox.publishers.base import (
     InProcessPublisher,
     Outcome,
@@ -36,47 +39,79 @@ class SeveralPublishers(InProcessPublisher):
 
     creates_deliveries: ClassVar[bool] = True
 
-    def __init__(self, alias: str, options: Mapping[str, Publisher]) -> None:
-        """Combine the publishers in ``options``, which are given by alias."""
+    def __init__(
+        self, alias: str, options: Mapping[str, Publisher], routes: Routes | None = None
+    ) -> None:
+        """Combine the publishers in ``options``, which are given by alias.
+
+        With ``routes``, each message goes only to those that its own route names.
+        """
         super().__init__(alias, options)
-        self._direct = [each for each in options.values() if creates_deliveries(each)]
-        self._forwarded = [name for name, each in options.items() if not creates_deliveries(each)]
+        self._publishers = options
+        self._routes = routes
+        distinct = _distinct(options)
+        self._direct = [each for each in distinct.values() if creates_deliveries(each)]
+        self._forwarded = [name for name, each in distinct.items() if not creates_deliveries(each)]
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
         """Create the deliveries of the messages, and return one receipt for each message."""
-        answers = [self._create_forwarded(messages)] if self._forwarded else []
-        answers += [publisher.publish(messages) for publisher in self._direct]
-        by_id = [{receipt.message_id: receipt for receipt in each} for each in answers]
-        receipts = []
-        for message in messages:
-            missing = Receipt(message.id, Outcome.FAILED, "a publisher returned no receipt")
-            receipts.append(_common_receipt([each.get(message.id, missing) for each in by_id]))
-        return receipts
+        answers = defaultdict[UUID, list[Receipt]](list)
+        for receipt in self._create_forwarded(messages):
+            answers[receipt.message_id].append(receipt)
+        for publisher in self._direct:
+            own = [each for each in messages if self._gets(publisher, each)]
+            by_id = {each.message_id: each for each in (publisher.publish(own) if own else ())}
+            for message in own:
+                missing = Receipt(message.id, Outcome.FAILED, "a publisher returned no receipt")
+                answers[message.id].append(by_id.get(message.id, missing))
+        return [_common_receipt(answers[each.id]) for each in messages]
+
+    def _gets(self, publisher: Publisher, message: Message) -> bool:
+        route = self._routes.route_for(message.topic) if self._routes else None
+        return route is None or any(self._publishers[it] is publisher for it in route.publishers)
 
     def _create_forwarded(self, messages: Sequence[Message]) -> list[Receipt]:
+        if not self._forwarded:
+            return []
         wanted: dict[str, tuple[str, ...]] = dict.fromkeys(self._forwarded, ())
         try:
             alias = store_for(fan_out_alias()).database.alias
             stored = store_destinations(DestinationKind.PUBLISHER, wanted, using=alias)
-            ids = [each.id for each in stored]
-            fan_out(((message, ids) for message in messages), using=alias)
+            fan_out(((each, self._ids_for(each, stored)) for each in messages), using=alias)
         except (DatabaseError, ImproperlyConfiguredOutbox) as error:
             return fan_out_failed(error, messages)
         return [Receipt(message.id, Outcome.CONFIRMED) for message in messages]
 
+    def _ids_for(self, message: Message, stored: Sequence[Destination]) -> list[int]:
+        return [each.id for each in stored if self._gets(self._publishers[each.name], message)]
 
-def combine(name: str, publishers: Mapping[str, Publisher]) -> Publisher:
-    """Return one publisher that passes each message to all of these publishers, given by alias.
 
-    ``name`` becomes the alias of the combined publisher. If several aliases refer to the same
-    publisher object, as they do in ``Outbox.drain()``, that object gets each message only once. If
-    there is only one object, it is returned itself.
+def combined_publishers(
+    routes: Routes, publishers: Mapping[str, Publisher]
+) -> dict[str, Publisher]:
+    """Return one publisher for each target of these routes that stands for several, by the target's name.
+
+    If several aliases refer to the same publisher object, as they do in ``Outbox.drain()``, that
+    object gets each message only once. If a target has only one object, it is returned itself.
     """
+    combined: dict[str, Publisher] = {}
+    for target in {each.target for each in routes.routes if each.is_fanned_out}:
+        own = Routes(tuple(each for each in routes.routes if each.target == target))
+        members = {alias: publishers[alias] for alias in own.publishers}
+        if len(_distinct(members)) == 1:
+            combined[target] = members[own.publishers[0]]
+        else:
+            is_shared = any(each.shared_target for each in own.routes)
+            combined[target] = SeveralPublishers(target, members, routes if is_shared else None)
+    return combined
+
+
+def _distinct(publishers: Mapping[str, Publisher]) -> dict[str, Publisher]:
     distinct: dict[str, Publisher] = {}
     for alias, publisher in publishers.items():
         if not any(publisher is each for each in distinct.values()):
             distinct[alias] = publisher
-    return SeveralPublishers(name, distinct) if len(distinct) > 1 else distinct.popitem()[1]
+    return distinct
 
 
 def _common_receipt(receipts: Sequence[Receipt]) -> Receipt:

@@ -40,7 +40,7 @@ from django_outbox.pauses.state import PauseWatch
 from django_outbox.publishers.base import Publisher, creates_deliveries, own_retry_policies
 from django_outbox.publishers.registry import lease_problems
 from django_outbox.publishers.registry import publisher_for as registered_publisher
-from django_outbox.publishers.several import combine
+from django_outbox.publishers.several import combined_publishers
 from django_outbox.relay.breakers import Breakers
 from django_outbox.relay.forwarding import Forwarder
 from django_outbox.relay.gate import PauseGate
@@ -130,10 +130,7 @@ class Relay:
         self._publishers = {alias: publisher_for(alias) for alias in routes.publishers}
         if problems := lease_problems(self.settings, self._publishers):
             raise settings_error(problems)
-        for route in routes.routes:
-            if route.other_publishers:
-                route_publishers = {alias: self._publishers[alias] for alias in route.publishers}
-                self._publishers[route.target] = combine(route.target, route_publishers)
+        self._publishers |= combined_publishers(routes, self._publishers)
         self._name = f"{socket.gethostname()}:{os.getpid()} {label}".rstrip()
         self._for_label = f" for {label}" if label else ""
         self._limits = replace(limits_of(self.settings, topics), by_priority=by_priority)

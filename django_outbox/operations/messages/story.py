@@ -270,7 +270,7 @@ def _publishers(
     route = settings.routes.route_for(row.topic)
     if route is None or row.kind != route.kind or row.kind in (Kind.DEBEZIUM, Kind.DURABLE_TASK):
         return
-    direct = delivering_publishers(settings) if route.other_publishers else route.publishers
+    direct = delivering_publishers(settings) if route.is_fanned_out else route.publishers
     for name in route.publishers:
         if ("publisher", name) in known:
             yield known["publisher", name]
