@@ -8,7 +8,7 @@ from typing import Any
 from django.core.management.base import CommandError
 from django.db.models import Q
 
-from django_outbox.conf import has_durable_setting
+from django_outbox.conf import has_durable_setting, outbox_settings
 from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.base import chunks
@@ -34,6 +34,7 @@ from django_outbox.operations.messages.replay_to_consumer import (
     destination_of,
     forced_consumer,
     kinds_for,
+    plain_queue_advice,
     replay_to_consumer,
     replayable_to,
     skipped_for,
@@ -109,6 +110,8 @@ class Command(ActionCommand):
         options["is_chosen"] = bool(options["new_consumer"] and is_narrowed)
         options["new_consumer"] = options["new_consumer"] or options["consumer"]
         if options["queue"] and not options["new_consumer"]:
+            if options["queue"] in outbox_settings().celery.plain_queues:
+                raise CommandError(plain_queue_advice([options["queue"]]))
             raise CommandError("--queue can only be used with --new-consumer NAME.")
         if options["force"] and not options["new_consumer"]:
             raise CommandError("--force can only be used with --consumer NAME.")

@@ -62,7 +62,12 @@ from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.outcomes import has_delivery
 from django_outbox.operations.messages.received_events import had_by
 from django_outbox.operations.messages.selection import every_message
-from django_outbox.operations.receivers import finishing_consumer, sharing_a_queue
+from django_outbox.operations.receivers import (
+    broker_queues,
+    finishing_consumer,
+    publishers_of,
+    sharing_a_queue,
+)
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.publishers.broker import Destination
 from django_outbox.publishers.registry import configured_brokers, publisher_for
@@ -74,8 +79,8 @@ def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destina
     """Return a context manager that yields a ``Destination`` for sending to the consumer ``name``.
 
     The messages become deliveries if the consumer uses the database transport and no ``queue`` is
-    given, or Celery task messages if ``name`` is a task. Otherwise they go to ``queue`` or to the
-    consumer's queue. A connection to a queue is closed when the ``with`` block ends.
+    given, or Celery task messages if ``name`` is a task. Otherwise they go to ``queue``, to the
+    consumer's queue, or to the queue ``name`` of ``SEND_TO``. A connection to a queue is closed when the ``with`` block ends.
 
     :raises NoQueueOfConsumer: If the consumer's queue cannot be determined.
     :raises UnknownConsumer: If the database is the only transport and nobody has declared the
@@ -83,6 +88,8 @@ def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destina
     :raises ImproperlyConfiguredOutbox: If a broker is needed but none is configured.
     """
     _refuse_reaction(name)
+    if _is_plain_queue(name, queue):
+        return nullcontext(Destination(partial(_publish, name), partial(_is_sent_to, name)))
     if not queue and (patterns := _patterns_in_database(name)):
         return nullcontext(Destination(partial(_deliver, name), partial(_subscribes, patterns)))
     if alias := _publisher_of_task(name, queue):
@@ -90,7 +97,40 @@ def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destina
         return nullcontext(Destination(partial(_publish, alias), partial(_calls, tasks, name)))
     if not queue and _gets_only_received(name):
         return nullcontext(Destination(partial(_deliver, name), lambda topic: False))
+    if not (queue or is_registered(name) or any(it.name == name for it in broker_queues())):
+        _refuse_unless_queue(name)
     return configured_brokers()[0].destination(name, queue)
+
+
+def _is_plain_queue(name: str, queue: str) -> bool:
+    """Return whether the replay names a queue that has a list in ``SEND_TO``.
+
+    :raises NoQueueOfConsumer: If it names one consumer of such a queue, which cannot be reached alone.
+    """
+    queues = outbox_settings().celery.plain_queues
+    if queue in queues and name != queue:
+        raise NoQueueOfConsumer(plain_queue_advice([queue]))
+    return name in queues and (queue == name or not (queue or is_registered(name)))
+
+
+def _refuse_unless_queue(name: str) -> None:
+    """Say what to type instead of an unknown name, if the project has a list in ``SEND_TO``."""
+    if queues := outbox_settings().celery.plain_queues:
+        raise UnknownConsumer(name, [], hint=plain_queue_advice(queues))
+
+
+def plain_queue_advice(queues: Sequence[str]) -> str:
+    """Return how to replay events to these queues, which have a list in ``SEND_TO``."""
+    names = " or ".join(queues)
+    return (
+        "A replay to a queue with a list in SEND_TO names only the queue, and reaches all of its"
+        f" consumers. Use --consumer {names}, or --new-consumer {names} if the queue is new. To give"
+        " earlier events to one task, run outbox_replay --consumer TASK in the receiving service."
+    )
+
+
+def _is_sent_to(queue: str, topic: str) -> bool:
+    return queue in publishers_of(topic)
 
 
 def _refuse_reaction(name: str) -> None:
@@ -135,6 +175,12 @@ def forced_consumer(name: str, queue: str = "") -> Consumer:
 
     :raises UnknownConsumer: If this project declares no such consumer or consumer task.
     """
+    if _is_plain_queue(name, queue):
+        hint = (
+            "That is a queue, and --force needs the inbox of one of its consumers. Run outbox_replay"
+            " --consumer TASK --force in the receiving service."
+        )
+        raise UnknownConsumer(name, [], hint=hint)
     if is_registered(name):
         return consumer_named(name)
     if not (alias := _publisher_of_task(name, queue)):
@@ -188,12 +234,13 @@ def _patterns_in_database(name: str) -> Sequence[str]:
     """
     if is_registered(name):
         return next((each.patterns for each in routed_consumers() if each.name == name), ())
-    if not database_publishers() or not has_deliveries(outbox_alias()):
+    if _is_plain_queue(name, "") or not database_publishers() or not has_deliveries(outbox_alias()):
         return ()
     if stored := stored_consumers().filter(name=name).first():
         return list(stored.patterns)
     if any(broker.is_configured for broker in configured_brokers()) or _publisher_of_task(name, ""):
         return ()
+    _refuse_unless_queue(name)
     raise UnknownConsumer(name, sorted(stored_consumers().values_list("name", flat=True)))
 
 
@@ -355,7 +402,7 @@ def skipped_for(name: str, queue: str, rows: OutboxMessageQuerySet, include: Inc
     """Find the messages in one chunk of the outbox that a replay to the consumer ``name`` skips."""
     found = Skipped()
     is_on_broker = Kind.RECEIVED not in kinds_for(name, queue)
-    if is_on_broker and not _publisher_of_task(name, queue):
+    if is_on_broker and not (_is_plain_queue(name, queue) or _publisher_of_task(name, queue)):
         found.discarded = discarded_among(rows, sharing_a_queue(name, queue))
     try:
         consumer: Consumer | None = forced_consumer(name, queue)
