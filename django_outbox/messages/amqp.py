@@ -59,6 +59,11 @@ _OWN_PREFIXES: Final = (*(prefix.lower() for prefix in PREFIXES), OWN_PREFIX)
 MOVED_PREFIX: Final = "outbox-header-"
 #: The header ``task`` of a CloudEvent that Celery could misread. No worker has such a task.
 NO_TASK: Final = "django_outbox.CloudEvent.needs_DURABLE_INBOX"
+#: Why a Celery worker rejects a CloudEvent.
+NEEDS_DURABLE_INBOX: Final = (
+    "it is a CloudEvent, which a Celery worker reads only with OUTBOX['CELERY']['DURABLE_INBOX']."
+    " Turn that on, and then requeue it"
+)
 #: The headers that Celery acts on before it looks for the task.
 _READ_BY_CELERY: Final = frozenset({"task", "compression"})
 
@@ -185,6 +190,16 @@ def named_task(headers: Mapping[str, Any]) -> object:
     """Return the header that names a message's Celery task, or None if it has no task."""
     task = headers.get("task")
     return None if task == NO_TASK else task
+
+
+def is_plain_event(headers: Mapping[str, Any], content_encoding: object) -> bool:
+    """Return whether a message in a Celery worker's queue is a CloudEvent, and not a task message.
+
+    A message of Celery's protocol 1 has no header for its task, but kombu always names its encoding.
+    """
+    if headers.get("task") == NO_TASK:
+        return True
+    return "ce-id" in headers and not content_encoding and not {"task", "id"} <= headers.keys()
 
 
 def from_amqp(

@@ -36,9 +36,17 @@ from django_outbox.brokers.rabbitmq.topology import (
     Queue,
     Topology,
 )
+from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.logs.pika import quiet_pika
-from django_outbox.messages.amqp import BUCKETS, bucket_of, from_amqp
+from django_outbox.messages.amqp import (
+    BUCKETS,
+    NEEDS_DURABLE_INBOX,
+    NO_TASK,
+    bucket_of,
+    from_amqp,
+    is_plain_event,
+)
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.publishers.broker import BrokerUnavailable
 from django_outbox.transports.dead_letters import (
@@ -460,16 +468,20 @@ def _letter(delivery: AmqpDelivery) -> DeadLetter:
         partial(from_amqp, properties, delivery.body, routing_key=key),
         broker_id=properties.message_id,
         topic=text_of(properties.type, key),
-        reason=_reason_of(death, delivery.headers),
+        reason=_reason_of(death, delivery),
         queue=death.get("queue"),
         time=death.get("time"),
     )
 
 
-def _reason_of(death: Mapping[str, Any], headers: Mapping[str, Any]) -> str:
+def _reason_of(death: Mapping[str, Any], delivery: AmqpDelivery) -> str:
     """Describe why RabbitMQ has dead-lettered a message."""
     code = text_of(death.get("reason"))
     reason = _BROKERS_REASONS.get(code, "")
+    headers = delivery.headers
+    if code == "rejected" and is_plain_event(headers, delivery.properties.content_encoding):
+        is_for_celery = death.get("queue") in outbox_settings().celery.receive_from
+        return NEEDS_DURABLE_INBOX if is_for_celery or headers.get("task") == NO_TASK else reason
     task = text_of(headers.get("task"))
     if code == "rejected" and task and "ce-id" in headers:
         # A rejection cannot carry a reason. A task that has run publishes a copy with one instead.

@@ -27,6 +27,7 @@ from django_outbox.celery_workers.events.queues import KeepsQueues, Rejection
 from django_outbox.conf import outbox_settings
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
+from django_outbox.messages.amqp import NEEDS_DURABLE_INBOX, is_plain_event
 from django_outbox.transports.dead_letters import advice_on_rename
 from django_outbox.transports.headers import POISON
 
@@ -132,6 +133,8 @@ def _is_lost_connection(error: Exception, consumer: Any) -> bool:
 
 def _task_and_fault(message: Any) -> tuple[str, str]:
     """Return the message's task name, and a description of its defect or "" if it looks valid."""
+    if is_plain_event(message.headers, message.content_encoding):
+        return "", NEEDS_DURABLE_INBOX
     task = message.headers.get("task")
     try:
         body = message.payload
@@ -169,7 +172,8 @@ def _on_decode_error(consumer: Any, message: Any, error: Exception, *, keeps: bo
         return
     if keeps:
         _keep_if_rejected(consumer, message)
-    fault = _fault_of_decoding(error)
+    is_event = is_plain_event(message.headers, message.content_encoding)
+    fault = NEEDS_DURABLE_INBOX if is_event else _fault_of_decoding(error)
     _reject(consumer, message, str(message.headers.get("task")), fault)
 
 
@@ -182,7 +186,8 @@ def _reject(consumer: Any, message: Any, task: str, fault: str) -> None:
         extra={"event": "delivery_rejected", "consumer": name, "reason": fault},
     )
     # The advice for a malformed message is to discard it, but a changed setting would let this one run.
-    explain_rejection(message, fault, "" if fault == _NOT_ACCEPTED else Cause.MALFORMED)
+    needs_setting = fault in (_NOT_ACCEPTED, NEEDS_DURABLE_INBOX)
+    explain_rejection(message, fault, "" if needs_setting else Cause.MALFORMED)
     message.reject_log_error(logger, compat.connection_errors(consumer))
 
 
