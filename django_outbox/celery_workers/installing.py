@@ -14,6 +14,7 @@ import celery
 import click
 from celery import signals
 from django.apps import apps
+from django.core.checks import CheckMessage
 
 from django_outbox.brokers.celery import compat, state
 from django_outbox.brokers.celery.calls.task_classes import uses_outbox
@@ -34,7 +35,7 @@ from django_outbox.conf import celery_app_path, has_durable_setting, outbox_sett
 from django_outbox.libraries.missing import log_features, require
 from django_outbox.libraries.names import CELERY, DJANGO, DURABLE_CALLS
 from django_outbox.startup.lazy import on_use
-from django_outbox.startup.parts import has_events_in_celery
+from django_outbox.startup.parts import has_events_in_celery, uses_durable_inbox
 
 
 def note_command(instance: Any, options: Mapping[str, Any], **kwargs: Any) -> None:
@@ -64,11 +65,16 @@ def install_worker(sender: Any, **kwargs: Any) -> None:
 
 
 def _exit_if_misrouted() -> None:
-    """Exit if the worker's relay would skip or repeat a consumer. Celery ignores the checks' errors."""
-    if _is_in_project() and celery_app_path() and outbox_settings().celery.send_to:
-        found = on_use("checks.send_to.check_consumers")()
-        if errors := [str(each) for each in found if not each.is_silenced()]:
-            raise SystemExit("\n".join(errors))
+    """Exit if events would be lost, misrouted or repeated. Celery ignores the checks' errors."""
+    if not (_is_in_project() and celery_app_path()):
+        return
+    found: list[CheckMessage] = []
+    if outbox_settings().celery.send_to:
+        found += on_use("checks.send_to.check_consumers")()
+    if uses_durable_inbox():
+        found += on_use("checks.durable_inbox.worker_errors")()
+    if errors := [str(each) for each in found if not each.is_silenced()]:
+        raise SystemExit("\n".join(errors))
 
 
 def _install(worker: Any) -> None:

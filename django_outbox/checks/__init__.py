@@ -41,6 +41,8 @@ _WITH_VALID_SETTINGS: Final = (
     "checks.event_types.check_subjects",
     "checks.settings.check_topology",
     "checks.send_to.check_consumers",
+    "checks.durable_inbox.check_queues",
+    "checks.durable_inbox.check_databases",
     "checks.settings.check_debezium",
     "checks.idempotency.check_sealing",
     "checks.dead_letters.check_table",
@@ -84,6 +86,8 @@ _FOR_DEPLOYMENT: Final = (
 )
 _WITH_DATABASE: Final = (
     "checks.databases.check_server",
+    "checks.durable_inbox.check_tables",
+    "checks.send_to.check_own_events",
     "checks.tenants.check_routing",
     "checks.event_types.check_index_tags",
     "checks.deliveries.check_relays",
@@ -101,6 +105,7 @@ _OF_ONE: Final = (
     "checks.deliveries.check_relays",
     "checks.deliveries.check_stored_consumers",
     "checks.event_types.check_index_tags",
+    "checks.send_to.check_own_events",
 )
 #: The checks in these modules are skipped unless the function returns something true.
 _ONLY_IF: Final[Mapping[str, Callable[[], object]]] = {
@@ -108,6 +113,7 @@ _ONLY_IF: Final[Mapping[str, Callable[[], object]]] = {
     "brokers.celery.wakeups.checks": celery_app_path,
     "brokers.celery.durable.checks": celery_app_path,
     "brokers.celery.events.checks": parts.uses_celery,
+    "checks.durable_inbox": parts.uses_durable_inbox,
     "checks.mail": parts.outbox_mailers,
     "checks.schedules": lambda: parts.uses_schedules() or parts.undiscovered_schedules(),
     "brokers.kafka.checks": parts.uses_kafka,

@@ -12,7 +12,7 @@ from django.db import Error as DatabaseError
 
 from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings, task_backends
 from django_outbox.consumers.options import AttemptOptions
-from django_outbox.consumers.registry import all_consumers, registry_problems
+from django_outbox.consumers.registry import Consumer, all_consumers, registry_problems
 from django_outbox.databases import is_on_mongodb, outbox_alias
 from django_outbox.deliveries.destinations import (
     delivering_publishers,
@@ -20,6 +20,7 @@ from django_outbox.deliveries.destinations import (
     is_only_on_database,
     unstored_patterns,
 )
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import DJANGO_TASKS, fitting_topic
 from django_outbox.models import DestinationKind
 
@@ -62,7 +63,7 @@ def _without_deliveries(
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield each consumer or task that has the option, with its topics that use another transport."""
     topics = {
-        f"consumer {each.name!r}": each.patterns
+        f"consumer {each.name!r}": _not_only_received(each)
         for each in (() if registry_problems() else all_consumers())
         if option(each.options_for(None)) and not each.has_outages_by_topic
     }
@@ -75,6 +76,18 @@ def _without_deliveries(
     for name, patterns in topics.items():
         if elsewhere := [each for each in patterns if not is_only_on_database(each)]:
             yield name, elsewhere
+
+
+def _not_only_received(consumer: Consumer) -> Sequence[str]:
+    """Return the consumer's patterns, without those whose events only deliveries can bring in a receiver."""
+    if not outbox_settings().celery.durable_inbox or consumer.runs_tasks:
+        return consumer.patterns
+    from django_outbox.operations.receivers import may_come_without_delivery
+
+    try:
+        return [each for each in consumer.patterns if may_come_without_delivery(consumer, each)]
+    except (ImproperlyConfiguredOutbox, ImportError):  # Other checks report it.
+        return ()
 
 
 def check_relays(

@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final
 
+from django.core import checks
 from django.core.checks import CheckMessage, Error
+from django.db import Error as DatabaseError
 
 from django_outbox.conf import local_publishers, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, registry_problems
+from django_outbox.databases import outbox_alias
+from django_outbox.databases.connecting import temporary_connection
+from django_outbox.deliveries.missed_topics import consumers_that_miss, may_miss_topics
 from django_outbox.messages.routing import Kind, Route, covers, intersection, may_subscribe
+from django_outbox.models import OutboxMessage
+
+#: How many of the newest rows show which topics the project enqueues.
+_LATEST_ROWS: Final = 10_000
 
 
 def check_consumers(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -22,12 +32,31 @@ def check_consumers(**kwargs: Any) -> Iterator[CheckMessage]:
             yield from list(_errors(consumer, pattern))[-1:]
 
 
+def check_own_events(
+    *, databases: Sequence[str] | None = None, **kwargs: Any
+) -> Iterator[CheckMessage]:
+    """Warn about each consumer of a durable inbox that has missed events which this project has enqueued."""
+    alias = outbox_alias()
+    if alias not in (databases or ()) or not may_miss_topics():
+        return
+    latest = OutboxMessage.objects.using(alias).order_by("-id").values_list("kind", "topic")
+    topics: set[str] = set()
+    # The checks also run before migrate. Other checks report a database that cannot be read.
+    with suppress(DatabaseError), temporary_connection(alias):
+        topics = {topic for kind, topic in latest[:_LATEST_ROWS] if kind == Kind.EVENT}
+    for topic in sorted(topics):
+        if route := outbox_settings().routes.route_for(topic):
+            yield from (
+                own_events_missed(it.name, topic, route) for it in consumers_that_miss(topic)
+            )
+
+
 def _errors(consumer: Consumer, pattern: str) -> Iterator[Error]:
     settings = outbox_settings()
     send_to, local = settings.celery.send_to, local_publishers(settings.publishers)
     routes = settings.routes.routes
-    internal = {each.publisher for each in routes if each.kind is not Kind.EVENT}
-    advised = next((each for each in local if each not in internal), "default")
+    # Its events may all come from other services. check_own_events() looks for the project's own.
+    may_receive = settings.celery.durable_inbox and not consumer.runs_tasks
     for position, part in _first_matches(pattern, [each.pattern for each in routes]):
         route = routes[position]
         if not may_subscribe(route.pattern, pattern):
@@ -35,7 +64,8 @@ def _errors(consumer: Consumer, pattern: str) -> Iterator[Error]:
         queues = [each for each in route.publishers if each in send_to]
         is_called = [list(_calls(consumer, part, send_to[each])) for each in queues]
         if len(queues) == len(route.publishers) and not any(map(all, is_called)):
-            yield topic_taken(consumer.name, part, route, advised)
+            if not may_receive:
+                yield topic_taken(consumer.name, part, route)
         elif set(local) & set(route.publishers) and any(map(any, is_called)):
             yield topic_doubled(consumer.name, part)
 
@@ -60,20 +90,41 @@ def _first_matches(pattern: str, rules: list[str]) -> Iterator[tuple[int, str]]:
                 yield position, part
 
 
-def topic_taken(consumer: str, pattern: str, route: Route, local: str) -> Error:
-    aliases = [*route.publishers, local]
+def _route_for_both(pattern: str, route: Route) -> str:
+    """Return the advice on how to send these topics to the project's consumers too."""
+    settings = outbox_settings()
+    internal = {each.publisher for each in settings.routes.routes if each.kind is not Kind.EVENT}
+    local = [each for each in local_publishers(settings.publishers) if each not in internal]
+    aliases = [*route.publishers, local[0] if local else "default"]
     options: dict[str, object] = {"publisher": aliases}
     if route.ordering is not Route.ordering:
         options["ordering"] = route.ordering.value
     if route.on_dead is not Route.on_dead:
         options["on_dead"] = route.on_dead.value
+    return (
+        f"If you wrote a route for these topics, set its 'publisher' to {aliases!r}, and run"
+        " migrate. Otherwise, add this line at the end of the settings, and run migrate:"
+        f" OUTBOX.setdefault('ROUTES', [('#', {{}})]).insert(0, {(pattern, options)!r})"
+    )
+
+
+def topic_taken(consumer: str, pattern: str, route: Route) -> Error:
     return Error(
         f"The consumer {consumer!r} handles {pattern!r}, but would miss events that"
         " OUTBOX['CELERY']['SEND_TO'] sends only to other tasks.",
-        hint=f"If you wrote a route for these topics, set its 'publisher' to {aliases!r}, and run"
-        " migrate. Otherwise, add this line at the end of the settings, and run migrate:"
-        f" OUTBOX.setdefault('ROUTES', [('#', {{}})]).insert(0, {(pattern, options)!r})",
+        hint=_route_for_both(pattern, route),
         id="django_outbox.E217",
+    )
+
+
+def own_events_missed(consumer: str, topic: str, route: Route) -> checks.Warning:
+    return checks.Warning(
+        f"The consumer {consumer!r} handles {topic!r}, but does not get this project's own events of"
+        " that topic, because OUTBOX['CELERY']['SEND_TO'] sends them only to other services.",
+        hint="If it is only for received events, narrow its topics or silence this warning. If not, it"
+        f" needs a route, and then outbox_replay --consumer {consumer} for the events that it has"
+        f" missed. {_route_for_both(topic, route)}",
+        id="django_outbox.W360",
     )
 
 

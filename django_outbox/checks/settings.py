@@ -226,7 +226,7 @@ def check_topics(**kwargs: Any) -> Iterator[CheckMessage]:
     # If there is a broker, other services may publish the topics that this project consumes.
     others = {r.publisher for r in settings.routes.routes if r.kind not in EVENT_KINDS}
     others.update(delivering_publishers(settings))
-    is_local = all(
+    is_local = not settings.celery.durable_inbox and all(
         config.backend == LOCAL_PUBLISHER
         for alias, config in settings.publishers.items()
         if alias not in others
@@ -238,7 +238,10 @@ def check_topics(**kwargs: Any) -> Iterator[CheckMessage]:
                 yield unreachable_consumer(consumer.name, pattern)
     for topic in sorted({event_type.topic for event_type in all_event_types()}):
         if settings.routes.route_for(topic) is None:
-            yield topic_without_route(topic)
+            from django_outbox.operations.receivers import is_received
+
+            if not is_received(topic):
+                yield topic_without_route(topic)
 
 
 def check_debezium(**kwargs: Any) -> Iterator[CheckMessage]:

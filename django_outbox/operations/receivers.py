@@ -7,7 +7,12 @@ from contextlib import suppress
 from importlib.util import find_spec
 
 from django_outbox.conf import celery_app_path, has_receive_setting, outbox_settings
-from django_outbox.consumers.registry import Consumer, all_consumers, consumers_for
+from django_outbox.consumers.registry import (
+    Consumer,
+    all_consumers,
+    consumers_for,
+    registry_problems,
+)
 from django_outbox.deliveries.destinations import database_publishers
 from django_outbox.messages.routing import EVENT_KINDS, TASK_CONSUMER, Kind, Route, covers, overlap
 from django_outbox.publishers.base import ConsumersPublisher, InProcessPublisher
@@ -20,6 +25,12 @@ from django_outbox.transports.queues import ConsumedQueue, binding_matches
 def broker_queues() -> list[ConsumedQueue]:
     """Return the queues that the settings define on all brokers."""
     return [queue for broker in all_brokers() for queue in broker.queues()]
+
+
+def is_received(topic: str) -> bool:
+    """Return whether a consumer would get the topic from the durable inbox, for which it needs no route."""
+    has_inbox = outbox_settings().celery.durable_inbox
+    return has_inbox and not registry_problems() and bool(consumers_for(topic))
 
 
 def queues_of(topic: str) -> list[ConsumedQueue]:
@@ -121,6 +132,23 @@ def bypasses_deliveries(name: str, topic: str) -> bool:
     if not declared or set(publishers).isdisjoint(database_publishers()):
         return True  # It may have moved to another service.
     return any(queue.readers(declared) for queue in queues_of(topic))
+
+
+def may_come_without_delivery(consumer: Consumer, pattern: str) -> bool:
+    """Return whether the local publisher, or a queue that is not stored, brings the consumer such topics."""
+    settings = outbox_settings()
+    for route in settings.routes.of_kind(*EVENT_KINDS).routes:
+        for alias in route.publishers if overlap(route.pattern, pattern) else ():
+            tasks = settings.publishers[alias].options.get("TASKS")
+            is_called = isinstance(tasks, Mapping) and consumer.task_name in tasks.values()
+            if is_called or is_local(alias):
+                return True
+    return any(
+        overlap(key, pattern)
+        for queue in broker_queues()
+        if queue.name not in settings.celery.stored_queues and queue.readers([consumer])
+        for key in queue.patterns
+    )
 
 
 def sharing_a_queue(name: str, queue: str = "") -> set[str]:

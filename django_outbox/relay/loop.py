@@ -45,6 +45,7 @@ from django_outbox.relay.breakers import Breakers
 from django_outbox.relay.forwarding import Forwarder
 from django_outbox.relay.gate import PauseGate
 from django_outbox.relay.health import BrokerProbes, Condition, Heartbeat, TaskHeartbeat, Watcher
+from django_outbox.relay.missed_topics import MissedTopics
 from django_outbox.relay.overtaking import overtaking
 from django_outbox.relay.policy import BatchSize, ClaimCursor, Postponements, settlements
 from django_outbox.relay.process import Wakeup, wakeup_for
@@ -141,6 +142,7 @@ class Relay:
         self._forwarder = Forwarder(
             self.database, self.settings, self._publishers, self._limits, self._name
         )
+        self._missed_topics = MissedTopics()
         self._expects_deliveries = uses_deliveries(self.settings)
         self._heartbeat: Heartbeat
         if is_task or task_heartbeat:
@@ -456,6 +458,7 @@ class Relay:
     def _publish(
         self, batch: Batch, *, is_full: bool = False, publisher: str | None = None
     ) -> None:
+        self._missed_topics.report(batch)
         self._in_flight.send(batch, publisher)
         if is_full:
             self._batch_size.grow(self._in_flight.publishers)

@@ -1,28 +1,36 @@
 """A list in ``SEND_TO`` sends CloudEvents to a queue of a real RabbitMQ."""
 
 import json
+from datetime import timedelta
 from io import StringIO
 from uuid import uuid4
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
+from django.utils import timezone
 
-from django_outbox.messages.amqp import from_amqp
-from django_outbox.models import OutboxMessage, Status
+from django_outbox.messages.amqp import from_amqp, safe_from_celery
+from django_outbox.models import OutboxMessage, Status, StoredDeadLetter
+from tests.support.children import python_path
 from tests.support.databases import on_postgresql
+from tests.support.previous_release import ROOT, shared_release
+from tests.support.receiving import foreign, receiver
 from tests.support.threads import wait_until
 from tests.support.woken import project_of
 from tests.support.workers import workers
 from tests.transports import woken_app
 
-__all__ = ["workers"]
+__all__ = ["receiver", "workers"]
+
+#: The commit of version 0.8.0.
+BEFORE_DURABLE_INBOX = "e0e73d98"
 
 
 @pytest.fixture
 def sender(request, database, workers, outbox_settings, monkeypatch, rabbitmq):
     """A project that sends ``parcel.*`` to the queue ``plain``, and ``parcel.paid`` to a task in ``named`` too."""
     plain, named = (f"{name}-{uuid4().hex[:8]}" for name in ("plain", "named"))
-    send_to = {plain: ["parcel.*"], named: {"parcel.*": "ledger.book"}}
+    send_to = {plain: ["parcel.*"], named: {"parcel.paid": "ledger.book"}}
     request.param = "rabbitmq"
     for project in project_of(
         woken_app, request, workers, outbox_settings, monkeypatch, SEND_TO=send_to
@@ -58,12 +66,13 @@ def relay():
 @pytest.mark.parametrize("in_worker", [False, True])
 def test_a_relay_sends_cloudevents_in_order_beside_celery_messages(sender, rabbitmq, in_worker):
     aggregate = ("parcel", 7)
-    ids = sender.send("parcel.issued", *({"n": n} for n in range(5)), aggregate=aggregate)
-    ids += sender.send("parcel.paid", {"n": 5}, aggregate=aggregate)
+    ids = []
+    for n, topic in enumerate(["parcel.issued", "parcel.issued", "parcel.paid"] * 2):
+        ids += sender.send(topic, {"n": n}, aggregate=aggregate)
     if in_worker:
         sender.worker("--pool", "solo")
         wait_until(lambda: sender.waiting(sender.plain) == 6, "all are in the queue", every=0.1)
-        wait_until(lambda: sender.waiting(sender.named), "the task has its message", every=0.1)
+        wait_until(lambda: sender.waiting(sender.named) == 2, "the task has two", every=0.1)
     else:
         relay()
     events = taken(rabbitmq, sender.plain)
@@ -74,18 +83,20 @@ def test_a_relay_sends_cloudevents_in_order_beside_celery_messages(sender, rabbi
     assert properties.content_type == "application/json"
     assert properties.delivery_mode == 2
     assert "task" not in properties.headers
-    [(call, _), *_] = taken(rabbitmq, sender.named)
-    assert call.headers["task"] == "ledger.book"
+    calls = [properties.headers for properties, _ in taken(rabbitmq, sender.named)]
+    assert [each["id"] for each in calls] == ids[2::3]
+    assert calls[0]["task"] == "ledger.book"
 
 
 @on_postgresql
 def test_events_stay_in_the_outbox_while_the_queue_is_missing(sender, rabbitmq):
     rabbitmq.channel.queue_delete(sender.plain)
     sender.send("parcel.issued", {})
-    relay()
+    with pytest.raises(CommandError, match="could not be published"):
+        relay()
     message = OutboxMessage.objects.get()
     assert message.status == Status.PENDING
-    assert message.last_error
+    assert message.last_cause == "returned"
     assert "in the project that receives" in run("outbox_topology")
 
 
@@ -97,3 +108,85 @@ def test_a_receiver_gets_the_headers_that_celery_must_not_see(sender, rabbitmq):
     [(properties, body)] = taken(rabbitmq, sender.plain)
     assert properties.headers["task"] != "plain"
     assert from_amqp(properties, body).headers == headers
+
+
+@on_postgresql
+def test_a_replay_names_the_queue_and_sends_old_events_only_to_a_new_one(sender, rabbitmq):
+    old, recent = sender.send("parcel.issued", {}, {})
+    relay()
+    taken(rabbitmq, sender.plain)
+    long_ago = timezone.now() - timedelta(days=400)
+    OutboxMessage.objects.filter(message_id=old).update(created_at=long_ago, published_at=long_ago)
+
+    def replayed(*options):
+        run("outbox_replay", "--all", *options)
+        return [properties.message_id for properties, _ in taken(rabbitmq, sender.plain)]
+
+    assert replayed("--consumer", sender.plain) == [recent]
+    assert replayed("--new-consumer", sender.plain) == [old, recent]
+    for options in (
+        ["--new-consumer", "ledger.audit", "--queue", sender.plain],
+        ["--new-consumer", "ledger.audit"],
+        ["--queue", sender.plain],
+    ):
+        with pytest.raises(CommandError, match=f"Use --consumer {sender.plain}, or --new-consumer"):
+            replayed(*options)
+    with pytest.raises(CommandError, match="--force in the receiving service"):
+        replayed("--consumer", sender.plain, "--force")
+    assert not taken(rabbitmq, sender.plain)
+
+
+@on_postgresql
+@pytest.mark.parametrize(
+    ("release", "has_tasks"),
+    [
+        ("", False),
+        (BEFORE_DURABLE_INBOX, True),
+        pytest.param(BEFORE_DURABLE_INBOX, False, marks=pytest.mark.deep),
+    ],
+)
+def test_a_receiver_without_the_durable_inbox_keeps_each_event_as_a_dead_letter(
+    receiver, tmp_path_factory, release, has_tasks
+):
+    events = [
+        foreign(),
+        foreign(headers={"task": "plain"}),
+        foreign({"args": ["a"]}, headers={"task": "plain", "id": "1", "lang": "py"}),
+        foreign(headers={"compression": "application/x-gzip"}),
+        foreign({"task": "plain", "id": "1", "args": [], "kwargs": {}}),
+        foreign({"task": "water the plants"}),
+        foreign({"a": {"__type__": "unknown", "__value__": 1}}),
+    ]
+    environment = {} if has_tasks else {"CHILD_NO_CONSUMERS": "1"}
+    if release:
+        folder = shared_release(tmp_path_factory, release)
+        environment |= {"PYTHONPATH": python_path(folder, ROOT), "PYTHONSAFEPATH": "1"}
+    storing, sender = receiver.outbox, receiver.sender
+    celery = {key: storing["CELERY"][key] for key in ("APP", "RECEIVE_FROM")}
+    receiver.outbox = storing | {"CELERY": celery}
+    direct = receiver.worker("--pool", "solo", **environment)
+    ids = sender.send(*map(safe_from_celery, events))
+
+    def dead():
+        return StoredDeadLetter.objects.count() + receiver.waiting(f"{sender.queue}.dead")
+
+    wait_until(lambda: dead() == len(ids), "all are dead letters", every=0.1)
+    if not release:
+        wait_until(lambda: StoredDeadLetter.objects.count() == len(ids), "all are in the table")
+        assert all("DURABLE_INBOX" in each.reason for each in StoredDeadLetter.objects.all())
+    assert direct.stop() == 0
+
+    receiver.outbox = storing
+    receiver.worker("--pool", "solo")
+    wait_until(lambda: StoredDeadLetter.objects.count() == len(ids), "all are in the table")
+    run("outbox_dead_letters", "--requeue", "--all")
+    assert sorted(receiver.handled(len(ids))) == sorted(ids)
+    stored = dict(OutboxMessage.objects.values_list("event_id", "headers"))
+    assert stored == {each.event_id: each.headers for each in events}
+
+
+@on_postgresql
+def test_a_worker_does_not_start_with_a_route_into_a_stored_queue(receiver):
+    receiver.conf["task_annotations"] = {"order": {"queue": receiver.sender.queue}}
+    worker = receiver.worker("--pool", "solo", ready="django_outbox.E364")
+    assert worker.wait() != 0

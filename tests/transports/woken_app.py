@@ -26,6 +26,8 @@ def make_app(broker, **conf):
     app.conf.update(worker_lost_wait=1, worker_hijack_root_logger=False, **conf)
 
     def consumer(name, **options):
+        if "CHILD_NO_CONSUMERS" in os.environ:
+            return
         topics = [f"{name}.*"]
         app.task(base=ConsumerTask, name=name, topics=topics, shared=False, **options)(act)
 

@@ -25,6 +25,7 @@ from django_outbox.messages.routing import (
     matches,
     overlap,
 )
+from django_outbox.operations.receivers import is_received
 from django_outbox.publishers.broker import Bindings, Broker
 from django_outbox.publishers.registry import all_brokers, broker_of
 from django_outbox.transports.queues import ConsumedQueue, binding_matches
@@ -103,7 +104,7 @@ def dead_ends(bindings: Sequence[Bindings]) -> Iterator[DeadEnd]:
     topics = sorted({event_type.topic for event_type in all_event_types()})
     unroutable = {topic: why for each in bindings for topic, why in each.unroutable.items()}
     for topic in topics:
-        if settings.routes.route_for(topic) is None:
+        if settings.routes.route_for(topic) is None and not is_received(topic):
             yield DeadEnd(Gap.ROUTE, f"{topic!r} has no route in OUTBOX['ROUTES'].")
         elif topic in unroutable:
             yield DeadEnd(Gap.QUEUE, unroutable[topic])
@@ -111,7 +112,9 @@ def dead_ends(bindings: Sequence[Bindings]) -> Iterator[DeadEnd]:
         return
     for each in bindings:
         for queue in each.need_consumers:
-            yield from _of_queue(queue, each.where, topics, consumers)
+            # An event that no consumer handles waits in the durable inbox, and the status reports it.
+            if queue.name not in settings.celery.stored_queues:
+                yield from _of_queue(queue, each.where, topics, consumers)
     queues = [queue for each in bindings for queue in each.queues]
     for consumer in consumers:
         yield from _of_consumer(consumer, topics, settings, queues)
@@ -166,7 +169,9 @@ def _of_consumer(
     for pattern in consumer.patterns:
         if pattern.startswith((*DOCUMENT_PREFIXES, f"{DURABLE_TASKS}.")):
             continue  # Incoming webhooks and durable calls have neither a queue nor an event type.
-        is_bound = any(overlap(pattern, each) for each in bound)
+        # A sender needs no binding to reach the durable inbox.
+        is_bound = settings.celery.durable_inbox and not consumer.runs_tasks
+        is_bound |= any(overlap(pattern, each) for each in bound)
         for part in () if is_bound else (pattern, *_parts_for_tasks(pattern, settings)):
             if not _is_published_to(consumer, part, settings):
                 yield _unreached(consumer, part)

@@ -155,6 +155,10 @@ def test_a_consumer_that_is_left_out_is_refused_until_the_hint_is_pasted(
         ({"q": {"invoice.isued": "book"}}, ["invoice.issued"], ["django_outbox.W352"]),
         ({"q": {"parcel.*": "ship", "invoice.sent": "book"}}, ["invoice.paid"], []),
         ({"q": {"#": "book"}}, ["invoice.paid"], []),
+        ({"invoice.*": ["q"]}, [], ["django_outbox.W350"]),
+        ({"q": ["*"]}, [], ["django_outbox.W351"]),
+        ({"q": ["invoices.#"]}, ["invoice.paid"], ["django_outbox.W352"]),
+        ({"q": ["invoice.*", "invoice.paid"]}, ["invoice.paid"], []),
     ],
 )
 def test_an_entry_that_misses_its_events_is_a_warning_without_deploy(
@@ -190,6 +194,8 @@ def test_the_default_publisher_is_added_only_for_a_written_route(configure):
         ({"SEND_TO": ["invoices"]}, {}, "an entry for each queue"),
         ({"SEND_TO": {"invoice.*": "ledger.book"}}, {}, "whose value must be a dict"),
         ({"SEND_TO": {"invoices": {"invoice.*": None}}}, {}, "task name"),
+        ({"SEND_TO": {"invoices": []}}, {}, "cannot be empty"),
+        ({"SEND_TO": {"invoices": ["invoice..paid"]}}, {}, "is wrong"),
         ({"SEND_TO": {"": {"#": "book"}}}, {}, "invalid queue name"),
         ({"SEND_TO": {"default": {"#": "book"}}}, {}, "already exists"),
         ({"SEND_TO": SEND_TO | {"a" * 101: {"invoice.paid": "keep"}}}, {}, "too long"),

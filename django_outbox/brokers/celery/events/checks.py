@@ -19,7 +19,12 @@ from django.core.checks import CheckMessage
 
 from django_outbox.brokers.celery.checks import outbox_app
 from django_outbox.brokers.celery.ignored_options import check_task
-from django_outbox.conf import DATABASE_PUBLISHER, celery_app_path, outbox_settings
+from django_outbox.conf import (
+    DATABASE_PUBLISHER,
+    celery_app_path,
+    has_durable_inbox,
+    outbox_settings,
+)
 from django_outbox.consumers.registry import InvalidConsumer, all_consumers, registry_problems
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
@@ -124,7 +129,7 @@ def check_publishers(**kwargs: Any) -> Iterator[CheckMessage]:
     """Warn about entries of ``TASKS`` that get no events, unread queues, refused JSON and eager mode."""
     for publisher in _publishers():
         yield from _hidden_patterns(publisher)
-        yield from _mistaken_entries(publisher)
+        yield from _mistaken_entries(publisher.alias, publisher.queue, publisher.tasks)
         if publisher.refuses_json:
             yield json_refused(publisher.alias)
         if publisher.app is not None and publisher.seems_local:
@@ -132,6 +137,9 @@ def check_publishers(**kwargs: Any) -> Iterator[CheckMessage]:
                 yield events_unread(publisher.alias, publisher.queue)
             if publisher.app.conf.task_always_eager:
                 yield eager_mode_ignored(publisher.alias)
+    celery = outbox_settings().celery
+    for queue in celery.plain_queues:
+        yield from _mistaken_entries(queue, queue, dict.fromkeys(celery.send_to[queue], ""))
 
 
 def _hidden_patterns(publisher: _Publisher) -> Iterator[CheckMessage]:
@@ -148,23 +156,24 @@ def _has_own_topics(task: str) -> bool:
     return not registry_problems() and any(each.task_name == task for each in all_consumers())
 
 
-def _mistaken_entries(publisher: _Publisher) -> Iterator[CheckMessage]:
+def _mistaken_entries(alias: str, queue: str, tasks: Mapping[str, str]) -> Iterator[CheckMessage]:
     """Warn about entries that are swapped, or whose pattern misses the topics that it seems to mean.
 
     A topic needs no event type, so it is not enough that a pattern matches no declared topic.
+    The patterns of a list in ``SEND_TO`` have empty names in ``tasks``.
     """
     topics = sorted({each.topic for each in all_event_types()})
-    for pattern, name in publisher.tasks.items():
+    for pattern, name in tasks.items():
         is_used = any(matches(pattern, topic) for topic in topics)
         if _has_wildcard(name) or (name in topics and not is_used):
-            yield entry_swapped(publisher.alias, pattern, name)
-        elif _has_wildcard(publisher.queue) and not (is_used or _has_wildcard(pattern)):
-            yield entry_swapped(publisher.alias, pattern, publisher.queue)
+            yield entry_swapped(alias, pattern, name)
+        elif _has_wildcard(queue) and not (is_used or _has_wildcard(pattern)):
+            yield entry_swapped(alias, pattern, queue)
         elif pattern == "*":
             if not is_used or any("." in topic for topic in topics):
-                yield star_misses_topics(publisher.alias)
+                yield star_misses_topics(alias)
         elif not is_used and (meant := [each for each in topics if _resembles(pattern, each)]):
-            yield pattern_misses_topic(publisher.alias, pattern, meant[0])
+            yield pattern_misses_topic(alias, pattern, meant[0])
 
 
 def _has_wildcard(name: str) -> bool:
@@ -265,10 +274,12 @@ def _called_twice(publisher: _Publisher, tasks: Mapping[str, Any]) -> Iterator[C
 
 def check_task_options(**kwargs: Any) -> Iterator[CheckMessage]:
     """Warn about consumer tasks whose options make every event fail, or have no effect."""
+    called = {name for each in _publishers() for name in each.tasks.values()}
     for app in _apps():
         for name, task in sorted(_loaded_tasks(app).items()):
             # Another check covers the tasks that get deliveries.
-            if _is_consumer(task) and not _gets_deliveries(task):
+            is_stored = has_durable_inbox() and name not in called
+            if _is_consumer(task) and not (_gets_deliveries(task) or is_stored):
                 try:
                     _ = task.outbox_consumer, task.retry_policy
                 except InvalidConsumer as error:
@@ -355,7 +366,7 @@ def entry_swapped(alias: str, pattern: str, name: str) -> checks.Warning:
     return checks.Warning(
         f"{_tasks_setting(alias)} uses {pattern!r} as a topic pattern, and {name!r} as the name of a"
         " task or queue. They seem to be swapped, so this entry gets no events.",
-        hint="Write a queue's entries as {topic pattern: task name}.",
+        hint="Write a queue's entries as {topic pattern: task name}, or in SEND_TO as [topic pattern].",
         id="django_outbox.W350",
     )
 

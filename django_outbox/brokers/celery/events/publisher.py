@@ -34,6 +34,7 @@ from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.rabbitmq.frames import Outgoing, utf8
 from django_outbox.brokers.rabbitmq.options import (
     CONNECTION_KEYS,
+    ConnectionOptions,
     host_and_port,
     read_connection_options,
 )
@@ -182,6 +183,14 @@ def project_connection() -> dict[str, Any]:
     """Return the ``connection_options`` of the project's app, or {} if its broker is not RabbitMQ."""
     app = project_app()
     return connection_options(app) if is_on_rabbitmq(app) else {}
+
+
+def connection_of_publisher(options: Mapping[str, Any]) -> ConnectionOptions:
+    """Return the connection of a RabbitMQ or Celery publisher with these options. Raise if they are invalid."""
+    if options.get("APP"):
+        options = connection_options(find_app(options["APP"]))
+    given = {key: value for key, value in options.items() if key in CONNECTION_KEYS}
+    return valid(*read_connection_options(given, "OUTBOX['PUBLISHERS']"))
 
 
 def _url(parts: Mapping[str, Any], *, tls: bool) -> str:

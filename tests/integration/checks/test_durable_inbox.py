@@ -1,0 +1,193 @@
+"""What the system checks refuse in a project with the durable inbox or a list in ``SEND_TO``, and what not."""
+
+import sys
+from types import SimpleNamespace
+
+import pytest
+from celery import Celery
+from django.core import checks
+from django.db import transaction
+
+from django_outbox import enqueue
+from django_outbox.brokers.celery.task import ConsumerTask
+from django_outbox.checks import durable_inbox, send_to
+from django_outbox.checks import settings as settings_checks
+from django_outbox.consumers.registry import isolated_registry, register_declared
+from django_outbox.contrib.celery import add_periodic_tasks
+from django_outbox.models import OutboxMessage
+from django_outbox.relay.loop import Relay
+from tests.support.databases import on_mongodb, on_postgresql
+from tests.support.stored_deliveries import consumer
+
+BROKER = "amqp://127.0.0.1:1/shop"
+STORING = {"RECEIVE_FROM": ["parcels"], "DURABLE_INBOX": True}
+CELERY = {"BACKEND": "django_outbox.publishers.celery.CeleryPublisher", "TASKS": {"#": "other"}}
+RABBITMQ = {"BACKEND": "django_outbox.publishers.rabbitmq.RabbitMQPublisher", "URL": BROKER}
+
+
+def handle(message):
+    pass
+
+
+@pytest.fixture
+def app(monkeypatch):
+    app = Celery("shop", broker=BROKER, set_as_current=False, fixups=[])
+    monkeypatch.setattr(sys.modules[__name__], "shop", app, raising=False)
+    return app
+
+
+@pytest.fixture
+def configure(settings, app):
+    def configure(celery, **others):
+        settings.OUTBOX = {"CELERY": {"APP": f"{__name__}:shop", **celery}, **others}
+
+    return configure
+
+
+def add_task(app, name, **options):
+    app.task(handle, base=ConsumerTask, name=name, shared=False, **options)
+
+
+def ids(found):
+    return [each.id.removeprefix("django_outbox.") for each in found]
+
+
+@pytest.mark.parametrize(
+    ("celery", "error"), [({"SEND_TO": {"parcels": ["parcel.*"]}}, "E360"), (STORING, "E361")]
+)
+def test_another_broker_is_refused_unless_tasks_run_eagerly(configure, app, celery, error):
+    app.conf.broker_url = "memory://"
+    configure(celery)
+    assert ids(durable_inbox.check_queues()) == [error]
+    app.conf.task_always_eager = True
+    assert not ids(durable_inbox.check_queues())
+
+
+@on_mongodb
+def test_mongodb_is_refused(database, configure):
+    configure(STORING)
+    assert "E362" in ids(durable_inbox.worker_errors())
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "ship",
+        "plain",
+        "django_outbox.tasks.relay",
+        "django_outbox.consumers.ledger",
+        "django_outbox.*",
+    ],
+)
+def test_a_route_into_a_stored_queue_is_refused(configure, app, name):
+    app.conf.task_routes = {name: {"queue": "parcels"}}
+    add_task(app, "ship", topics=["parcel.*"])
+    app.task(handle, name="plain", shared=False)
+    configure(STORING)
+    with isolated_registry():
+        register_declared(consumer("ledger"))
+        [error] = durable_inbox.check_queues()
+    assert error.id == "django_outbox.E364"
+    assert name.removesuffix("*") in error.msg
+    configure({"RECEIVE_FROM": ["parcels"], "SEND_TO": {"labels": ["label.*"]}})
+    assert not ids(durable_inbox.check_queues())
+
+
+@pytest.mark.filterwarnings("ignore::celery.exceptions.CDeprecationWarning")
+def test_a_task_s_own_queue_is_refused_only_if_it_is_stored(configure, app):
+    add_task(app, "ship", queue="parcels")
+    add_task(app, "weigh", queue="slow")
+    configure(STORING)
+    [error] = durable_inbox.check_queues()
+    assert "routes 'ship' to" in error.msg
+
+
+@pytest.mark.parametrize(
+    ("publisher", "pattern", "errors"),
+    [
+        (CELERY | {"QUEUE": "parcels", "APP": f"{__name__}:shop"}, "#", ["E365"]),
+        (CELERY | {"QUEUE": "parcels", "URL": "amqp://localhost:1/shop"}, "#", ["E365"]),
+        (CELERY | {"QUEUE": "parcels", "URL": "amqp://127.0.0.1:1/other"}, "#", []),
+        (CELERY | {"QUEUE": "labels", "URL": BROKER}, "#", []),
+        (RABBITMQ | {"EXCHANGE": "events"}, "parcel.sent", ["E365"]),
+        (RABBITMQ | {"EXCHANGE": "events"}, "#", []),
+    ],
+)
+def test_a_publisher_that_sends_to_a_stored_queue_is_refused(configure, publisher, pattern, errors):
+    configure(
+        STORING,
+        PUBLISHERS={"out": publisher},
+        ROUTES=[(pattern, {"publisher": "out"})],
+        TOPOLOGY={"EXCHANGE": "events", "QUEUES": {"parcels": {"BINDINGS": ["parcel.*"]}}},
+    )
+    assert ids(durable_inbox.check_queues()) == errors
+
+
+def test_a_list_for_a_queue_of_the_own_workers_is_refused(configure):
+    configure({"SEND_TO": {"parcels": ["parcel.*"]}, "RECEIVE_FROM": ["parcels"]})
+    assert ids(durable_inbox.check_queues()) == ["E366"]
+
+
+def test_a_list_that_takes_a_topic_from_a_consumer_is_refused(configure, app):
+    add_task(app, "ship", topics=["parcel.*"])
+    configure({"SEND_TO": {"parcels": ["parcel.*"]}})
+    assert ids(send_to.check_consumers()) == ["E217"]
+
+
+@pytest.mark.parametrize(
+    ("celery", "others"),
+    [
+        ({}, {}),
+        ({"SEND_TO": {"audit": ["#"]}}, {}),
+        ({}, {"ROUTES": [("invoice.*", {})]}),
+        ({}, {"TOPOLOGY": {"EXCHANGE": "events", "QUEUES": {"parcels": {"BINDINGS": ["#"]}}}}),
+    ],
+)
+def test_a_receiver_gets_no_false_warning(configure, app, monkeypatch, celery, others):
+    configure(STORING | celery, **others)
+    add_task(app, "ship", topics=["parcel.sent"], max_rate="1/s", on_give_up=lambda *given: None)
+    add_task(app, "named", max_concurrency=1, outage_on=(OSError,))
+    add_periodic_tasks(app)
+    monkeypatch.setattr("celery.current_app", app)
+    declared = [SimpleNamespace(topic="parcel.sent", has_personal=False, index_by="")]
+    monkeypatch.setattr(settings_checks, "all_event_types", lambda: declared)
+    found = checks.run_checks(tags=["django_outbox"], include_deployment_checks=True)
+    words = ("parcel", "'ship'", "'named'")
+    assert not [str(each) for each in found if any(word in each.msg for word in words)]
+
+
+@on_postgresql
+def test_a_receiver_s_consumer_that_misses_an_own_event_is_reported(
+    database, configure, app, settings, caplog
+):
+    add_task(app, "ship", topics=["parcel.*"])
+    app.conf.broker_url = "memory://"  # The relay then connects to nothing.
+    configure(STORING | {"SEND_TO": {"audit": ["#"]}})
+    assert not ids(send_to.check_own_events(databases=["default"]))
+    with transaction.atomic():
+        enqueue("parcel.sent", {})
+        enqueue("label.printed", {})
+    [warning] = send_to.check_own_events(databases=["default"])
+    assert warning.id == "django_outbox.W360"
+    Relay().run_once()
+    logged = [each for each in caplog.records if getattr(each, "event", "") == "own_events_missed"]
+    assert [each.consumer for each in logged] == ["ship"]
+
+    edited = dict(settings.OUTBOX)
+    exec(warning.hint.split("migrate: ")[1], {"OUTBOX": edited})
+    settings.OUTBOX = edited
+    assert not ids(send_to.check_own_events(databases=["default"]))
+
+
+@on_postgresql
+@pytest.mark.parametrize("celery_tasks", [None, True])
+def test_drain_needs_no_broker_for_lists(database, configure, app, outbox, celery_tasks):
+    seen = []
+    app.task(lambda message: seen.append(message.topic), base=ConsumerTask, name="t", shared=False)
+    configure({"SEND_TO": {"parcels": ["parcel.*"], "labels": {"parcel.sent": "t"}}})
+    with transaction.atomic():
+        enqueue("parcel.weighed", {})
+        enqueue("parcel.sent", {})
+    outbox.drain(celery_tasks=celery_tasks)
+    assert OutboxMessage.objects.published().count() == 2
+    assert seen == (["parcel.sent"] if celery_tasks else [])
