@@ -89,7 +89,8 @@ def test_a_relay_sends_cloudevents_in_order_beside_celery_messages(sender, rabbi
 
 
 @on_postgresql
-def test_events_stay_in_the_outbox_while_the_queue_is_missing(sender, rabbitmq):
+def test_events_stay_in_the_outbox_while_the_queue_is_missing(sender, rabbitmq, outbox_settings):
+    outbox_settings(CELERY={"APP": woken_app.PATH, "SEND_TO": {sender.plain: ["parcel.*"]}})
     rabbitmq.channel.queue_delete(sender.plain)
     sender.send("parcel.issued", {})
     with pytest.raises(CommandError, match="could not be published"):

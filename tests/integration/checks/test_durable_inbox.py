@@ -183,7 +183,11 @@ def test_a_receiver_s_consumer_that_misses_an_own_event_is_reported(
 @pytest.mark.parametrize("celery_tasks", [None, True])
 def test_drain_needs_no_broker_for_lists(database, configure, app, outbox, celery_tasks):
     seen = []
-    app.task(lambda message: seen.append(message.topic), base=ConsumerTask, name="t", shared=False)
+
+    @app.task(base=ConsumerTask, name="t", shared=False)
+    def note(message):
+        seen.append(message.topic)
+
     configure({"SEND_TO": {"parcels": ["parcel.*"], "labels": {"parcel.sent": "t"}}})
     with transaction.atomic():
         enqueue("parcel.weighed", {})
