@@ -98,6 +98,7 @@ def test_events_stay_in_the_outbox_while_the_queue_is_missing(sender, rabbitmq, 
     message = OutboxMessage.objects.get()
     assert message.status == Status.PENDING
     assert message.last_cause == "returned"
+    assert "parcel.issued" in run("outbox_stats")
     assert "in the project that receives" in run("outbox_topology")
 
 

@@ -49,11 +49,15 @@ def add_task(app, name, **options):
 
 
 def ids(found):
-    return [each.id.removeprefix("django_outbox.") for each in found]
+    return [each.id for each in found]
 
 
 @pytest.mark.parametrize(
-    ("celery", "error"), [({"SEND_TO": {"parcels": ["parcel.*"]}}, "E360"), (STORING, "E361")]
+    ("celery", "error"),
+    [
+        ({"SEND_TO": {"parcels": ["parcel.*"]}}, "django_outbox.E360"),
+        (STORING, "django_outbox.E361"),
+    ],
 )
 def test_another_broker_is_refused_unless_tasks_run_eagerly(configure, app, celery, error):
     app.conf.broker_url = "memory://"
@@ -66,7 +70,7 @@ def test_another_broker_is_refused_unless_tasks_run_eagerly(configure, app, cele
 @on_mongodb
 def test_mongodb_is_refused(database, configure):
     configure(STORING)
-    assert "E362" in ids(durable_inbox.worker_errors())
+    assert "django_outbox.E362" in ids(durable_inbox.worker_errors())
 
 
 @pytest.mark.parametrize(
@@ -105,11 +109,15 @@ def test_a_task_s_own_queue_is_refused_only_if_it_is_stored(configure, app):
 @pytest.mark.parametrize(
     ("publisher", "pattern", "errors"),
     [
-        (CELERY | {"QUEUE": "parcels", "APP": f"{__name__}:shop"}, "#", ["E365"]),
-        (CELERY | {"QUEUE": "parcels", "URL": "amqp://localhost:1/shop"}, "#", ["E365"]),
+        (CELERY | {"QUEUE": "parcels", "APP": f"{__name__}:shop"}, "#", ["django_outbox.E365"]),
+        (
+            CELERY | {"QUEUE": "parcels", "URL": "amqp://localhost:1/shop"},
+            "#",
+            ["django_outbox.E365"],
+        ),
         (CELERY | {"QUEUE": "parcels", "URL": "amqp://127.0.0.1:1/other"}, "#", []),
         (CELERY | {"QUEUE": "labels", "URL": BROKER}, "#", []),
-        (RABBITMQ | {"EXCHANGE": "events"}, "parcel.sent", ["E365"]),
+        (RABBITMQ | {"EXCHANGE": "events"}, "parcel.sent", ["django_outbox.E365"]),
         (RABBITMQ | {"EXCHANGE": "events"}, "#", []),
     ],
 )
@@ -125,13 +133,13 @@ def test_a_publisher_that_sends_to_a_stored_queue_is_refused(configure, publishe
 
 def test_a_list_for_a_queue_of_the_own_workers_is_refused(configure):
     configure({"SEND_TO": {"parcels": ["parcel.*"]}, "RECEIVE_FROM": ["parcels"]})
-    assert ids(durable_inbox.check_queues()) == ["E366"]
+    assert ids(durable_inbox.check_queues()) == ["django_outbox.E366"]
 
 
 def test_a_list_that_takes_a_topic_from_a_consumer_is_refused(configure, app):
     add_task(app, "ship", topics=["parcel.*"])
     configure({"SEND_TO": {"parcels": ["parcel.*"]}})
-    assert ids(send_to.check_consumers()) == ["E217"]
+    assert ids(send_to.check_consumers()) == ["django_outbox.E217"]
 
 
 @pytest.mark.parametrize(

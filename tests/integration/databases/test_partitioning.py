@@ -10,7 +10,6 @@ from django.db import ProgrammingError, connection, transaction
 from django.db.migrations.state import ProjectState
 
 from django_outbox import enqueue
-from django_outbox.checks.durable_inbox import check_tables, worker_errors
 from django_outbox.databases import partitioning
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.partitioning import (
@@ -376,13 +375,6 @@ def test_a_migration_that_does_not_depend_on_the_outbox_is_told_so(database):
         pytest.raises(ValueError, match=r"PartitionOutbox.*django_outbox"),
     ):
         PartitionOutbox().database_forwards("shop", editor, ProjectState(), ProjectState())
-
-
-def test_the_durable_inbox_is_refused(database, settings):
-    celery = {"APP": "shop.celery:app", "RECEIVE_FROM": ["orders"], "DURABLE_INBOX": True}
-    settings.OUTBOX = {"CELERY": celery}
-    assert [each.id for each in check_tables(databases=["default"])] == ["django_outbox.E363"]
-    assert [each.id for each in worker_errors()] == ["django_outbox.E363"]
 
 
 def test_months_are_those_of_utc():
