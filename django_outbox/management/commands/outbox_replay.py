@@ -229,7 +229,7 @@ class Command(ActionCommand):
 def _taken_among(rows: OutboxMessageQuerySet, options: dict[str, Any]) -> set[int]:
     """Return the primary keys of the messages that the named consumer takes."""
     name = options["new_consumer"]
-    found = list(rows.values_list("id", "message_id", "topic", "kind", named=True))
+    found = list(rows.only("id", "message_id", "topic", "kind"))
     topics = {each.message_id: each.topic for each in found if each.kind == Kind.RECEIVED}
     received = taken_among_received(name, topics, is_chosen=options["is_chosen"])
     with destination_of(name, options["queue"]) as destination:
