@@ -228,6 +228,7 @@ def test_no_event_retry_or_dead_letter_is_lost_or_repeated(pair):
     queue = ledger.env["QUEUE"]
     worker = f"{WORKER} -Q {queue},{queue}-ledger"
     old = pair.start(ledger, "old worker", worker)
+    old_for_tasks = pair.start(ledger, "old worker for tasks", f"{WORKER} -Q {queue}-ledger")
     pair.start(billing, "relay", "django outbox_relay")
     producer = pair.start(billing, "producer", "producer")
     dead_letters = "storeddeadletter WHERE status = 'dead'"
@@ -243,6 +244,9 @@ def test_no_event_retry_or_dead_letter_is_lost_or_repeated(pair):
     assert pair.count("outboxmessage") == 0
 
     assert pair.stop(old) == 0
+    pair.wait(lambda: "would misread stored events" in new.text, "the new worker waits")
+    assert pair.count("outboxmessage") == 0
+    assert pair.stop(old_for_tasks) == 0
     issued_before_move = pair.issued()
     pair.wait_for_traffic("new", events=25)
     retries = "outboxmessage WHERE aggregate_id LIKE '-%'"

@@ -29,7 +29,7 @@ from django_outbox.celery_workers.events.arrivals import arrival_of
 from django_outbox.celery_workers.passes.waking import Waker
 from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.activity import ReaderState
+from django_outbox.consumers.activity import RELAY_READER, ReaderState
 from django_outbox.databases import main_alias
 from django_outbox.databases.connection_cache import in_background, shared_connection
 from django_outbox.databases.errors import is_transient, is_unfit_value, is_unmigrated
@@ -38,6 +38,7 @@ from django_outbox.deliveries.receiving import Arrival, DurableInbox
 from django_outbox.exceptions import InvalidPayload, MalformedMessage, OutboxError
 from django_outbox.logs import class_name, raised_at
 from django_outbox.messages.batches import first_within
+from django_outbox.models import ConsumerProcess
 from django_outbox.observers import untraced
 from django_outbox.orm.tenancy import configured
 from django_outbox.tenants import claiming, tenant_of
@@ -52,6 +53,8 @@ LEASE: Final = timedelta(seconds=3)
 _AGAIN, _DEAD_LETTER_AGAIN = 1.0, 30.0
 #: The seconds for which a worker that stops waits for the reader's transaction.
 _LAST_STEP: Final = 5.0
+#: The transports in the reports of a process that may claim deliveries.
+_CLAIMING: Final = ("database", RELAY_READER)
 _NO_OUTBOX: Final = "its tenant is missing or unknown, and only tenants have an outbox"
 
 
@@ -156,6 +159,8 @@ class QueueReader:
         """Create what is missing. A refusal is ignored, because reading needs only the queue to exist."""
         planned = topology()
         queue = planned.work_queue(self.queue)
+        if queue.is_ordered:
+            return  # Declaring partitions could move aggregates. Only outbox_topology may do that.
         findings = declare(replace(planned, queues=(queue,)), configured_connection())
         declared = [each.item for each in findings if not each.is_bad]
         self.bindings = {each.key: each in declared for each in planned.topic_bindings(queue)}
@@ -173,6 +178,7 @@ class QueueReader:
             outbox = min(all_outboxes(), key=_shared_first)
         deadline = monotonic() + LEASE.total_seconds()
         with shared_connection(outbox.database), outbox.served(), claiming():
+            _refuse_older_workers(outbox.database)
             has_lease = take_turn(outbox.database, f"reader {self.queue}", LEASE)
         if has_lease:
             subscription.begin(deadline)
@@ -295,6 +301,18 @@ class QueueReader:
                 "Another process reads the queue %r. This worker takes over when it stops.",
                 self.queue,
                 extra={"event": "reader_standing_by", "queue": self.queue},
+            )
+
+
+def _refuse_older_workers(alias: str) -> None:
+    """Wait for the workers of earlier releases, which would pass a received event's ciphertext to its handler."""
+    alive = ConsumerProcess.objects.using(alias).with_is_alive().filter(is_alive=True)
+    for name, reports in alive.order_by("name").values_list("name", "reports"):
+        # Only releases that know received events write the key "reader".
+        if any(each.get("transport") in _CLAIMING and "reader" not in each for each in reports):
+            raise SourceUnavailable(
+                f"it waits for the worker {name}, whose release would misread stored events. Upgrade"
+                " or stop that worker"
             )
 
 
