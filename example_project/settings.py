@@ -52,16 +52,12 @@ if SERVICE:
 
 if SERVICE == "billing":
     INSTALLED_APPS += ["example_project.billing"]
-    OUTBOX["CELERY"]["SEND_TO"] = {
-        "example.invoices": {
-            "invoice.issued": "ledger.book_invoice",
-            "invoice.paid": "ledger.book_payment",
-        }
-    }
+    OUTBOX["CELERY"]["SEND_TO"] = {"example.invoices": ["invoice.*"]}
 
 if SERVICE == "ledger":
     INSTALLED_APPS += ["example_project.ledger"]
     OUTBOX["CELERY"]["RECEIVE_FROM"] = ["example.invoices"]
+    OUTBOX["CELERY"]["DURABLE_INBOX"] = True
     OUTBOX["CELERY"]["DURABLE"] = ["#"]
     OUTBOX["AUTODISCOVER_EXCLUDE"] = ["example_project.ledger.consumers"]  # The tasks replace them.
     OUTBOX_ENCRYPTION["TOPIC_KEYS"] = {

@@ -1,8 +1,8 @@
 """The ledger's Celery tasks, which are used if ``SERVICE=ledger`` or ``OUTBOX_CELERY_URL`` is set.
 
 The consumer tasks replace ``consumers.py``. They have the names of those consumers, so that they take over
-their waiting events and their inbox. ``topics`` subscribes a task to the events of its own project. Between two
-services, billing's ``SEND_TO`` chooses the task by its name.
+their waiting events and their inbox. ``topics`` chooses a task's events, whether they come from its own project
+or from another service.
 """
 
 from __future__ import annotations

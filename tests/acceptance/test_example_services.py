@@ -73,13 +73,18 @@ def test_each_invoice_is_booked_once_although_the_relay_and_the_worker_are_kille
     terminals.wait_until(lambda: len(list(directory.glob("*.hangs"))) == 2, "both hang")
     terminals.kill("relay", "worker")
     assert query(terminals, "ledger", "SELECT id FROM ledger_entry") == []
-    # The worker has received events that billing will send again.
+    # The worker has stored events that billing will send again.
     messages = "django_outbox_outboxmessage"
     assert query(terminals, "billing", f"SELECT status FROM {messages}") == ["pending"] * 10
+    received = f"{messages} WHERE kind = 'received'"
+    assert query(terminals, "ledger", f"SELECT DISTINCT source FROM {received}") == [
+        "/example/billing"
+    ]
 
-    # Skip the wait for the killed relay's lease.
-    expire = f"UPDATE {messages} SET lease_expires_at = created_at WHERE lease_token IS NOT NULL"
-    query(terminals, "billing", expire)
+    # Skip the wait for the leases of the killed processes.
+    expire = "SET lease_expires_at = created_at WHERE lease_token IS NOT NULL"
+    query(terminals, "billing", f"UPDATE {messages} {expire}")
+    query(terminals, "ledger", f"UPDATE django_outbox_delivery {expire}")
     terminals.start("relay", f"env {RELAY}")
     terminals.start("worker", f"env {WORKER}")
     wait_for_rows(terminals, "billing", f"{messages} WHERE status = 'published'", 10)
@@ -92,6 +97,7 @@ def test_each_invoice_is_booked_once_although_the_relay_and_the_worker_are_kille
     terminals.stop("relay", "worker")
     booked = "SELECT count(*) FROM ledger_entry GROUP BY reference ORDER BY reference"
     assert query(terminals, "ledger", booked) == [4] + [2] * 9
+    assert query(terminals, "ledger", f"SELECT count(*) FROM {received}") == [11]
 
     for service, other in (("billing", "ledger"), ("ledger", "billing")):
         tables = query(terminals, service, "SELECT name FROM sqlite_master")
