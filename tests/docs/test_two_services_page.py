@@ -13,6 +13,7 @@ from tests.support.pages import opening, section
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(600)]
 
 PAGE = "two-services.md"
+DELIVERIES = "django_outbox_delivery WHERE"
 LOCAL_TASK = """
 from celery import shared_task
 from django_outbox.contrib.celery import ConsumerTask
@@ -71,11 +72,12 @@ def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_chang
     terminals.start("worker", f"{WORKER} -c 1")
     wait_for_rows(terminals, "ledger", "ledger_entry", 1)
     do(BOOKED)
+    logged = re.compile(r"Task ledger\.book_invoice\[[-\w]+\] succeeded in [\d.]+s: 'handled'")
+    terminals.wait_until(lambda: logged.search(terminals.log("worker")), "the task is logged")
     for service in ("billing", "ledger"):
         checked = run(f"python {service}/manage.py check --deploy --tag django_outbox")
         assert "no issues" in checked
         assert "Problems" not in run(f"python {service}/manage.py outbox_stats")
-    terminals.stop("worker")
     variables = terminals.directory / "ledger/.env"
     variables.write_text(variables.read_text(), encoding="utf-8-sig")
     assert "Invalid line" not in run("python ledger/manage.py check 2>&1")
@@ -85,7 +87,8 @@ def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_chang
     waiting, adding, exporting, switching, removing = steps
     do(waiting)
     wait_for_rows(terminals, "billing", f"{messages} status = 'published'", 2)
-    terminals.stop("relay")
+    wait_for_rows(terminals, "ledger", f"{DELIVERIES} status = 'pending'", 1)
+    terminals.stop("relay", "worker")
     [generate] = commands(adding)
     key = run(f"{generate} 2>/dev/null").strip()
     edit_variable(terminals, "billing", "OUTBOX_KEYRING", lambda old: f"{old} {key}")
@@ -93,11 +96,15 @@ def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_chang
     run(migrate)
     exported = run(export).strip()
     edit_variable(terminals, "ledger", "INVOICE_KEYS", lambda old: f"{old} {exported}")
+    terminals.start("worker", f"{WORKER} -c 1")
     edit_variable(terminals, "billing", "OUTBOX_KEYRING", swap_states)
     terminals.start("billing", f"{BILLING_WORKER} -c 1")  # It runs a relay too.
-    issuing, booked = switching.split("Start the ledger's worker")
+    issuing, resuming, booked = re.split("Resume the task|A few seconds later", switching)
     do(issuing)
-    terminals.start("worker", f"{WORKER} -c 1")
+    wait_for_rows(terminals, "ledger", f"{DELIVERIES} status = 'pending'", 2)
+    keys = run(commands(removing)[-1])
+    assert re.search(r"2026a 2 .*1 waiting or dead, 1 only for a replay", keys), keys
+    do(resuming)
     wait_for_rows(terminals, "ledger", "ledger_entry", 3)
     do(booked + removing)
     terminals.stop("worker")
@@ -107,11 +114,15 @@ def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_chang
     terminals.append("ledger/ledger/settings.py", 'OUTBOX["CONSUMERS"] = {"MAX_ATTEMPTS": 2}\n')
     terminals.start("worker", f"{WORKER} -c 1")
     run(ISSUE.replace("A-1", "A-4"))
-    wait_for_rows(terminals, "ledger", "django_outbox_storeddeadletter", 1)
+    wait_for_rows(terminals, "ledger", f"{DELIVERIES} status = 'dead'", 1)
     terminals.stop("worker")
     edit_variable(terminals, "ledger", "INVOICE_KEYS", lambda old: exported)
     run("python ledger/manage.py outbox_dead_letters --requeue --all")
     terminals.start("worker", f"{WORKER} -c 1")
+    wait_for_rows(terminals, "ledger", "ledger_entry", 4)
+
+    do(section(PAGE, "Operate the ledger"))
+    wait_for_rows(terminals, "ledger", f"{DELIVERIES} status <> 'done'", 0)
     wait_for_rows(terminals, "ledger", "ledger_entry", 4)
 
     terminals.stop("worker")
