@@ -50,7 +50,7 @@ def check_queues(**kwargs: Any) -> Iterator[CheckMessage]:
     if (app := _project_app()) is None:
         return
     if not _is_on_rabbitmq(app):
-        if not app.conf.task_always_eager:  # Test settings often have no broker.
+        if not _has_test_settings(app):
             yield from map(list_without_rabbitmq, celery.plain_queues)
             if celery.durable_inbox:
                 yield inbox_without_rabbitmq()
@@ -109,6 +109,11 @@ def _is_on_rabbitmq(app: Any) -> bool:
         return is_on_rabbitmq(app)
     except Exception:  # The client library of another broker is missing.
         return False
+
+
+def _has_test_settings(app: Any) -> bool:
+    """Return whether no message leaves the process, because tasks run eagerly or the broker is in memory."""
+    return bool(app.conf.task_always_eager) or str(app.conf.broker_url).startswith("memory://")
 
 
 def _routes_into(app: Any) -> Iterator[Error]:
@@ -178,7 +183,7 @@ def list_without_rabbitmq(queue: str) -> Error:
     return Error(
         f"OUTBOX['CELERY']['SEND_TO'][{queue!r}] is a list, which needs RabbitMQ as Celery's broker.",
         hint='Use RabbitMQ, or name the tasks in a dict, as in {"invoice.*": "ledger.book_invoice"}.'
-        " In test settings without a broker, silence this check.",
+        " In test settings, use the broker memory://.",
         id="django_outbox.E360",
     )
 
@@ -186,8 +191,7 @@ def list_without_rabbitmq(queue: str) -> Error:
 def inbox_without_rabbitmq() -> Error:
     return Error(
         "OUTBOX['CELERY']['DURABLE_INBOX'] needs RabbitMQ as Celery's broker.",
-        hint="Use RabbitMQ, or remove DURABLE_INBOX. In test settings without a broker, silence this"
-        " check.",
+        hint="Use RabbitMQ, or remove DURABLE_INBOX. In test settings, use the broker memory://.",
         id="django_outbox.E361",
     )
 

@@ -59,9 +59,11 @@ def ids(found):
         (STORING, "django_outbox.E361"),
     ],
 )
-def test_another_broker_is_refused_unless_tasks_run_eagerly(configure, app, celery, error):
-    app.conf.broker_url = "memory://"
+def test_another_broker_is_refused_except_in_test_settings(configure, app, celery, error):
     configure(celery)
+    app.conf.broker_url = "memory://"
+    assert not ids(durable_inbox.check_queues())
+    app.conf.broker_url = "redis://127.0.0.1:6379/0"
     assert ids(durable_inbox.check_queues()) == [error]
     app.conf.task_always_eager = True
     assert not ids(durable_inbox.check_queues())
