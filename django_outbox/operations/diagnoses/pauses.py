@@ -8,6 +8,7 @@ from typing import Final
 
 from django.utils.translation import gettext as _
 
+from django_outbox.conf import outbox_settings
 from django_outbox.logs.names import shown_name
 from django_outbox.logs.times import in_one_unit, with_zone
 from django_outbox.messages.routing import DURABLE_CONSUMER
@@ -28,6 +29,7 @@ def paused(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         PauseKind.CONSUMER: _("The consumer '%(name)s' has been paused for %(time)s."),
         PauseKind.QUEUE: _("The queue '%(name)s' has been paused for %(time)s."),
     }
+    celery = outbox_settings().celery
     for each in (it for it in stats.pauses if not it.problem):
         words = {"name": each.name, "time": in_one_unit(stats.taken_at - each.paused_at)}
         advice = _("Its messages wait until somebody resumes it. None are lost.")
@@ -41,6 +43,8 @@ def paused(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 **words,
                 "name": task,
             }
+        elif each.kind == PauseKind.TOPIC and celery.receive_from and not celery.durable_inbox:
+            advice += " " + _("Events that arrive from other services are still handled.")
         yield Diagnosis("paused", Level.INFO, each.name, summary, advice, _button(), each.note)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from shlex import quote
+from typing import Final
 
 from django.utils.translation import gettext as _
 
@@ -20,12 +21,14 @@ from django_outbox.deliveries.destinations import (
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, PauseRefused
 from django_outbox.logs.names import shown_name
 from django_outbox.messages.routing import (
+    EVENT_KINDS,
     Kind,
+    matches,
     may_subscribe,
     overlap,
     pattern_regex,
 )
-from django_outbox.models import Delivery, Pause, PauseKind
+from django_outbox.models import Delivery, OutboxMessage, Pause, PauseKind
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.monitoring.flow import ConsumerSeen, consumer_processes
 from django_outbox.operations.monitoring.tallies import TASK
@@ -34,6 +37,9 @@ from django_outbox.operations.receivers import broker_queues, is_local, routes_o
 from django_outbox.orm.tenancy import configured
 from django_outbox.publishers.registry import own_transports
 from django_outbox.tenants import current_tenant
+
+#: How many waiting messages are searched for a topic.
+_WAITING: Final = 10_000
 
 
 def held_topics(kind: PauseKind, name: str, alias: str) -> tuple[str, ...]:
@@ -49,6 +55,7 @@ def held_topics(kind: PauseKind, name: str, alias: str) -> tuple[str, ...]:
     _refuse_celery(kind, name, processes)
     if kind is PauseKind.TOPIC:
         _check_topic(name)
+        _refuse_received_topic(name, alias)
         return (name,)
     reports = [report for each in processes if each.is_alive for report in each.reports]
     if kind is PauseKind.QUEUE:
@@ -66,6 +73,8 @@ def why_ignored(pause: Pause) -> str:
     alias = pause._state.db or outbox_alias()
     try:
         _refuse_celery(pause.kind, pause.name, _processes_for(pause.kind, pause.name, alias))
+        if pause.kind == PauseKind.TOPIC:
+            _refuse_received_topic(pause.name, alias)
         if pause.kind != PauseKind.CONSUMER:
             return ""
         topics = _of_consumer(pause.name, (), alias)
@@ -230,6 +239,37 @@ def _refuse_celery(kind: str, name: str, processes: Sequence[ConsumerSeen]) -> N
             " 'add_consumer'. A pause by cancel_consumer ends when a worker restarts."
         )
         raise PauseRefused("celery", text % {"name": name, "queue": queue})
+
+
+def _refuse_received_topic(pattern: str, alias: str) -> None:
+    """Refuse a topic whose events can come only in Celery's messages from another service."""
+    celery = outbox_settings().celery
+    if celery.durable_inbox or not celery.receive_from or _may_be_own(pattern, alias):
+        return
+    text = _(
+        "'%(name)s' cannot be paused here, because this project neither sends nor handles events of"
+        " its own with that topic. Celery workers receive those that arrive through %(queues)s. Pause"
+        " the topic in the project that sends it, or turn on DURABLE_INBOX."
+    )
+    raise PauseRefused("celery", text % {"name": pattern, "queues": _listed(celery.receive_from)})
+
+
+def _may_be_own(pattern: str, alias: str) -> bool:
+    """Return whether this project sends, handles or has enqueued messages of such a topic."""
+    for route in routes_of(pattern):
+        is_inside = all(is_local(it) or it in database_publishers() for it in route.publishers)
+        if route.kind not in EVENT_KINDS or not is_inside:
+            return True
+    subscribed = [own for each in all_consumers() for own in each.patterns]
+    if has_deliveries(alias):
+        subscribed += [own for each in stored_consumers(alias) for own in each.patterns]
+    if any(overlap(pattern, own) and may_subscribe(own, pattern) for own in subscribed):
+        return True
+    # They may wait for a consumer that is about to be deployed.
+    waiting = (
+        OutboxMessage.objects.using(alias).pending().order_by().values_list("topic", flat=True)
+    )
+    return any(matches(pattern, topic) for topic in set(waiting[:_WAITING]))
 
 
 def _stored_queue(name: str) -> PauseRefused:

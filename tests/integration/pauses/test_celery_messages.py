@@ -7,8 +7,10 @@ from io import StringIO
 import pytest
 from celery import Celery
 from django.core.management import CommandError, call_command
+from django.db import transaction
 from django.utils import timezone
 
+from django_outbox import enqueue
 from django_outbox.brokers.celery.task import ConsumerTask
 from django_outbox.models import ConsumerProcess, OutboxMessage, Pause, ProcessedMessage
 from django_outbox.operations.diagnoses import diagnose
@@ -86,6 +88,21 @@ def test_a_task_with_topics_can_be_paused_until_it_has_handled_another_services_
 
 def test_the_pause_of_a_topic_warns_of_the_received_queues():
     assert "'invoices'" in pause("--topic", "order.*")
+    [found] = [each for each in diagnose(collect_status()) if each.code == "paused"]
+    assert "from other services are still handled" in found.advice
+
+
+def test_a_topic_that_only_arrives_from_another_service_cannot_be_paused():
+    with pytest.raises(CommandError, match="in the project that sends it"):
+        pause("--topic", "invoice.*")
+    Pause.objects.create(kind="topic", name="invoice.*", topics="invoice.*", paused_by="ada")
+    assert codes() == {"pause_ignored"}
+
+    pause("--topic", "entry.*")  # This project sends it.
+    with transaction.atomic():
+        enqueue("invoice.drafted", {})
+    pause("--topic", "invoice.*")
+    assert codes() == {"paused"}
 
 
 def test_a_stored_pause_is_reported_as_ignored_and_can_be_resumed():
