@@ -31,11 +31,13 @@ def quiet_own_connections() -> None:
     Use this instead of ``quiet_pika`` in a process in which the project may use pika too. Import pika
     first, so that its loggers exist.
     """
-    if logging.getLogger("pika").level == logging.NOTSET:
-        for name in list(logging.root.manager.loggerDict):
-            if name.startswith("pika."):
-                logging.getLogger(name).addFilter(_is_of_another_thread)
+    for name in list(logging.root.manager.loggerDict):
+        if name.startswith("pika."):
+            logging.getLogger(name).addFilter(_is_wanted)
 
 
-def _is_of_another_thread(record: logging.LogRecord) -> bool:
+def _is_wanted(record: logging.LogRecord) -> bool:
+    # The level is read for each record, because quiet_pika() changes it for a while, in any thread.
+    if logging.getLogger("pika").level != logging.NOTSET:
+        return True
     return not (record.threadName or "").startswith("outbox ")
