@@ -69,9 +69,9 @@ def attempts(workers, message):
     return [entry["attempt"] for entry in workers.diary.entries("handling", message.id)]
 
 
-def wait_for_problem(level):
+def wait_for_problem(level, code="queue_misconfigured"):
     def found():
-        return [each for each in diagnose(collect_status()) if each.code == "queue_misconfigured"]
+        return [each for each in diagnose(collect_status()) if each.code == code]
 
     wanted = [level] if level else []
     wait_until(lambda: [it.level for it in found()] == wanted, f"the level is {level}", every=0.3)
@@ -105,10 +105,19 @@ def test_the_queues_are_created_whenever_the_worker_connects(plant, start, worke
         assert plant.broker.count(plant.dead_letter_queue) == 0
         plant.call(first := order(), BOOK)
         worker.wait_for_line(f"[{first.id}] succeeded")
+        assert "was deleted" not in worker.text, "the first creation is no loss"
         plant.broker.channel.queue_delete(plant.queue)
         worker.wait_for_line("have been created")
         plant.call(message := order(), BOOK)
         workers.diary.wait_for("handled", message.id)
+        wait_for_problem("warning", "queue_missing")
+
+
+def test_a_queue_that_was_deleted_before_the_worker_started_is_reported(plant, start):
+    plant.broker.channel.queue_delete(plant.queue)
+    worker = start()
+    wait_for_problem("warning", "queue_missing")
+    assert "was deleted, and this worker has created it again" in worker.text
 
 
 @pytest.mark.parametrize("plant", ["classic", "quorum"], indirect=True)

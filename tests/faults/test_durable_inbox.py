@@ -10,7 +10,7 @@ from django.utils import timezone
 
 from django_outbox.brokers.celery.events.format import to_celery
 from django_outbox.messages.amqp import to_amqp
-from django_outbox.models import Delivery, OutboxMessage, StoredDeadLetter
+from django_outbox.models import ConsumerProcess, Delivery, OutboxMessage, StoredDeadLetter
 from django_outbox.operations.dead_letters.inboxes import Inboxes
 from tests.support.databases import on_postgresql
 from tests.support.proxy import TcpProxy
@@ -139,6 +139,13 @@ def test_a_reader_comes_back_after_its_queue_and_its_dead_letter_queue_were_dele
     wait_until(lambda: worker.text.count(READING) > starts, "it reads again")
     ids += sender.send(foreign())
     assert receiver.handled(2) == ids
+    assert "was deleted, and this worker has created it again" in worker.text
+
+    def is_reported():
+        reports = [it for each in ConsumerProcess.objects.all() for it in each.reports]
+        return any(each.get("recreated_ago") is not None for each in reports)
+
+    wait_until(is_reported, "the heartbeat says so", every=0.3)
 
 
 @on_postgresql

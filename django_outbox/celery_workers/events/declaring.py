@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final
 
 from amqp.exceptions import ChannelError, NotFound
@@ -18,11 +18,8 @@ from django_outbox.brokers.rabbitmq.topology import (
     Exchange,
     Item,
     Queue,
-    Topology,
-    WorkQueue,
-    configured_connection,
-    declare,
 )
+from django_outbox.celery_workers.events.recreation import WatchedQueue
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
 
@@ -48,15 +45,15 @@ class Declared:
     """Whether a wait queue may not return its messages to the work queue."""
 
 
-def declare_queue(app: Any, topology: Topology, queue: WorkQueue) -> Declared:
+def declare_queue(app: Any, watched: WatchedQueue) -> Declared:
     """Create what the queue needs and does not have, as ``outbox_topology`` does."""
-    planned = replace(topology, queues=(queue,))
+    planned, queue = watched.topology, watched.queue
     own = [Queue(name) for name in queue.names]
     # Declaring partitions that are in use could move aggregates. Only outbox_topology may do that.
     dry_run = queue.is_ordered and not any(_missing(app, own))
     findings: list[Finding[Item]] = []
     try:
-        findings += declare(planned, configured_connection(), dry_run=dry_run)
+        findings = watched.declare(dry_run=dry_run)
     except (BrokerUnavailable, ImproperlyConfiguredOutbox) as error:
         refusal = str(error)
     else:

@@ -11,6 +11,7 @@ from django_outbox.brokers.celery.events.queues import added
 from django_outbox.celery_workers.events.reader import QueueReader
 from django_outbox.celery_workers.heartbeats.steps import WritesHeartbeats
 from django_outbox.consumers.activity import QUEUE_READER, Activity, ActivityReport
+from django_outbox.logs.pika import quiet_own_connections
 
 
 class StoresEvents(bootsteps.StartStopStep):
@@ -22,6 +23,7 @@ class StoresEvents(bootsteps.StartStopStep):
         self._activity = _ReaderActivity()
 
     def start(self, worker: Any) -> None:
+        quiet_own_connections()
         for queue in sorted(added[worker.app].to_store):
             reader = QueueReader(queue, worker.app.tasks, self._activity.note_change)
             self._activity.readers.append(reader)
@@ -61,6 +63,7 @@ class _ReaderActivity(Activity):
                 running_for=round(now - (each.step_since or now), 3),
                 error=each.problem,
                 bindings=each.bindings,
+                recreated_ago=each.watched.recreated_ago,
             )
             for each in self.readers
         ]

@@ -28,6 +28,7 @@ from django_outbox.brokers.rabbitmq.checks import DEAD_LETTER_ARGUMENT, valid_to
 from django_outbox.brokers.rabbitmq.topology import Topology, WorkQueue
 from django_outbox.celery_workers.events.copies import DeadLetter, NextAttempt, Original
 from django_outbox.celery_workers.events.declaring import Declared, declare_queue
+from django_outbox.celery_workers.events.recreation import WatchedQueue
 from django_outbox.conf import outbox_settings
 from django_outbox.logs import class_name
 from django_outbox.logs.pika import quiet_own_connections
@@ -79,6 +80,7 @@ class KeepsQueues(bootsteps.StartStopStep):
         """The latest result for each work queue."""
         self._consumer = consumer
         self._topology = (is_on_rabbitmq(consumer.app) and valid_topology()) or Topology()
+        self.watched = {it.name: WatchedQueue(self._topology, it) for it in self._topology.queues}
         self._left_out: set[str] = set()
         self._held: dict[Rejection, DeadLetter | NextAttempt] = {}
         self._refusing: set[str] = set()
@@ -264,7 +266,7 @@ class KeepsQueues(bootsteps.StartStopStep):
         """Declare the queue, and log what has changed since the last time."""
         queue = self._topology.work_queue(name)
         before = self.declared.get(queue.name)
-        found = declare_queue(self._consumer.app, self._topology, queue)
+        found = declare_queue(self._consumer.app, self.watched[queue.name])
         self.declared[queue.name] = found
         if before and found.created:
             logger.warning(

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import replace
 from datetime import timedelta
 from math import inf
 from time import monotonic
@@ -23,9 +22,10 @@ from django_outbox.brokers.celery.wakeups.jobs import Job, Work
 from django_outbox.brokers.rabbitmq.retries import Republisher
 from django_outbox.brokers.rabbitmq.sole_subscription import SoleSubscription
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
-from django_outbox.brokers.rabbitmq.topology import configured_connection, declare, topology
+from django_outbox.brokers.rabbitmq.topology import configured_connection, topology
 from django_outbox.causes import Cause
 from django_outbox.celery_workers.events.arrivals import arrival_of
+from django_outbox.celery_workers.events.recreation import WatchedQueue
 from django_outbox.celery_workers.passes.waking import Waker
 from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
@@ -79,6 +79,7 @@ class QueueReader:
         """When the running step began, or None between two steps."""
         self.bindings: dict[str, bool] = {}
         """The topic patterns that the reader has tried to bind, and whether it could."""
+        self.watched = WatchedQueue(topology(), topology().work_queue(queue))
         self._tasks = tasks
         self._on_state = on_state
         self._lane = Lane("reader", self)
@@ -157,12 +158,10 @@ class QueueReader:
 
     def _declare(self) -> None:
         """Create what is missing. A refusal is ignored, because reading needs only the queue to exist."""
-        planned = topology()
-        queue = planned.work_queue(self.queue)
+        planned, queue = self.watched.topology, self.watched.queue
         if queue.is_ordered:
             return  # Declaring partitions could move aggregates. Only outbox_topology may do that.
-        findings = declare(replace(planned, queues=(queue,)), configured_connection())
-        declared = [each.item for each in findings if not each.is_bad]
+        declared = [each.item for each in self.watched.declare() if not each.is_bad]
         self.bindings = {each.key: each in declared for each in planned.topic_bindings(queue)}
 
     def _forget_subscription(self) -> None:

@@ -87,7 +87,12 @@ class TaskActivity(Activity):
         keeper = getattr(self.consumer, "outbox_queues", None)
         if keeper is None or (declared := keeper.declared.get(queue)) is None:
             return {}
-        return {"fault": declared.fault, "refusal": declared.refusal, "held": keeper.held()[queue]}
+        return {
+            "fault": declared.fault,
+            "refusal": declared.refusal,
+            "held": keeper.held()[queue],
+            "recreated_ago": keeper.watched[queue].recreated_ago,
+        }
 
     def count_result(self, *result: Any) -> None:
         """Count a result that the pool has reported."""

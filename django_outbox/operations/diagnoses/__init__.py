@@ -42,6 +42,7 @@ CONDITIONS: tuple[Condition, ...] = (
     publishing.mail_refused,
     publishing.broker_unreachable,
     consuming.queue_missing,
+    consuming.queue_recreated,
     consuming.queue_misconfigured,
     consuming.subscription_missing,
     receiving.queue_not_stored,

@@ -36,6 +36,7 @@ from django_outbox.operations.monitoring.tallies import TASK, Cohort, Tallies, t
 #: A consumer is failing after this many failed attempts, if they are consecutive or a large enough share.
 _FAILURES: Final = 3
 _WARNING_RATIO, _ERROR_RATIO = 0.1, 0.5
+_RECREATION_SHOWN: Final = timedelta(days=1)
 
 
 def _with_backlog(stats: Stats) -> Iterator[FlowRow]:
@@ -67,6 +68,27 @@ def queue_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             yield Diagnosis(
                 "queue_missing", Level.ERROR, row.name, summary % row.name, advice % row.name
             )
+
+
+def queue_recreated(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each deleted queue that a running Celery worker has lately created again."""
+    ages = {
+        report.queue: timedelta(seconds=report.recreated_ago)
+        for each in stats.consumers
+        for report in each.reports
+        if each.is_alive and report.recreated_ago is not None
+    }
+    summary = _("The queue '%(name)s' was deleted, and a worker created it again %(time)s ago.")
+    advice = _(
+        "The broker has not kept its messages, so replay them in the service that publishes them:"
+        " manage.py outbox_replay --consumer NAME --since TIME. NAME is the task in SEND_TO, or the"
+        " queue if it has a list there. Choose a time at which the queue was still empty. This warning"
+        " ends after a day, or when that worker is restarted."
+    )
+    for name, age in sorted(ages.items()):
+        if age < _RECREATION_SHOWN:
+            words = {"name": name, "time": in_words(age)}
+            yield Diagnosis("queue_missing", Level.WARNING, name, summary % words, advice)
 
 
 def queue_misconfigured(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:

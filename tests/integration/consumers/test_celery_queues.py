@@ -14,9 +14,10 @@ from django_outbox.brokers.celery.events import queues
 from django_outbox.brokers.celery.monitor import celery_monitor
 from django_outbox.brokers.rabbitmq.topology import topology
 from django_outbox.celery_workers.events.declaring import Declared, declare_queue
+from django_outbox.celery_workers.events.recreation import WatchedQueue
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.contrib.celery import add_consumer_queue
-from django_outbox.logs.pika import quiet_own_connections
+from django_outbox.logs.pika import quiet_own_connections, quiet_pika
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring import status
 from django_outbox.operations.monitoring.backlog import close_monitors
@@ -64,7 +65,7 @@ def events(caplog):
 
 
 def declared(app, name):
-    return declare_queue(app, topology(), topology().work_queue(name))
+    return declare_queue(app, WatchedQueue(topology(), topology().work_queue(name)))
 
 
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
@@ -140,7 +141,8 @@ def test_dead_letters_that_are_still_on_redis_are_counted(
 
 def test_pikas_log_lines_from_declaring_queues_stay_out_of_the_workers_log(start, name, caplog):
     caplog.set_level("INFO")
-    quiet_own_connections()
+    with quiet_pika():  # Another thread may be reading a queue's length.
+        quiet_own_connections()
     declared(start("classic"), name)
     logging.getLogger("pika.channel").info("of the project")
     ours = [each for each in caplog.records if each.name.startswith("pika.")]
