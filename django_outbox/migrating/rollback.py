@@ -75,7 +75,7 @@ def _losses(migrations: Sequence[Migration], apps: Apps, alias: str) -> Iterator
         rows: QuerySet[Any] = QuerySet(model, using=alias).filter(needed.rows or Q())
         if needed.while_delivered:
             deliveries: QuerySet[Any] = QuerySet(apps.get_model(label, "delivery"), using=alias)
-            unfinished = deliveries.filter(TABLES[f"{label}.delivery"].rows or Q())
+            unfinished = deliveries.filter(TABLES.get(f"{label}.delivery", Needed()).rows or Q())
             rows = rows.filter(message_id__in=unfinished.values("message_id"))
         if column:
             if count := rows.filter(_has_value(model._meta.get_field(column[0]))).count():
