@@ -17,7 +17,7 @@ from django.db import connections
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import temporary_connection
-from django_outbox.databases.features import uses_sql
+from django_outbox.databases.features import can_partition, uses_sql
 from django_outbox.databases.partitioning import partitions_of
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import covers
@@ -85,7 +85,7 @@ def _aliases() -> list[str]:
 
 
 def _is_partitioned(alias: str) -> bool:
-    if connections[alias].vendor != "postgresql":
+    if not can_partition(connections[alias]):
         return False
     with suppress(DatabaseError), temporary_connection(alias):  # A worker starts without it too.
         return partitions_of(alias, OutboxMessage._meta.db_table) is not None

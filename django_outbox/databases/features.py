@@ -23,6 +23,11 @@ def has_jsonb(connection: BaseDatabaseWrapper) -> bool:
     return connection.vendor == "postgresql"
 
 
+def can_partition(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the outbox table can be partitioned in this database."""
+    return connection.vendor == "postgresql"
+
+
 def has_one_writer(connection: BaseDatabaseWrapper) -> bool:
     """Return whether an open transaction may keep every other connection from committing."""
     return connection.vendor == "sqlite"
