@@ -32,6 +32,7 @@ def test_the_keys_of_the_json_are_those_of_the_stats() -> None:
         encoding="utf-8"
     )
     body = source.partition("\nclass Stats:")[2].partition("def as_json")[2].partition("\ndef ")[0]
-    keys = re.findall(r'^            "(\w+)":', body, re.MULTILINE)
+    optional, always = body.split("        return {\n", 1)
+    keys = re.findall(r'^            "(\w+)":', always + optional, re.MULTILINE)
     keys.append("problems")  # The command adds it.
     assert re.findall(r"^\| `(\w+)` \|", described, re.MULTILINE) == keys
