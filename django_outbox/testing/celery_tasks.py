@@ -81,7 +81,8 @@ class PublisherWithTasks(LocalPublisher):
     ) -> None:
         super().__init__(alias, options)
         self._given, self._publishers = tasks, celery_publishers()
-        if tasks is None and not self._publishers:
+        # With a list in SEND_TO, the tasks belong to another service, and there is none to run.
+        if tasks is None and not (self._publishers or outbox_settings().celery.plain_queues):
             raise ImproperlyConfiguredOutbox(
                 "drain(celery_tasks=True): OUTBOX['PUBLISHERS'] has no CeleryPublisher. Add one to"
                 ' the test settings, or name the tasks: celery_tasks={"invoice.*": "ledger.book"}.'

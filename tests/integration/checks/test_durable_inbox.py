@@ -205,3 +205,10 @@ def test_drain_needs_no_broker_for_lists(database, configure, app, outbox, celer
     outbox.drain(celery_tasks=celery_tasks)
     assert OutboxMessage.objects.published().count() == 2
     assert seen == (["parcel.sent"] if celery_tasks else [])
+
+
+def test_drain_has_no_task_to_run_if_there_are_only_lists(database, configure, outbox):
+    configure({"SEND_TO": {"parcels": ["parcel.*"]}})
+    with transaction.atomic():
+        enqueue("parcel.sent", {})
+    assert [each.topic for each in outbox.drain(celery_tasks=True)] == ["parcel.sent"]
