@@ -11,7 +11,6 @@ from django_outbox.brokers.celery.events.queues import added
 from django_outbox.celery_workers.events.reader import QueueReader
 from django_outbox.celery_workers.heartbeats.steps import WritesHeartbeats
 from django_outbox.consumers.activity import QUEUE_READER, Activity, ActivityReport
-from django_outbox.logs.pika import quiet_own_connections
 
 
 class StoresEvents(bootsteps.StartStopStep):
@@ -23,7 +22,6 @@ class StoresEvents(bootsteps.StartStopStep):
         self._activity = _ReaderActivity()
 
     def start(self, worker: Any) -> None:
-        quiet_own_connections()
         for queue in sorted(added[worker.app].to_store):
             reader = QueueReader(queue, worker.app.tasks, self._activity.note_change)
             self._activity.readers.append(reader)

@@ -80,6 +80,8 @@ class KeepsQueues(bootsteps.StartStopStep):
         """The latest result for each work queue."""
         self._consumer = consumer
         self._topology = (is_on_rabbitmq(consumer.app) and valid_topology()) or Topology()
+        if self._topology.queues:
+            quiet_own_connections()  # Other steps may connect before this one starts.
         self.watched = {it.name: WatchedQueue(self._topology, it) for it in self._topology.queues}
         self._left_out: set[str] = set()
         self._held: dict[Rejection, DeadLetter | NextAttempt] = {}
@@ -95,7 +97,6 @@ class KeepsQueues(bootsteps.StartStopStep):
         """Declare the queues. Celery calls this after each connect, before it reads from them."""
         if not self._topology.queues:
             return
-        quiet_own_connections()
         names = set(consumer.app.amqp.queues.consume_from)
         missing: set[str] = set()
         for queue in self._work_queues(names):
