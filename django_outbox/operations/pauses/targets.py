@@ -249,7 +249,7 @@ def _refuse_received_topic(pattern: str, alias: str) -> None:
     text = _(
         "'%(name)s' cannot be paused here, because this project neither sends nor handles events of"
         " its own with that topic. Celery workers receive those that arrive through %(queues)s. Pause"
-        " the topic in the project that sends it, or turn on DURABLE_INBOX."
+        " the topic in the project that sends it, with outbox_pause --topic."
     )
     raise PauseRefused("celery", text % {"name": pattern, "queues": _listed(celery.receive_from)})
 
