@@ -10,8 +10,11 @@ from django.utils import timezone
 
 from django_outbox.brokers.celery.events.format import to_celery
 from django_outbox.messages.amqp import to_amqp
-from django_outbox.models import ConsumerProcess, Delivery, OutboxMessage, StoredDeadLetter
+from django_outbox.models import Delivery, OutboxMessage, StoredDeadLetter
 from django_outbox.operations.dead_letters.inboxes import Inboxes
+from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.monitoring.backlog import close_monitors
+from django_outbox.operations.monitoring.status import collect_status
 from tests.support.databases import on_postgresql
 from tests.support.proxy import TcpProxy
 from tests.support.receiving import Sender, foreign, receiver
@@ -140,12 +143,16 @@ def test_a_reader_comes_back_after_its_queue_and_its_dead_letter_queue_were_dele
     ids += sender.send(foreign())
     assert receiver.handled(2) == ids
     assert "was deleted, and this worker has created it again" in worker.text
+    assert "Channel.Close" not in worker.text, "pika is quiet"
 
     def is_reported():
-        reports = [it for each in ConsumerProcess.objects.all() for it in each.reports]
-        return any(each.get("recreated_ago") is not None for each in reports)
+        found = diagnose(collect_status())
+        return ("queue_missing", "warning") in [(each.code, each.level) for each in found]
 
-    wait_until(is_reported, "the heartbeat says so", every=0.3)
+    try:
+        wait_until(is_reported, "the status says so", every=0.3)
+    finally:
+        close_monitors()
 
 
 @on_postgresql

@@ -73,9 +73,9 @@ def queue_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 def queue_recreated(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report each deleted queue that a running Celery worker has lately created again."""
     ages = {
-        report.queue: timedelta(seconds=report.recreated_ago)
+        report.queue: stats.taken_at - each.seen_at + timedelta(seconds=report.recreated_ago)
         for each in stats.consumers
-        for report in each.reports
+        for report in (*each.reports, *each.readers)
         if each.is_alive and report.recreated_ago is not None
     }
     summary = _("The queue '%(name)s' was deleted, and a worker created it again %(time)s ago.")
