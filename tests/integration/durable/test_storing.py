@@ -195,13 +195,15 @@ def test_a_call_is_refused_only_if_a_worker_could_not_pickle_it(durable, wrap):
     tree = None
     for _ in range(200):
         tree = wrap(tree)
-    task.delay(tree)
+    acceptable = tree
     with suppress(RecursionError):
         while pickle.dumps(tree):
             for _ in range(500):
                 tree = wrap(tree)
     with pytest.raises(InvalidPayload, match=r"shop\.walk"):
         task.delay(tree=tree)
+    # This comes last, because kombu's broker in memory breaks if a thread sends during the refusal.
+    task.delay(acceptable)
     assert OutboxMessage.objects.count() == 1
 
 
