@@ -336,7 +336,13 @@ def test_a_release_adds_a_topic_and_nobody_subscribes_it(
 
 @everywhere("celery on rabbitmq")
 def test_a_celery_worker_whose_binding_is_refused_works_anyway(stage: Stage, workers: Workers):
-    stage.outbox["TOPOLOGY"] = {**stage.outbox["TOPOLOGY"], "EXCHANGE": "absent"}
+    topology = stage.outbox["TOPOLOGY"]
+    # With this virtual host, the worker cannot create the exchange.
+    stage.outbox["TOPOLOGY"] = {
+        **topology,
+        "EXCHANGE": "absent",
+        "URL": f"{topology['URL']}-absent",
+    }
     stage.running()
     workers.diary.wait_for("handled", stage.send({}))
     assert ISSUED in diagnosed("queue_unknown", "info").summary
