@@ -135,7 +135,11 @@ def test_a_rate_limit_counts_events_and_does_not_block_the_worker(woken, tmp_pat
     assert len(starts) < 25
     calls = re.compile(r"Task django_outbox.tasks.wake_up\S+ succeeded")
     wait_until(lambda: len(calls.findall(worker.text)) > len(starts), "the calls are logged")
-    assert "Task limited" not in worker.text  # A call succeeds even if the event fails.
+    # A call succeeds even if the event fails, so only a handled event is logged with its task's name.
+    logged = set(re.findall(r"Task limited\[(\S+)\]", worker.text))
+    done = {str(each) for each in Delivery.objects.done().values_list("message_id", flat=True)}
+    assert logged
+    assert logged <= done
     assert seen.read_text().count('"handling"') < 25
 
 
