@@ -286,10 +286,9 @@ def _figures(row: FlowRow) -> Iterator[str]:
     ):
         # The consumers of a broker's queue share these figures.
         yield "" if row.queue else "?" if value is None else str(value)
+    # A stored queue has no rates of its own, because its consumers have them.
+    unknown = "" if row.is_stored and row.attached is not None else "?"
     for number in (row.attached, row.handled_per_minute, row.failed_per_minute):
-        unknown = (
-            "" if row.is_stored and row.attached is not None else "?"
-        )  # Its consumers have rates.
         yield unknown if number is None else f"{number:,.0f}"
 
 
