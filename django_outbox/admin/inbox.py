@@ -178,7 +178,7 @@ def _received_ids(event_ids: list[str]) -> set[UUID]:
     """Return the ids that consumers would have stored for another service's events with these ids."""
     if not outbox_settings().celery.durable_inbox:
         return set()
-    from django_outbox.operations.messages.received import identities_of, recently_received
+    from django_outbox.operations.messages.received_ids import identities_of, recently_received
     from django_outbox.operations.messages.selection import every_message
 
     return identities_of(event_ids, recently_received(every_message()))

@@ -30,7 +30,7 @@ from django_outbox.logs.safety import get_logger
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessageQuerySet
 from django_outbox.operations.messages.outcomes import has_outcomes
 from django_outbox.operations.messages.pasted import ids_in, readings, unwrapped
-from django_outbox.operations.messages.received import identities_of, recently_received
+from django_outbox.operations.messages.received_ids import identities_of, recently_received
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import declared_durable_tasks
 from django_outbox.operations.personal_data.index_tags import tags_to_search

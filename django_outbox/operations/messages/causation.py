@@ -14,7 +14,7 @@ from uuid import UUID
 
 from django_outbox.conf import outbox_settings
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
-from django_outbox.operations.messages.received import identities_of, recently_received
+from django_outbox.operations.messages.received_ids import identities_of, recently_received
 from django_outbox.operations.messages.states import with_state
 from django_outbox.operations.messages.story import as_received
 

@@ -25,7 +25,7 @@ from django_outbox.operations.messages.forgotten import (
     skipped_among,
     skipped_by_requeue,
 )
-from django_outbox.operations.messages.received_events import replay_received
+from django_outbox.operations.messages.received_replays import replay_received
 from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.task_names import is_call

@@ -45,7 +45,7 @@ from django_outbox.models import (
 )
 from django_outbox.operations.inbox_retention import Memory, is_in_cache, recall, unseen_retention
 from django_outbox.operations.messages.loading import in_parts
-from django_outbox.operations.messages.received_events import destinations_of_received
+from django_outbox.operations.messages.received_replays import destinations_of_received
 from django_outbox.operations.receivers import (
     bypasses_deliveries,
     called_tasks,

@@ -60,7 +60,7 @@ from django_outbox.operations.messages.forgotten import (
 )
 from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.outcomes import has_delivery
-from django_outbox.operations.messages.received_events import had_by
+from django_outbox.operations.messages.received_replays import had_by
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.operations.receivers import (
     broker_queues,
