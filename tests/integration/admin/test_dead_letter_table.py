@@ -59,9 +59,12 @@ def project(database, outbox_settings):
 
 @pytest.fixture
 def orders():
-    """Five orders. Three mails have failed in one line, and one in another."""
+    """Five orders. Three mails have failed in one line, and one in another.
+
+    The orders' ids have a letter, so that no timestamp or row id contains one by chance.
+    """
     with transaction.atomic():
-        rows = [enqueue("order.placed", {"n": n}, aggregate=("order", f"471{n}")) for n in range(5)]
+        rows = [enqueue("order.placed", {"n": n}, aggregate=("order", f"K1{n}")) for n in range(5)]
     consume()
     return rows
 
@@ -100,7 +103,7 @@ def test_one_cause_is_requeued_and_another_discarded_with_exact_counts(browse, o
         ("KeyError", 3),
         ("KeyError", 1),
     ]
-    assert "order 4714" in client.get(smaller.url).text
+    assert "order K14" in client.get(smaller.url).text
 
     asked, done = carry_out(client, larger, "requeue")
     assert "3 messages will be changed." in asked.text
@@ -124,7 +127,7 @@ def test_a_requeue_says_if_later_events_have_passed(browse, orders):
         return [client.get(requeue).text, *(run(*it, "--all", "--dry-run") for it in commands)]
 
     assert not any("already passed" in each for each in told())
-    publish(0, topic="order.cancelled", aggregate=("order", "4711"))
+    publish(0, topic="order.cancelled", aggregate=("order", "K11"))
     consume()
     assert all(warning in each for each in told())
     assert warning in run(*commands[0], "--all")
@@ -176,15 +179,15 @@ def test_filters_also_limit_the_list_and_the_action(browse, orders):
     publish(1, topic="order.paid")
     consume()
     client = browse(*OPERATOR)
-    assert table(client, aggregate="4712") == table(client, topic="*.paid") == [("mail", 1)]
+    assert table(client, aggregate="K12") == table(client, topic="*.paid") == [("mail", 1)]
     assert table(client, name="ledger") == table(client, error="ValueError") == []
     released = client.get(PAGE, {"queue": "consumer:mail", "topic": "*.paid"}, follow=True)
     assert [each["delivery"].topic for each in released.context["lines"]] == ["order.paid"]
     assert set(hidden(released)["topic"]) == {"*.paid"}
-    carry_out(client, rows(client, aggregate="order:4712")[0], "discard")
+    carry_out(client, rows(client, aggregate="order:K12")[0], "discard")
     assert to("mail").discarded().get().message_id == orders[2].message_id
     entry = AuditEntry.objects.get(action="deliveries.discard")
-    assert "4712" not in f"{entry.selection} {entry.plan}"
+    assert "K12" not in f"{entry.selection} {entry.plan}"
 
 
 @on_every_database
@@ -226,8 +229,8 @@ def test_the_commands_do_the_same(browse, orders):
         r"(\d)  consumer mail  KeyError \((.*?)\)  since", run("outbox_dead_letters")
     )
     assert [number for number, _ in groups] == ["3", "1"]
-    found = run("outbox_dead_letters", "--aggregate", "order:4714")
-    assert re.findall(r"order:\d+", found) == ["order:4714"]
+    found = run("outbox_dead_letters", "--aggregate", "order:K14")
+    assert re.findall(r"order:K\d+", found) == ["order:K14"]
     assert "Requeued 3" in run("outbox_dead_letters", "--requeue", "--location", groups[0][1])
     consume()
     author = AuditEntry.objects.get(action="dead_letters.requeue").actor
@@ -254,7 +257,7 @@ def test_the_error_that_the_table_shows_selects_its_group(browse, orders, error)
 
 
 def test_the_command_says_why_it_finds_no_dead_letter(orders):
-    assert "write --aggregate TYPE:4714" in run("outbox_dead_letters", "--aggregate", "4714")
+    assert "write --aggregate TYPE:K14" in run("outbox_dead_letters", "--aggregate", "K14")
 
     which = ("--id", str(orders[4].message_id))
     run("outbox_dead_letters", "--discard", *which, "--reason", "sent by hand")
