@@ -74,7 +74,7 @@ def test_the_lock_of_a_failed_handler_ends_before_the_next_handler(shop, setting
     name, used = uuid4().hex, []
     options = {"batches": {"batch": 2}, "seen": {"mode": "seen"}}.get(way, {})
 
-    @consumer("order.*", name="ledger", **options)
+    @consumer("order.*", name="ledger", retry=[3600], **options)
     def ledger(message):
         used.append(ask("session"))
         if len(used) == 1:

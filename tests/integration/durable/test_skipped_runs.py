@@ -50,7 +50,8 @@ def test_the_body_of_a_chord_runs_once(durable, ship, intercept, error):
     assert booked() == [1, 3]
 
 
-def test_the_call_waits_while_its_result_cannot_be_read(durable, ship, intercept):
+def test_the_call_waits_while_its_result_cannot_be_read(durable, ship, intercept, outbox_settings):
+    outbox_settings(CONSUMERS={"BACKOFF_BASE": 300})
     (charging(durable).s() | ship.s()).delay()
     durable.work()
     intercept(durable.app.backend, "get_task_meta", before=[ConnectionError])

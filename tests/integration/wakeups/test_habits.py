@@ -25,6 +25,12 @@ class CardDeclined(Exception):
     pass
 
 
+@pytest.fixture
+def long_backoff(shop, outbox_settings):
+    """Keep a retry from becoming due by itself on a busy machine."""
+    outbox_settings(CONSUMERS={"BACKOFF_BASE": 300})
+
+
 def run_retries(shop, times):
     shop.work()
     for _ in range(times):
@@ -149,6 +155,7 @@ def test_an_error_in_a_custom_task_class_after_the_commit_is_only_logged(shop, b
     assert NAME not in caplog.text
 
 
+@pytest.mark.usefixtures("long_backoff")
 def test_an_error_that_rolls_back_a_custom_task_class_transaction_fails_the_attempt(shop):
     class Atomic(FailsAfterwards):
         def __call__(self, *args):
@@ -161,6 +168,7 @@ def test_an_error_that_rolls_back_a_custom_task_class_transaction_fails_the_atte
     assert (states(), booked()) == ([("pending", 1)], [])
 
 
+@pytest.mark.usefixtures("long_backoff")
 def test_an_error_that_a_custom_task_class_swallows_still_fails_the_attempt(shop):
     class Quiet(ConsumerTask):
         def __call__(self, *args):
@@ -184,6 +192,7 @@ class Locked(Task):
 
 
 @pytest.mark.parametrize("bases", [(ConsumerMixin, Locked), (Locked, ConsumerTask)])
+@pytest.mark.usefixtures("long_backoff")
 def test_an_event_that_a_custom_task_class_skips_is_retried(shop, bases):
     shop.task(base=type("EventTask", bases, {}))(book)
     send(1)
