@@ -243,14 +243,15 @@ def test_a_claimed_delivery_that_a_request_has_locked_waits_without_delaying_oth
 def test_an_outage_of_one_consumers_database_leaves_its_deliveries_pending_and_others_run(
     monkeypatch,
 ):
-    connections["sqlite"].close()
-    monkeypatch.setitem(connections["sqlite"].settings_dict, "NAME", "/no/such/folder/db.sqlite3")
-    consumer("order.#", name="elsewhere", database="sqlite")(print)
+    elsewhere = connections["postgresql"]
+    elsewhere.close()
+    monkeypatch.setitem(elsewhere.settings_dict, "PORT", 1)  # Nothing listens there.
+    consumer("order.#", name="elsewhere", database="postgresql")(print)
     consumer("order.#", name="ledger")(book)
     send(1, 2)
     consume()
     assert booked() == [1, 2]
-    assert {status for status, _ in states("elsewhere")} == {"pending"}
+    assert states("elsewhere") == [("pending", 0), ("pending", 0)]
 
 
 @on_postgresql
