@@ -169,16 +169,27 @@ class MySQLStore(DeliveryStore):
         return compat.is_read_committed(self.database.connection)
 
 
-# The settings for one transaction on deliveries. They make the planner use indexes, because the
-# statistics of a queue table are always out of date. With any kind of sort, it could look for an
-# aggregate's first blocked delivery in the index of all that are not pending.
+# These settings make the planner use indexes, because the statistics of a queue table are always out
+# of date. With any kind of sort, it could look for an aggregate's first blocked delivery in the index
+# of all that are not pending.
+_PLANNER: Final = {
+    "enable_seqscan": "off",
+    "enable_bitmapscan": "off",
+    "enable_sort": "off",
+    "enable_incremental_sort": "off",
+    "jit": "off",
+    "plan_cache_mode": "force_generic_plan",
+}
+_SET_PLANNER: Final = "SELECT " + ", ".join(
+    f"set_config('{name}', '{value}', TRUE)" for name, value in _PLANNER.items()
+)
+_RESET_PLANNER: Final = "SELECT " + ", ".join(
+    f"set_config('{name}', NULL, TRUE)" for name in _PLANNER
+)
+# The settings for one transaction on deliveries.
 _SETTINGS: Final = f"""
-SELECT set_config('lock_timeout', '{CLAIM_LOCK_TIMEOUT}s', TRUE),
-    set_config('idle_in_transaction_session_timeout', '{CLAIM_LOCK_TIMEOUT}s', TRUE),
-    set_config('enable_seqscan', 'off', TRUE), set_config('enable_bitmapscan', 'off', TRUE),
-    set_config('enable_sort', 'off', TRUE), set_config('jit', 'off', TRUE),
-    set_config('enable_incremental_sort', 'off', TRUE),
-    set_config('plan_cache_mode', 'force_generic_plan', TRUE)
+{_SET_PLANNER}, set_config('lock_timeout', '{CLAIM_LOCK_TIMEOUT}s', TRUE),
+    set_config('idle_in_transaction_session_timeout', '{CLAIM_LOCK_TIMEOUT}s', TRUE)
 """
 # With these settings, the commit waits neither for the disk nor for a standby. If a crash loses a
 # lease or an unblocking, it is repeated. Nothing else may be committed like this: marks that a delivery has
@@ -439,6 +450,8 @@ class PostgreSQLStore(DeliveryStore):
         then = _ANNOUNCE if self._notifies else "SELECT 1"
         changes = [f"WITH changed AS ({each} RETURNING {_ANNOUNCED}) {then}" for each in changes]
         statements = [self._sql(each) for each in (LOCK_DESTINATIONS, *changes)]
+        if self.database.is_in_transaction:  # The caller's other statements keep their own plans.
+            statements = [_SET_PLANNER, *statements, _RESET_PLANNER]
         self.database.retrying(lambda: self._run(statements, params))
 
     def _unblock(self, first_ids: Mapping[int, int]) -> tuple[list[int], bool]:
