@@ -239,8 +239,8 @@ def events_left_over(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             count.number,
         )
         advice = _(
-            "The workers still handle them. Requeue or discard the dead ones. Do not go back to"
-            " version 0.8.0 before none is left."
+            "The workers still handle them, unless they are paused. Resume their pauses, and requeue or"
+            " discard the dead ones. Do not go back to version 0.8.0 before none is left."
         )
         button = Button(_("View the consumers"), view="consumers")
         yield Diagnosis("events_left_over", Level.INFO, "", summary % count, advice, button)
