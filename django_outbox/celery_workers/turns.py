@@ -1,4 +1,4 @@
-"""The uses of the table ``WakeUpCount``."""
+"""The workers' uses of the table ``WakeUpCount``."""
 
 from __future__ import annotations
 

@@ -167,8 +167,6 @@ class ActivityReport:
     """Why a Celery worker could not declare the queue, or something that it needs."""
     held: int = 0
     """The number of messages that a Celery worker holds, because RabbitMQ refuses their copies."""
-    recreated_ago: float | None = None
-    """The seconds since a Celery worker has created the queue again, after it had been deleted."""
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> ActivityReport:

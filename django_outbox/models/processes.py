@@ -154,7 +154,10 @@ class ConsumerProcess(models.Model):
 
 
 class WakeUpCount(models.Model):
-    """When a periodic job last had its turn, each queue's progress, and release 0.4's counts. See turns.py."""
+    """A named time, such as a periodic job's last turn, and release 0.4's counts.
+
+    See turns.py and recreated_queues.py.
+    """
 
     job = ExactCharField(max_length=255, primary_key=True)
     sent = models.BigIntegerField(default=0)

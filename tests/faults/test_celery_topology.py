@@ -10,6 +10,7 @@ import pytest
 from pika.exceptions import ChannelClosedByBroker
 
 from django_outbox.brokers.rabbitmq.topology import declare
+from django_outbox.models import WakeUpCount
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.backlog import close_monitors
 from django_outbox.operations.monitoring.status import collect_status
@@ -113,11 +114,15 @@ def test_the_queues_are_created_whenever_the_worker_connects(plant, start, worke
         wait_for_problem("warning", "queue_missing")
 
 
-def test_a_queue_that_was_deleted_before_the_worker_started_is_reported(plant, start):
-    plant.broker.channel.queue_delete(plant.queue)
-    worker = start()
+def test_a_broker_that_was_emptied_between_two_workers_is_reported_after_both(plant, start):
+    first = start()
+    wait_until(WakeUpCount.objects.filter(job=f"seen {plant.queue}").exists, "the queue is known")
+    first.stop()
+    plant.remove()
+    second = start()
+    second.wait_for_line("was deleted, and this worker has created it again")
+    second.stop()
     wait_for_problem("warning", "queue_missing")
-    assert "was deleted, and this worker has created it again" in worker.text
 
 
 @pytest.mark.parametrize("plant", ["classic", "quorum"], indirect=True)

@@ -142,7 +142,7 @@ def test_a_reader_comes_back_after_its_queue_and_its_dead_letter_queue_were_dele
     wait_until(lambda: worker.text.count(READING) > starts, "it reads again")
     ids += sender.send(foreign())
     assert receiver.handled(2) == ids
-    assert "was deleted, and this worker has created it again" in worker.text
+    worker.wait_for_line("was deleted, and this worker has created it again")
     assert "Channel.Close" not in worker.text, "pika is quiet"
 
     def is_reported():

@@ -61,7 +61,6 @@ class _ReaderActivity(Activity):
                 running_for=round(now - (each.step_since or now), 3),
                 error=each.problem,
                 bindings=each.bindings,
-                recreated_ago=each.watched.recreated_ago,
             )
             for each in self.readers
         ]

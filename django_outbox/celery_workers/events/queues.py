@@ -82,7 +82,7 @@ class KeepsQueues(bootsteps.StartStopStep):
         self._topology = (is_on_rabbitmq(consumer.app) and valid_topology()) or Topology()
         if self._topology.queues:
             quiet_own_connections()  # Other steps may connect before this one starts.
-        self.watched = {it.name: WatchedQueue(self._topology, it) for it in self._topology.queues}
+        self._watched = {it.name: WatchedQueue(self._topology, it) for it in self._topology.queues}
         self._left_out: set[str] = set()
         self._held: dict[Rejection, DeadLetter | NextAttempt] = {}
         self._refusing: set[str] = set()
@@ -267,7 +267,7 @@ class KeepsQueues(bootsteps.StartStopStep):
         """Declare the queue, and log what has changed since the last time."""
         queue = self._topology.work_queue(name)
         before = self.declared.get(queue.name)
-        found = declare_queue(self._consumer.app, self.watched[queue.name])
+        found = declare_queue(self._consumer.app, self._watched[queue.name])
         self.declared[queue.name] = found
         if before and found.created:
             logger.warning(

@@ -79,7 +79,7 @@ class QueueReader:
         """When the running step began, or None between two steps."""
         self.bindings: dict[str, bool] = {}
         """The topic patterns that the reader has tried to bind, and whether it could."""
-        self.watched = WatchedQueue(topology(), topology().work_queue(queue))
+        self._watched = WatchedQueue(topology(), topology().work_queue(queue))
         self._tasks = tasks
         self._on_state = on_state
         self._lane = Lane("reader", self)
@@ -158,10 +158,10 @@ class QueueReader:
 
     def _declare(self) -> None:
         """Create what is missing. A refusal is ignored, because reading needs only the queue to exist."""
-        planned, queue = self.watched.topology, self.watched.queue
+        planned, queue = self._watched.topology, self._watched.queue
         if queue.is_ordered:
             return  # Declaring partitions could move aggregates. Only outbox_topology may do that.
-        declared = [each.item for each in self.watched.declare() if not each.is_bad]
+        declared = [each.item for each in self._watched.declare() if not each.is_bad]
         self.bindings = {each.key: each in declared for each in planned.topic_bindings(queue)}
 
     def _forget_subscription(self) -> None:

@@ -2,22 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from time import monotonic
+from typing import Final
 
+from django_outbox.background.agenda import Lane, agenda
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.rabbitmq.topology import (
     Item,
-    Queue,
     Topology,
     WorkQueue,
     configured_connection,
     declare,
 )
-from django_outbox.publishers.broker import Finding, State
+from django_outbox.databases import main_alias
+from django_outbox.databases.connection_cache import in_background, shared_connection
+from django_outbox.databases.errors import is_transient, is_unmigrated
+from django_outbox.databases.outboxes import all_outboxes
+from django_outbox.observers import untraced
+from django_outbox.operations.monitoring.recreated_queues import (
+    Sighting,
+    log_not_recorded,
+    note_sighting,
+    sightings_of,
+)
+from django_outbox.orm.tenancy import configured
+from django_outbox.publishers.broker import Finding
 
-_THERE = (State.EXISTS, State.CONFLICT, State.CREATED)
+#: The seconds after which a sighting is stored again, if the database was down or not migrated yet.
+_AGAIN: Final = 5.0
+_LANE: Final = Lane("queue sightings")
 
 
 class WatchedQueue:
@@ -26,42 +42,53 @@ class WatchedQueue:
     def __init__(self, topology: Topology, queue: WorkQueue) -> None:
         self.queue = queue
         self.topology = replace(topology, queues=(queue,))
-        self._has_existed = False
-        self._recreated_at: float | None = None
-
-    @property
-    def recreated_ago(self) -> float | None:
-        """The seconds since this worker has created the queue again, or None if it has not."""
-        return None if self._recreated_at is None else round(monotonic() - self._recreated_at, 3)
+        self._seen: set[str] = set()
 
     def declare(self, *, dry_run: bool = False) -> list[Finding[Item]]:
         """Create what the queue needs, and return the result for each item.
 
+        This never waits for the database.
+
         :raises BrokerUnavailable: If RabbitMQ is unreachable.
         """
-        connection, names = configured_connection(), self.queue.names
-        if not (self._has_existed or dry_run):
-            # Wait queues are created after their queue, so they show that it was there.
-            traces = [*names, *(name for _, name in self.queue.wait_queues)]
-            before = list(declare(self.topology, connection, dry_run=True))
-            self._has_existed = _has_any(before, traces, _THERE)
-        findings = list(declare(self.topology, connection, dry_run=dry_run))
-        if self._has_existed and _has_any(findings, names, [State.CREATED]):
-            self._recreated_at = monotonic()
-            logger.error(
-                "The queue %r was deleted, and this worker has created it again. If it had messages,"
-                " replay them in the service that publishes them.",
-                self.queue.name,
-                extra={"event": "queue_recreated", "queue": self.queue.name},
-            )
-        self._has_existed |= _has_any(findings, names, _THERE)
+        began_at = monotonic()
+        findings: list[Finding[Item]] = []
+        try:
+            for each in declare(self.topology, configured_connection(), dry_run=dry_run):
+                findings.append(each)  # noqa: PERF402 - a later item may raise
+        finally:
+            for sighting in sightings_of(self.queue, findings, began_at):
+                if sighting.was_created or sighting.name not in self._seen:
+                    self._seen.add(sighting.name)
+                    agenda.plan(partial(_store, sighting), lane=_LANE)
         return findings
 
 
-def _has_any(
-    findings: Iterable[Finding[Item]], names: Collection[str], states: Collection[State]
-) -> bool:
-    return any(
-        isinstance(each.item, Queue) and each.item.name in names and each.state in states
-        for each in findings
-    )
+def _store(sighting: Sighting, *, has_failed: bool = False) -> None:
+    """Store the sighting, and log if it shows a loss."""
+    try:
+        with untraced(), in_background():
+            was_deleted = _note_in_each_outbox(sighting)
+    except Exception as error:  # The worker must keep reading.
+        if not has_failed:
+            log_not_recorded(sighting, error)
+        if is_transient(error) or is_unmigrated(error):
+            agenda.plan(partial(_store, sighting, has_failed=True), _AGAIN, lane=_LANE)
+        return
+    if was_deleted:
+        logger.error(
+            "The queue %r was deleted, and this worker has created it again. If it had messages,"
+            " replay them in the service that publishes them.",
+            sighting.name,
+            extra={"event": "queue_recreated", "queue": sighting.work_queue},
+        )
+
+
+def _note_in_each_outbox(sighting: Sighting) -> bool:
+    with shared_connection(main_alias()) if configured() else nullcontext():
+        outboxes = all_outboxes()
+    was_deleted = False
+    for outbox in outboxes:
+        with shared_connection(outbox.database), outbox.served():
+            was_deleted |= note_sighting(sighting, outbox.database)
+    return was_deleted

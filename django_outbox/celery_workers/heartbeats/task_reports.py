@@ -91,7 +91,6 @@ class TaskActivity(Activity):
             "fault": declared.fault,
             "refusal": declared.refusal,
             "held": keeper.held()[queue],
-            "recreated_ago": keeper.watched[queue].recreated_ago,
         }
 
     def count_result(self, *result: Any) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser
 from collections.abc import Iterator
 from contextlib import contextmanager
+from time import monotonic
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -16,6 +17,7 @@ from django_outbox.management.arguments import outbox_errors_in_words
 from django_outbox.management.output import OutboxCommand, lines
 from django_outbox.models import AuditOutcome
 from django_outbox.operations.audit import audited
+from django_outbox.operations.monitoring.recreated_queues import note_declared
 from django_outbox.operations.monitoring.subscriptions import record_bindings
 from django_outbox.operations.monitoring.topics import all_bindings, dead_ends
 from django_outbox.publishers.broker import Broker, Finding, State
@@ -34,6 +36,10 @@ _NO_OWN_QUEUE = (
     "Nothing to create: this project's settings define no RabbitMQ queue. If Celery's broker is"
     " RabbitMQ, run this command in the project that receives the events, with their queue in"
     " OUTBOX['CELERY']['RECEIVE_FROM']. Until the queue exists, the events stay in the outbox."
+)
+_WAS_DELETED = (
+    "The queue {name!r} had existed before, so it was deleted. If it had messages, replay them in the"
+    " service that publishes them. manage.py outbox_stats says how."
 )
 
 
@@ -70,9 +76,14 @@ class Command(OutboxCommand):
             has_queues = has_events_in_celery() or outbox_settings().celery.send_to
             self.stdout.write(_NO_OWN_QUEUE if has_queues else _NOTHING_TO_CREATE)
         else:
+            began_at = monotonic()
             with _recorded() as findings:
-                for broker in configured_brokers():
-                    self._declare(broker, findings, dry_run=options["dry_run"])
+                try:
+                    for broker in configured_brokers():
+                        self._declare(broker, findings, dry_run=options["dry_run"])
+                finally:
+                    if not options["dry_run"]:
+                        self._report_deleted_queues(findings, began_at)
 
     def _declare(self, broker: Broker, findings: list[Finding[object]], *, dry_run: bool) -> None:
         bad: list[State] = []
@@ -89,6 +100,10 @@ class Command(OutboxCommand):
                 f"{len(bad)} of the items could not be created as configured at"
                 f" {broker.address}, and were left unchanged.{hint}"
             )
+
+    def _report_deleted_queues(self, findings: list[Finding[object]], began_at: float) -> None:
+        for name in note_declared(findings, began_at):
+            self.stderr.write(_WAS_DELETED.format(name=name))
 
     def _compare(self) -> None:
         bindings = all_bindings(ask_brokers=True)

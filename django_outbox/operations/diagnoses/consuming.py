@@ -36,7 +36,6 @@ from django_outbox.operations.monitoring.tallies import TASK, Cohort, Tallies, t
 #: A consumer is failing after this many failed attempts, if they are consecutive or a large enough share.
 _FAILURES: Final = 3
 _WARNING_RATIO, _ERROR_RATIO = 0.1, 0.5
-_RECREATION_SHOWN: Final = timedelta(days=1)
 
 
 def _with_backlog(stats: Stats) -> Iterator[FlowRow]:
@@ -71,24 +70,17 @@ def queue_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def queue_recreated(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report each deleted queue that a running Celery worker has lately created again."""
-    ages = {
-        report.queue: stats.taken_at - each.seen_at + timedelta(seconds=report.recreated_ago)
-        for each in stats.consumers
-        for report in (*each.reports, *each.readers)
-        if each.is_alive and report.recreated_ago is not None
-    }
-    summary = _("The queue '%(name)s' was deleted, and a worker created it again %(time)s ago.")
+    """Report each deleted queue that a worker or ``outbox_topology`` has lately created again."""
+    summary = _("The queue '%(name)s' was deleted, and created again %(time)s ago.")
     advice = _(
-        "The broker has not kept its messages, so replay them in the service that publishes them:"
-        " manage.py outbox_replay --consumer NAME --since TIME. NAME is the task in SEND_TO, or the"
-        " queue if it has a list there. Choose a time at which the queue was still empty. This warning"
-        " ends after a day, or when that worker is restarted."
+        "If it had messages, replay them in the service that publishes them: manage.py outbox_replay"
+        " --consumer NAME --queue %(name)s --since TIME. NAME is the consumer or task that reads the"
+        " queue, or the queue itself if SEND_TO has a list for it. Choose a time at which the queue was"
+        " still empty. This warning stays for a day, even after the replay."
     )
-    for name, age in sorted(ages.items()):
-        if age < _RECREATION_SHOWN:
-            words = {"name": name, "time": in_words(age)}
-            yield Diagnosis("queue_missing", Level.WARNING, name, summary % words, advice)
+    for name, age in sorted(stats.recreated_queues.items()):
+        words = {"name": name, "time": in_words(age)}
+        yield Diagnosis("queue_missing", Level.WARNING, name, summary % words, advice % words)
 
 
 def queue_misconfigured(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:

@@ -498,6 +498,8 @@ class Stats:
     """The same events by their topic."""
     left_over_events: Count | None = field(default=None, kw_only=True)
     """The number of received events with open or dead deliveries, if the durable inbox is off."""
+    recreated_queues: Mapping[str, timedelta] = field(default_factory=dict, kw_only=True)
+    """How long ago each queue that was recently deleted has been created again."""
     reported: tuple[Tallies, ...] = field(default=(), kw_only=True)
     """The running and unfinished messages of each consumer and task on a broker, from the heartbeats."""
     limited: tuple[LimitSeen, ...] = field(default=(), kw_only=True)

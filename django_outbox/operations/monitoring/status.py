@@ -37,6 +37,7 @@ from django_outbox.operations.monitoring.received import (
     left_over_events,
     unhandled_topics,
 )
+from django_outbox.operations.monitoring.recreated_queues import recreated_queues
 from django_outbox.operations.monitoring.renames import likely_renames
 from django_outbox.operations.monitoring.reported import reported_tallies
 from django_outbox.operations.monitoring.retention import unpruned_for
@@ -87,6 +88,7 @@ def collect_status(
     stats = replace(stats, flow=with_subscriptions(stats, alias), reported=reported_tallies(stats))
     stats = replace(stats, unhandled_topics=unhandled_topics(stats, alias))
     stats = replace(stats, left_over_events=left_over_events(stats, alias))
+    stats = replace(stats, recreated_queues=recreated_queues(stats, alias))
     stats = replace(stats, limited=tuple(reached_limits(stats, alias)))
     return replace(stats, outages=tuple(outages(stats, alias)))
 
