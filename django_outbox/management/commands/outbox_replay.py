@@ -97,8 +97,8 @@ class Command(ActionCommand):
             "--queue",
             metavar="QUEUE",
             default="",
-            help="With --new-consumer: the consumer's queue, if OUTBOX['TOPOLOGY'] does not"
-            " define it.",
+            help="With --consumer or --new-consumer: the consumer's queue, if OUTBOX['TOPOLOGY']"
+            " does not define it.",
         )
 
     @outbox_errors_in_words()

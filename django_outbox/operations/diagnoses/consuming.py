@@ -58,29 +58,30 @@ def queue_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     for row in stats.flow:
         if row.is_missing:
             summary = _("The queue '%s' does not exist, so its consumers miss every new message.")
-            advice = _(
-                "Create the queue with manage.py outbox_topology. The broker has not kept its messages, so"
-                " then replay them in the service that publishes them: manage.py outbox_replay"
-                " --new-consumer NAME --queue %s --since TIME. Choose a time at which the queue was still"
-                " empty. Consumers skip the messages that they have already handled."
-            )
-            yield Diagnosis(
-                "queue_missing", Level.ERROR, row.name, summary % row.name, advice % row.name
-            )
+            first_step = _("Create the queue with manage.py outbox_topology.")
+            advice = f"{first_step} {_replay_advice(row.name)}"
+            yield Diagnosis("queue_missing", Level.ERROR, row.name, summary % row.name, advice)
 
 
 def queue_recreated(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report each deleted queue that a worker or ``outbox_topology`` has lately created again."""
     summary = _("The queue '%(name)s' was deleted, and created again %(time)s ago.")
-    advice = _(
-        "If it had messages, replay them in the service that publishes them: manage.py outbox_replay"
-        " --consumer NAME --queue %(name)s --since TIME. NAME is the consumer or task that reads the"
-        " queue, or the queue itself if SEND_TO has a list for it. Choose a time at which the queue was"
-        " still empty. This warning stays for a day, even after the replay."
-    )
+    duration = _("This warning stays for a day, even after the replay.")
     for name, age in sorted(stats.recreated_queues.items()):
         words = {"name": name, "time": in_words(age)}
-        yield Diagnosis("queue_missing", Level.WARNING, name, summary % words, advice % words)
+        advice = f"{_replay_advice(name)} {duration}"
+        yield Diagnosis("queue_missing", Level.WARNING, name, summary % words, advice)
+
+
+def _replay_advice(queue: str) -> str:
+    advice = _(
+        "If it has lost or missed messages, replay them in the service that publishes them: manage.py"
+        " outbox_replay --consumer NAME --queue %s --since TIME. NAME is the consumer or task that reads"
+        " the queue, or the queue itself if SEND_TO has a list for it. TIME must be before the oldest of"
+        " them was enqueued, including any that was scheduled, retrying or dead. Go well back, because"
+        " consumers skip the messages that they have already handled."
+    )
+    return advice % queue
 
 
 def queue_misconfigured(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
