@@ -94,6 +94,7 @@ def note_declared(findings: Sequence[Finding[Any]], began_at: float) -> list[str
         for outbox in all_outboxes():
             with outbox.served():
                 if not has_table(WakeUpCount, outbox.database):
+                    _log_unmigrated(outbox.database)
                     continue
                 for each in sightings:
                     if note_sighting(each, outbox.database):
@@ -114,6 +115,15 @@ def log_not_recorded(sighting: Sighting, error: Exception) -> None:
             class_name(error),
             extra={"event": "queue_not_recorded", "queue": sighting.work_queue},
         )
+
+
+def _log_unmigrated(alias: str) -> None:
+    logger.warning(
+        "The database %r is not migrated, so it cannot remember the queues. Run this command again"
+        " after migrate, or a deleted queue may go unnoticed.",
+        alias,
+        extra={"event": "queue_not_recorded", "database": alias},
+    )
 
 
 def recreated_queues(stats: Stats, alias: str) -> dict[str, timedelta]:

@@ -68,6 +68,14 @@ def test_a_deleted_retry_queue_is_not_reported_as_the_work_queue(rabbitmq, ask_f
     assert declare() == ""
 
 
+def test_the_command_asks_to_be_run_again_after_migrate(rabbitmq, ask_for, monkeypatch, caplog):
+    ask_for(rabbitmq)
+    monkeypatch.setattr(WakeUpCount._meta, "db_table", "not_migrated_yet")
+    declare()
+    monkeypatch.undo()
+    assert "Run this command again after migrate" in caplog.text
+
+
 def test_two_processes_that_create_a_new_queue_together_report_no_loss():
     sighting = Sighting("orders", "orders", was_created=True, began_at=monotonic() - 1)
     assert not note_sighting(sighting, "default")
@@ -88,4 +96,5 @@ def test_a_worker_reports_the_loss_once_the_database_is_back(monkeypatch, caplog
     monkeypatch.setattr(recreation, "_AGAIN", 0.01)
     recreation._store(Sighting("orders", "orders", was_created=True, began_at=monotonic()))
     wait_until(lambda: "was deleted" in caplog.text, "the loss is logged")
-    assert [each.event for each in caplog.records] == ["queue_not_recorded", "queue_recreated"]
+    events = [each.event for each in caplog.records if getattr(each, "queue", "") == "orders"]
+    assert events == ["queue_not_recorded", "queue_recreated"]
