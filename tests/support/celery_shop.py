@@ -76,3 +76,4 @@ def shop(database, settings, monkeypatch):
     with isolated_registry():
         yield made
         flush_wake_ups()
+        sender._sender.forget()  # A wake-up that is due later would reach the next test's queue.

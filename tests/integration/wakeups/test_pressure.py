@@ -292,6 +292,7 @@ def test_a_relay_that_uses_up_the_slice_does_not_keep_the_handlers_from_running(
 
 
 def test_a_backlog_does_not_supersede_the_wake_up_of_another_consumer(shop, backlog):
+    shop.take()  # The sender's thread must not be reading the app's tasks while one is added.
     shop.task("stock", topics=["stock.*"])(lambda message: book(message, "stock"))
     send(1, topic="stock.counted")
     shop.take()
