@@ -258,17 +258,18 @@ EXCEPT_ON_THREADS = {
 }
 ON_PREFORK = {
     "lost": loses_its_process,
-    "sigusr1": is_interrupted_softly,
     "soft-limit": exceeds_its_soft_limit,
     "hard-limit-compiled": partial(exceeds_its_hard_limit, ending="compiled code"),
 }
 SCENARIOS = {
     "prefork": ON_PREFORK | EXCEPT_ON_THREADS | ON_EVERY_POOL,
     # Each spawned process loads the project, so only one scenario ends its process.
-    "spawn": {"lost": loses_its_process, "sigusr1": is_interrupted_softly} | ON_EVERY_POOL,
+    "spawn": {"lost": loses_its_process} | ON_EVERY_POOL,
     "threads": ON_EVERY_POOL,
     "gevent": EXCEPT_ON_THREADS | ON_EVERY_POOL,
 }
+#: The process survives this signal, and billiard would report its later loss as a termination.
+LAST_ON_PROCESSES = {"sigusr1": is_interrupted_softly}
 
 
 @pytest.mark.parametrize(
@@ -282,6 +283,10 @@ def test_celery_reports_the_same_about_each_call(open_site, pool):
             )
             site.call("warm-up").send().wait_for("task_postrun")
             seen, failures = site.run_together(SCENARIOS[pool])
+            if pool in ("prefork", "spawn"):
+                seen_last, failures_last = site.run_together(LAST_ON_PROCESSES)
+                seen |= seen_last
+                failures += failures_last
             if not failures:
                 site.settle(except_for=["scheduled"])
                 wait_until(lambda: not site.inspect("active"), "the worker is idle")
