@@ -16,6 +16,7 @@ OUTBOX_ENCRYPTION["KEYRINGS"]["default"] = {
     "BACKEND": "django_outbox.encryption.providers.FileKeys",
     "PATH": Path(__file__).with_name("keys"),
 }
+DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE", "timeout": 30}
 OUTBOX = {"PUBLISHERS": {"default": {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}}}
 """
 CONSUMERS = """
