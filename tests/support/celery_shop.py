@@ -76,4 +76,5 @@ def shop(database, settings, monkeypatch):
     with isolated_registry():
         yield made
         flush_wake_ups()
-        sender._sender.forget()  # A wake-up that is due later would reach the next test's queue.
+        with sender._sender._changed:
+            sender._sender._pending.clear()  # A later wake-up would reach the next test's queue.
