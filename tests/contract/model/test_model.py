@@ -48,7 +48,7 @@ def test_every_fifth_sequence_holds_on_the_other_databases():
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(900)
 @on_databases("postgresql", *(pytest.param(it, marks=IN_FULL_RUN) for it in ("mysql", "sqlite")))
 def test_the_features_keep_their_promises_together():
     seen, only = Counter(), os.environ.get("TEST_SEQUENCE")
