@@ -78,8 +78,8 @@ def _replay_advice(queue: str) -> str:
         "If it has lost or missed messages, replay them in the service that publishes them: manage.py"
         " outbox_replay --consumer NAME --queue %s --since TIME. NAME is the consumer or task that reads"
         " the queue, or the queue itself if SEND_TO has a list for it. TIME must be before the oldest of"
-        " them was enqueued, including any that was scheduled, retrying or dead. Go well back, because"
-        " consumers skip the messages that they have already handled."
+        " them was enqueued, including any that was scheduled, retrying or dead. Choose an early time,"
+        " because consumers skip the messages that they have already handled."
     )
     return advice % queue
 

@@ -109,8 +109,8 @@ def log_not_recorded(sighting: Sighting, error: Exception) -> None:
     """Warn that ``note_sighting()`` has failed, if that may hide a loss."""
     if sighting.was_created:
         logger.warning(
-            "The queue %r was created, but recording that raised %s. If it existed before, its messages"
-            " are lost, so replay them in the service that publishes them.",
+            "The queue %r was created, but could not be recorded in the database (%s). If it existed"
+            " before, its messages are lost, so replay them in the service that publishes them.",
             sighting.name,
             class_name(error),
             extra={"event": "queue_not_recorded", "queue": sighting.work_queue},
