@@ -92,6 +92,8 @@ class MainProcess:
     def connect(self, consumer: Any) -> None:
         """Begin to search, because the worker has connected to its broker."""
         self.keeper.connect(consumer)
+        if has_durable_setting():
+            self.reception.connect(consumer)
         self.search_now(is_from_beat=False)
         self._plan(self._tick, _tick().total_seconds())
         self._plan(self._prune, PRUNE_INTERVAL)

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from datetime import timedelta
 from math import ceil
-from typing import Any
+from typing import Any, Final
 
 from django_outbox.brokers.celery.wakeups.jobs import Job
 from django_outbox.context import fitted
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow, as_aware, as_moment, as_parameter
+from django_outbox.deliveries.store import LaneKey
 from django_outbox.models import WakeUpCount
+
+_WAITING: Final = "waiting "
 
 
 def take_turn(alias: str, name: str, interval: timedelta) -> bool:
@@ -36,6 +39,22 @@ def read_progress(alias: str, queue: str, priority: int) -> float:
     """Return the latest time that ``store_progress()`` was given, or 0."""
     row = _row_of(alias, f"progress {priority} {queue}").first()
     return as_moment(row.sent_at, database_for(alias).connection).timestamp() if row else 0.0
+
+
+def announce_lane(alias: str, lane: LaneKey) -> None:
+    """Tell the other workers that the lane has limited or ordered calls which may start."""
+    destination_id, queue, niceness = lane
+    take_turn(alias, f"{_WAITING}{destination_id} {niceness} {queue}", timedelta(0))
+
+
+def announced_lanes(alias: str, within: timedelta) -> list[LaneKey]:
+    """Return the lanes that ``announce_lane()`` has recently been given."""
+    rows = WakeUpCount.objects.using(alias).filter(job__startswith=_WAITING)
+    lanes = []
+    for name in rows.filter(sent_at__gte=DatabaseNow() - within).values_list("job", flat=True):
+        destination_id, niceness, queue = name.removeprefix(_WAITING).split(" ", 2)
+        lanes.append((int(destination_id), queue, int(niceness)))
+    return lanes
 
 
 def note_arrival(job: Job, number: int) -> None:

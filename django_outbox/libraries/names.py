@@ -192,9 +192,15 @@ DURABLE_RUNS: Final = Feature(
         "celery.worker.worker:WorkController": "semaphore use_eventloop pool_putlocks",
         "celery.concurrency.base:BasePool": "on_apply active is_green num_processes _pool",
         "celery.concurrency.thread:ApplyResult": "f",
+        "billiard.pool:Pool": "_cache _pool",
+        "billiard.pool:ApplyResult": "ready worker_pids",
+        "kombu.transport.virtual.base:QoS": "can_consume",
         "celery.worker.strategy": "default hybrid_to_proto2",
         "kombu.serialization": "prepare_accept_content",
-        _CONSUMER: "pool hub timer disable_rate_limits event_dispatcher on_task_request on_task_message task_consumer",
+        _CONSUMER: (
+            "pool hub timer disable_rate_limits event_dispatcher on_task_request on_task_message"
+            " task_consumer prefetch_multiplier"
+        ),
     },
     is_essential=True,
 )

@@ -5,6 +5,7 @@ import pickle
 import threading
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from time import monotonic
 from uuid import uuid4
 
@@ -84,7 +85,8 @@ class SteppedWorker(InlineWorker):
         store_consumers([CONSUMER])
 
     def receive(self, message):
-        self.main.receive(message.decode()[1], lambda: self.acknowledged.append(message), ())
+        ack, priority = partial(self.acknowledged.append, message), message.properties["priority"]
+        self.main.receive(message.decode()[1], ack, (), priority)
         self.run_jobs()
 
     def take(self):

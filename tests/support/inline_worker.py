@@ -37,7 +37,7 @@ class InlineWorker:
             event_dispatcher=None,
             pool=SimpleNamespace(apply_async=self._apply, is_green=False),
             hub=None,
-            task_consumer=SimpleNamespace(consuming_from=lambda queue: True),
+            task_consumer=SimpleNamespace(queues=list(app.amqp.queues.values())),
             timer=SimpleNamespace(call_at=None, call_after=self._call_after),
             task_buckets=defaultdict(bool),
             on_task_request=self._execute,

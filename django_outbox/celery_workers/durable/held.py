@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
+from math import inf
 from time import monotonic, time
 from typing import Any, Final, Protocol
 from uuid import UUID, uuid4
@@ -29,6 +30,8 @@ from django_outbox.celery_workers.durable.executing import PoolReport, log_error
 from django_outbox.celery_workers.durable.line import Place
 from django_outbox.celery_workers.durable.missing import MissingCalls
 from django_outbox.celery_workers.durable.outcomes import RunOutcome
+from django_outbox.celery_workers.durable.prefetch import Share
+from django_outbox.celery_workers.durable.queues import Route
 from django_outbox.celery_workers.durable.recovery import Recovery
 from django_outbox.celery_workers.durable.request import (
     announce,
@@ -51,6 +54,8 @@ from django_outbox.messages.routing import DURABLE_CONSUMER
 
 #: The seconds after which the keeper tries a locked row again.
 _AGAIN: Final = 0.5
+#: An envelope that arrived more seconds ago is not handed on. RabbitMQ ends a worker that holds one for too long.
+_OLDEST_SHARE: Final = 60.0
 
 
 class Holder(Protocol):
@@ -64,7 +69,7 @@ class Holder(Protocol):
 
     def put_back(self, held: HeldCall) -> bool: ...
 
-    def offer_next(self, outbox: OutboxTable, offer: Callable[[], None]) -> None: ...
+    def pass_slot_on(self, held: HeldCall) -> bool: ...
 
     def recovery(self, outbox: OutboxTable) -> Recovery: ...
 
@@ -95,7 +100,8 @@ class HeldCall:
         self.offer = Offer(outbox, UUID(envelope.id), *lane, digest, envelope.requeues, uuid4())
         self.due_since = monotonic() + max(envelope.eta - time(), 0.0)
         self.vouched_until = self.due_since + 0.1
-        self.place = Place(None, outbox.database, envelope.route, made_at=envelope.made_at)
+        self.place = Place(None, Route(*lane), outbox.database)
+        self._received_at = monotonic()
         self._einfo: Any = None
         self._timeout: float | None = None
 
@@ -110,7 +116,7 @@ class HeldCall:
         """Return the same call with a new token, for a new request."""
         envelope = self.envelope._replace(eta=0.0)
         held = HeldCall(self._reception, self.offer.outbox, envelope, self.acknowledge)
-        held.place.is_ahead = self.place.is_ahead
+        held._received_at = self._received_at
         held.is_in_broker, held.tries = self.is_in_broker, self.tries + 1
         return held
 
@@ -132,6 +138,23 @@ class HeldCall:
         if not self._is_acknowledged:
             self._is_acknowledged, self.is_in_broker = True, False
             self._ack()
+
+    def use_share(self, share: Share | None) -> None:
+        """Note that the call was taken from its row, and frees this share in place of an envelope."""
+        self.is_in_broker = False
+        if share is None:
+            self._received_at = -inf
+        else:
+            self._ack = share.free
+            self._received_at = share.since
+
+    def give_up_share(self) -> Share | None:
+        """Leave the acknowledgement of the envelope to the next call, if it is still to be done."""
+        if self._is_acknowledged or monotonic() > self._received_at + _OLDEST_SHARE:
+            return None
+        self._is_acknowledged = True
+        self.is_in_broker = False
+        return Share(self._ack, self._received_at)
 
     # What Celery's request reports.
 
@@ -342,7 +365,7 @@ class HeldCall:
             log_error("settled", self.task.name, error)
         self._keeper.leases.drop(self.offer.token)
         self._keeper.unsettled.discard(self.offer.token)
-        self._do(self._follow)
+        self._do(self.follow)
         return None
 
     def undo_claim(self) -> None:
@@ -353,21 +376,22 @@ class HeldCall:
     def _give_back(self) -> None:
         self.undo_claim()
         claiming.withdraw(self.offer)
-        self._follow()
+        self.follow()
 
     def _report(self, request: Any, report: PoolReport) -> None:
         """Tell Celery and the dashboard how the call has ended, and offer the calls that waited for that."""
         cause = report.cause
+        has_ticket = self._reception.pass_slot_on(
+            self
+        )  # Celery's report would acknowledge the envelope.
         if request is not None:
             self._tell_celery_in_tenant(request, report)
         self._end(request)
         task = self.envelope.task
         if report.outcome and cause not in (*DISCARDING, *UNKNOWN_CAUSES):
             self._keeper.count(self.offer.outbox, task, cause, report.reason, report.seconds)
-        if self.envelope.made_at:
-            self._reception.offer_next(self.offer.outbox, self._follow)
-        elif report.concerns_others:
-            self._do(self._follow)
+        if (self.envelope.made_at or report.concerns_others) and not has_ticket:
+            self._do(self.follow)
         self.acknowledge()
 
     def _tell_celery_in_tenant(self, request: Any, report: PoolReport) -> None:
@@ -394,7 +418,8 @@ class HeldCall:
         elif report.outcome is RunOutcome.FAILED:
             announce(request, report.cause, has_run=report.seconds is not None, einfo=self._einfo)
 
-    def _follow(self) -> None:
+    def follow(self) -> None:
+        """Offer this call if it is still waiting, and its successors. Call this in a job of the keeper."""
         self._reception.recovery(self.offer.outbox).follow([self.offer.message_id])
 
     def _do(self, work: Callable[[], object]) -> None:

@@ -4,51 +4,52 @@ Celery's pools have queues of their own, in which nothing can keep its place or 
 stays here until the pool has a free slot. There are three rules:
 
 1. Messages start in the order of their arrival. One that is not ready blocks those behind it.
-2. A limited or ordered call that has already waited for the whole queue goes ahead, and so does a ticket
-   for such calls. A free slot can be reserved for a moment, while the keeper looks for one.
-3. If rule 2 has kept all other messages from starting for a ``SLICE``, they go first for just as long.
+2. A ticket (see tickets.py) may go ahead of the messages of its own queue whose priority is not higher.
+   When its turn comes, it borrows the slot, and is then exchanged for a call or leaves.
+3. If rule 2 has kept the other messages from starting for a ``SLICE``, they go first for just as long.
 """
 
 from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Hashable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from itertools import count
 from math import inf
 from time import monotonic
-from typing import Final, TypeAlias
+from typing import Final
 
+from django_outbox.celery_workers.durable.queues import Progress, Route
 from django_outbox.celery_workers.durable.slots import Slots
 
-#: The seconds for which calls go ahead before the other messages get their turn, and a reservation lasts.
+#: The seconds for which calls go ahead before the other messages get their turn.
 SLICE: Final = 1.0
 #: The seconds for which a call that is not ready also blocks the messages that do not need its database.
 BLOCKS_OTHERS: Final = 5.0
 
-#: The name of a broker's queue, and a priority. Messages that agree in both arrive in order.
-Route: TypeAlias = tuple[str, int]
-
 
 @dataclass(slots=True, eq=False)
 class Place:
-    """The place of one message in the line."""
+    """The place of one message or ticket in the line."""
 
-    start: Callable[[], object] | None = None
+    start: Callable[[], object] | None
     """It is None while the message is not ready."""
+    route: Route
     database: str = ""
     """The alias of its outbox. It is empty for a task that is not durable."""
-    route: Route = ("", 0)
     sent_at: float = 0.0
-    made_at: float = 0.0
-    """As in ``Envelope``."""
-    is_ahead: bool = False
-    is_taken: bool = False
-    """Whether the keeper has taken the call for a slot that was free."""
-    lane: Hashable = None
-    """For a ticket, the lane that gets its slot."""
+    """The Unix time at which an envelope or a wake-up was sent."""
+    is_ticket: bool = False
+    number: int = field(default_factory=count().__next__)
+    """A later place has a higher number."""
     blocks_since: float = inf
     """The monotonic time at which it was first found not to be ready."""
+
+    @property
+    def is_message(self) -> bool:
+        """Whether the broker has delivered it. Of the tickets, only a wake-up is a message."""
+        return not self.is_ticket or self.sent_at > 0
 
 
 class Line:
@@ -57,116 +58,127 @@ class Line:
     def __init__(self, advance_in: Callable[[float], None]) -> None:
         """``advance_in`` must arrange for a call of ``advance()`` after this many seconds."""
         self.slots = Slots()
+        self.progress = Progress()
+        self.last_queue = ""
+        """The queue of the task that has started last."""
+        self.pace = 0.0
+        """The seconds that the latest task in the order of arrival has kept the line from moving."""
         self._advance_in = advance_in
         self._lock = threading.RLock()
         self._has_room = threading.Condition(self._lock)
-        self._arrived, self._ahead = deque[Place](), deque[Place]()
-        self._taken = deque[Place]()
-        self._granted: dict[Place, float] = {}
-        """The tickets that have a slot, and until when."""
-        self._reserved: dict[Hashable, float] = {}
-        self._reached: dict[Route, float] = {}
-        """For each route, when the latest message was sent that has reached the front."""
-        self._is_advancing = self._lacks_slot = self._last_was_ahead = False
-        self._overtaken_since, self._yields_until = inf, -inf
-        self._moved_at = monotonic()
-        """When the latest message has started."""
-        self.pace = 0.0
-        """The seconds from the latest start in the order of arrival until the next start."""
+        self._arrived = deque[Place]()
+        self._ahead = deque[Place]()
+        """The tickets that go ahead."""
+        self._with_slot: list[Place] = []
+        """The tickets that have borrowed a slot, and the calls for which they were exchanged."""
+        self._is_advancing = False
+        self._paced_since: float | None = None
+        self._overtaken_since = inf
+        self._yields_until = -inf
+
+    # What the line knows.
 
     @property
     def is_busy(self) -> bool:
-        """Whether messages are waiting, so that the broker's queue may be long."""
-        return bool(self._arrived)
-
-    def room(self, lane: Hashable, size: int, growth: int) -> int:
-        """Return how many calls of the lane could start now, in a pool of this size that can still grow."""
+        """Whether tasks are waiting, so that the broker's queue may be long."""
         with self._lock:
-            if not self.slots.is_open():
-                return 0
-            now, granted = monotonic(), sum(each.lane == lane for each in self._granted)
-            if self._arrived and self._must_yield(now):
-                return granted
-            free = min(self.slots.free(), size) + growth - self._promised(now)
-            return granted + max(free - sum(each.lane != lane for each in self._ahead), 0)
+            return any(not each.is_ticket for each in self._arrived)
 
-    def reach(self, route: Route, sent_at: float) -> None:
-        """Note that a message which was sent at this Unix time has reached the front in some worker."""
+    def has_spare_slot(self) -> bool:
+        """Return whether a slot is left when everything in the line has got one."""
         with self._lock:
-            self._reached[route] = max(sent_at, self.reached(route))
+            starting = 1 if self._is_advancing else 0
+            return self._lendable() > starting + len(self._arrived) + len(self._ahead)
 
-    def reached(self, route: Route) -> float:
-        """Return the latest time that ``reach()`` was given, or 0."""
-        return self._reached.get(route, 0.0)
+    def has_slot_for_ticket(self) -> bool:
+        """Return whether a slot is left when the other tickets have got theirs."""
+        with self._lock:
+            own_tickets = [each for each in self._arrived if not each.is_message]
+            return self._lendable() > len(own_tickets) + len(self._ahead)
 
-    def has_queued(self, route: Route, made_at: float) -> bool:
-        """Return whether a message that was sent at this Unix time would have reached the front by now."""
-        return 0 < made_at <= self.reached(route)
+    def note_overtaking(self) -> None:
+        """Note that a call goes ahead of waiting messages."""
+        with self._lock:
+            self._overtaken_since = min(self._overtaken_since, monotonic())
+
+    def must_yield(self) -> bool:
+        """Return whether it is the turn of the messages that have been overtaken."""
+        with self._lock:
+            now = monotonic()
+            seconds = now - self._overtaken_since
+            if seconds >= SLICE:
+                self._yields_until = now + seconds
+            return now < self._yields_until
+
+    # Entering and leaving.
 
     def join(self, place: Place) -> None:
-        """Add a message that has arrived."""
+        """Add a message or a ticket at the end."""
         with self._lock:
-            if not self._arrived:  # Those that were overtaken may have left without starting.
-                self._overtaken_since = inf
-            place.is_ahead = self.has_queued(place.route, place.made_at)
-            self._part_of(place).append(place)
+            if place.is_message and not self._arrived:
+                self._overtaken_since = inf  # No message in the line has been overtaken.
+            self._arrived.append(place)
 
-    def add_ticket(self, ticket: Place) -> None:
-        """Let a ticket go ahead, unless one is waiting for its lane. It keeps its slot for up to a ``SLICE``."""
+    def go_ahead(self, ticket: Place) -> None:
+        """Add a ticket that may pass messages."""
         with self._lock:
-            if not any(each.lane == ticket.lane for each in self._ahead):
-                self._ahead.append(ticket)
-                self._advance_in(0.0)
+            self._ahead.append(ticket)
 
-    def return_slot(self, ticket: Place) -> None:
-        """Free the ticket's slot, unless a call has got it."""
+    def lend_now(self, ticket: Place) -> bool:
+        """Give a slot to the ticket and return True, if it is its turn. Its ``start`` is then not called."""
         with self._lock:
-            if self._granted.pop(ticket, None):
+            if self._is_advancing or self._choose() is not ticket:
                 self._advance_in(0.0)
+                return False
+            self._move_on(ticket)
+            return True
+
+    def exchange(self, ticket: Place, call: Place) -> None:
+        """Give the ticket's slot to a call. If the ticket has lost it, the call gets the next one."""
+        with self._lock:
+            if ticket in self._with_slot:
+                self._with_slot.remove(ticket)
+            self._with_slot.append(call)
 
     def put_back(self, place: Place) -> None:
         """Return a message to the front, because the pool could not start it."""
         with self._lock:
-            self._part_of(place).appendleft(place)
+            self._arrived.appendleft(place)
 
     def leave(self, place: Place) -> None:
-        """Remove a message that will not start."""
+        """Remove a message that will not start, or a ticket."""
         with self._lock:
-            if place in self._part_of(place):
-                self._part_of(place).remove(place)
+            if self._remove(place):
                 place.start = None
                 self._advance_in(0.0)
 
-    def reserve(self, key: Hashable, seconds: float = SLICE) -> None:
-        """Keep one slot for the calls that go ahead, until ``release()`` or for this long."""
-        with self._lock:
-            self._reserved[key] = monotonic() + seconds
-
-    def release(self, key: Hashable) -> None:
-        """End a reservation, if it exists. If the key is a lane, also free the slots of its tickets."""
-        with self._lock:
-            for ticket in [each for each in self._granted if each.lane == key]:
-                self.return_slot(ticket)
-            if self._reserved.pop(key, None) and self._arrived:
-                self._advance_in(0.0)
-
     def disconnect(self) -> None:
-        """Forget the messages that the broker will deliver again, unless Celery's pool would keep them."""
+        """Forget the tickets, and the messages unless Celery's pool would keep them without its broker."""
         with self._lock:
-            for part in (self._arrived, self._ahead, self._taken):
-                kept = [] if self.slots.is_flushed else [each for each in part if each.start]
-                for each in set(part).difference(kept):
+            for each in [*self._arrived, *self._ahead, *self._with_slot]:
+                if self.slots.is_flushed or each.is_ticket or each.start is None:
+                    self._remove(each)
                     each.start = None
-                part.clear()
-                part.extend(kept)
+
+    def _remove(self, place: Place) -> bool:
+        for part in (self._with_slot, self._ahead, self._arrived):
+            if place in part:
+                part.remove(place)
+                return True
+        return False
+
+    # Starting.
 
     def advance(self) -> None:
         """Start the messages whose turn it is. Call this only where Celery may use its pool."""
         __traceback_hide__ = True
-        while self._arrived or self._ahead or self._taken:
+        while self._arrived or self._ahead or self._with_slot:
             with self._lock:
-                if self._is_advancing or (start := self._take_next()) is None:
+                place = None if self._is_advancing else self._choose()
+                if place is None or place.start is None:
                     return
+                start = place.start
+                self._move_on(place)
                 self._is_advancing = True
             try:
                 start()
@@ -181,79 +193,80 @@ class Line:
             self.advance()  # The pool may have grown.
 
     def _is_waiting_for_slot(self) -> bool:
-        return self._lacks_slot and self.is_busy and self.slots.is_open()
+        return bool(self._arrived) and self._unlent() <= 0 and self.slots.is_open()
 
-    def _take_next(self) -> Callable[[], object] | None:
-        now = monotonic()
-        if (place := self._choose(now)) is None:
+    def _choose(self) -> Place | None:
+        """Return the place that can start now, if there is one."""
+        if not self.slots.is_open():
             return None
-        self._part_of(place).remove(place)
-        if not self._last_was_ahead:
-            self.pace = now - self._moved_at
-        self._moved_at, self._last_was_ahead = now, place.is_ahead
-        if place.lane:
-            self._granted[place] = now + SLICE
-        elif place.sent_at and not place.is_ahead:
-            self.reach(place.route, place.sent_at)
-        if self.slots.blocks_consumer and not self._arrived:
-            self._has_room.notify_all()
-        start, place.start = place.start, None
-        return start
-
-    def _choose(self, now: float) -> Place | None:
-        free = self.slots.free() if self.slots.is_open() else 0
-        self._lacks_slot = free <= 0
-        if self._lacks_slot:
+        for call in self._with_slot:
+            if call.start and self.slots.free() > 0:
+                return call
+        if self._lendable() <= 0:
             return None
-        if taken := self._first_ready(self._taken, now):
-            if self._arrived:
-                self._overtaken_since = min(self._overtaken_since, now)
-            return taken
-        if (free := free - self._promised(now)) <= 0:
-            self._lacks_slot = True
-            self._advance_in(SLICE / 4)
-            return None
-        first = self._first_ready(self._arrived, now)
-        if first and (self._ahead or self._reserved) and not self._must_yield(now):
-            self._overtaken_since = min(self._overtaken_since, now)
-            if ahead := self._first_ready(self._ahead, now):
-                return ahead
-            self._reserved = {key: ends for key, ends in self._reserved.items() if ends > now}
-            if free <= len(self._reserved) + len(self._ahead):
-                self._lacks_slot = True
-                self._advance_in(SLICE / 4)
-                return None
-        self._overtaken_since = inf
-        return first or self._first_ready(self._ahead, now)
+        place = self._next_in_turn()
+        if place and (place.is_ticket or self._unlent() > 0):
+            return place
+        return None
 
-    def _promised(self, now: float) -> int:
-        """Return how many of the free slots belong to tickets and taken calls."""
-        if not (self._granted or self._taken):
-            return 0
-        self._granted = {ticket: ends for ticket, ends in self._granted.items() if ends > now}
-        is_blocked = self._taken and now > self._taken[0].blocks_since + BLOCKS_OTHERS
-        return len(self._granted) + (0 if is_blocked else len(self._taken))
+    def _next_in_turn(self) -> Place | None:
+        first = self._first_ready(self._arrived)
+        if not self._ahead or (first and self.must_yield()):
+            return first
+        ticket = self._ahead[0]
+        obstacles = [each for each in self._arrived if not self._may_pass(ticket, each)]
+        if obstacles:
+            return self._first_ready(obstacles) or first
+        return ticket
 
-    def _must_yield(self, now: float) -> bool:
-        if (seconds := now - self._overtaken_since) >= SLICE:
-            self._yields_until = now + seconds
-        return now < self._yields_until
+    def _may_pass(self, ticket: Place, other: Place) -> bool:
+        if other.route.niceness < ticket.route.niceness:
+            return False
+        if other.route.queue == ticket.route.queue:
+            return True
+        # Queues take turns, or else the arrivals of a busy queue would keep the ticket waiting forever.
+        return other.number > ticket.number and self.last_queue != ticket.route.queue
 
-    def _first_ready(self, places: deque[Place], now: float) -> Place | None:
+    def _first_ready(self, places: Iterable[Place]) -> Place | None:
         blocked = set[str]()
         for place in places:
             if place.database in blocked:
                 continue
             if place.start:
                 return place
+            now = monotonic()
             place.blocks_since = min(place.blocks_since, now)
-            if (seconds := place.blocks_since + BLOCKS_OTHERS - now) > 0:
+            seconds = place.blocks_since + BLOCKS_OTHERS - now
+            if seconds > 0:
                 self._advance_in(seconds)
                 return None
             blocked.add(place.database)
         return None
 
-    def _part_of(self, place: Place) -> deque[Place]:
-        if place.is_taken:
-            return self._taken
-        return self._ahead if place.is_ahead else self._arrived
+    def _move_on(self, place: Place) -> None:
+        """Give the chosen place its slot."""
+        if self._paced_since is not None:
+            self.pace = monotonic() - self._paced_since
+            self._paced_since = None
+        if self._arrived and place is self._arrived[0] and place.is_message:
+            self._overtaken_since = inf
+            self._paced_since = None if place.is_ticket else monotonic()
+        elif self._arrived and place in self._ahead:
+            self.note_overtaking()
+        self._remove(place)
+        place.start = None
+        if place.is_ticket:
+            self._with_slot.append(place)
+        else:
+            self.last_queue = place.route.queue
+        if place.sent_at:
+            self.progress.reach(place.route, place.sent_at)
+        if self.slots.blocks_consumer and not self._arrived:
+            self._has_room.notify_all()
+
+    def _unlent(self) -> int:
+        return self.slots.free() - len(self._with_slot)
+
+    def _lendable(self) -> int:
+        """Return the number of slots for tickets. The autoscaler adds slots only once their calls are there."""
+        return self._unlent() + self.slots.growth()

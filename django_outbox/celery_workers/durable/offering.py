@@ -6,7 +6,7 @@ their envelope was lost. ``Delivery.offered_at`` is NULL for them. A claim reset
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from math import inf
 from time import time
@@ -20,7 +20,8 @@ from django_outbox.brokers.celery.durable.envelopes import LARGEST_COPY, Envelop
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.sender import is_behind
 from django_outbox.celery_workers.durable.readers import readers_of
-from django_outbox.celery_workers.durable.taking import Taking, wake_for_lane
+from django_outbox.celery_workers.durable.taking import Taking, TiedCall, Ways, wake_for_lane
+from django_outbox.celery_workers.durable.tickets import Ticket
 from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import (
@@ -35,7 +36,7 @@ from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.limits import EARLY, RECOUNT, limits_of, offset_of, taken_places
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.messages.routing import DURABLE_CONSUMER
+from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS
 from django_outbox.models import Delivery, OutboxMessage, Quota
 from django_outbox.pauses.state import PauseWatch
 from django_outbox.tenants import claiming
@@ -64,11 +65,10 @@ class Offering:
         self._rows = Delivery.objects.using(outbox.database)
         self._messages = OutboxMessage.objects.using(outbox.database)
 
-    def offer(self, lane: Lane, *, is_followed: bool = False) -> Lane | None:
+    def offer(self, lane: Lane) -> Lane | None:
         """Offer one batch of the lane's calls.
 
         Return the lane if there is more to do before the next tick. Its ``due_in`` says when.
-        ``is_followed`` means that this worker has just seen one of its calls arrive or end.
         """
         paused, tick = self._pauses.current(), outbox_settings().celery.tick
         if DURABLE_CONSUMER in paused.consumers:
@@ -86,7 +86,7 @@ class Offering:
         due = [pk for pk, at, topic in found if at <= now and topic not in paused.topics]
         allowed, wait = _BATCH, 0.0
         if due and offset_of(lane):
-            allowed, wait = self._allowance(lane, now, is_followed)
+            allowed, wait = self._allowance(lane, now)
         sent, left = self._hand_out(lane, due[:allowed])
         if left and not sent:
             return lane._replace(due_in=RECOUNT.total_seconds())
@@ -101,7 +101,7 @@ class Offering:
         seconds = max((at - now).total_seconds(), 0.0 if sent else _SOON)
         return lane._replace(due_in=seconds, due_since=as_microseconds(at))
 
-    def _allowance(self, lane: Lane, now: datetime, is_followed: bool) -> _Allowance:
+    def _allowance(self, lane: Lane, now: datetime) -> _Allowance:
         """Return what a limited lane may be offered now.
 
         This only keeps the queue short. The claim enforces the limits.
@@ -113,7 +113,7 @@ class Offering:
         if quota is None:
             return _Allowance(1, recount)
         if (wait := (self.moment(quota.not_before) - now).total_seconds()) > 0:
-            if self._taking and is_followed and quota.max_rate:
+            if self._taking and quota.max_rate:
                 self._taking.await_rate(lane, wait)
             return _Allowance(0, wait)
         task = project_app().tasks.get(quota.task)
@@ -136,29 +136,17 @@ class Offering:
 
     def _hand_out(self, lane: Lane, ids: Sequence[int]) -> tuple[int, int]:
         """Offer the deliveries that may start. Return how many were offered, and how many wait for a worker."""
-        made_at = self._made_at(lane, ids) if ids else {}
-        # If a call is dated ahead of this host's clock, no wake-up could show that it has queued.
-        tied = {pk: made_at[pk] for pk in ids if made_at.get(pk, inf) < time()}
+        tied = self._tied_calls(lane, ids) if ids else []
         if tied and not self._may_be_taken(lane.queue):
-            tied = {}
-        others = [pk for pk in ids if pk not in tied]
-        sent = self._send(lane, others, None)
-        if (taking := self._taking) is None:
+            tied = []
+        if self._taking:
+            ways = self._taking.choose_ways(lane, tied)
+        else:
+            ways = Ways({}, [each.pk for each in tied])
             if tied:
                 wake_for_lane(self._outbox, lane)
-            return sent, len(tied)
-        queued = taking.queued(lane, tied) if tied else []
-        chosen = queued[: taking.room(lane)] if queued else []
-        sent += self._send(lane, chosen, taking)
-        without_slot = queued[len(chosen) :]
-        if taking.prefers_envelopes(lane, len(without_slot)):
-            sent += self._send(lane, without_slot, None)
-            chosen = queued
-        elif without_slot:
-            taking.await_slot(lane)
-        left = [pk for pk in tied if pk not in chosen]
-        taking.leave(lane, left)
-        return sent, len(left)
+        left = set(ways.left)
+        return self._send(lane, [pk for pk in ids if pk not in left], ways.taken), len(left)
 
     def _may_be_taken(self, queue: str) -> bool:
         """Return whether calls can wait for a worker of the queue. One that cannot take them sends envelopes."""
@@ -167,33 +155,41 @@ class Offering:
         with claiming():
             return any(readers_of(self._outbox.database, queue))
 
-    def _made_at(self, lane: Lane, ids: Sequence[int]) -> dict[int, float]:
-        """Return ``Envelope.made_at`` for the limited and ordered ones among these deliveries."""
+    def _tied_calls(self, lane: Lane, ids: Sequence[int]) -> list[TiedCall]:
+        """Return the limited and ordered ones among these deliveries, in the same order."""
         rows = self._rows.filter(id__in=ids)
-        tied = rows if offset_of(lane) else rows.exclude(ordering_key=None)
+        if not offset_of(lane):
+            rows = rows.exclude(ordering_key=None)
         made = self._messages.filter(message_id=OuterRef("message_id")).values("created_at")
-        found = tied.values_list("id", Subquery(made[:1]))
-        return {pk: self.moment(at).timestamp() for pk, at in found if at}
+        calls = {}
+        for pk, topic, created_at in rows.values_list("id", "topic", Subquery(made[:1])):
+            made_at = self.moment(created_at).timestamp() if created_at else inf
+            # If a call is dated ahead of this host's clock, no wake-up could show that it has queued.
+            if made_at < time():
+                calls[pk] = TiedCall(pk, topic.removeprefix(f"{DURABLE_TASKS}."), made_at)
+        return [calls[pk] for pk in ids if pk in calls]
 
-    def _send(self, lane: Lane, ids: Sequence[int], taking: Taking | None) -> int:
+    def _send(self, lane: Lane, ids: Sequence[int], tickets: Mapping[int, Ticket]) -> int:
         """Mark the deliveries as offered, unless another process is doing so, and return their number.
 
-        Those that ``taking`` does not take get an envelope.
+        Those that have no ticket get an envelope.
         """
         if not ids:
             return 0
         rows, unoffered = self._rows.filter(id__in=ids), Q(MAY_START, offered_at=None)
         marked = self._store.update_unlocked(rows, unoffered, offered_at=DatabaseNow())
-        for envelope, size, group in self._envelopes(lane, marked):
-            if not (taking and taking.take(lane, envelope)):
+        for pk, envelope, size, group in self._envelopes(lane, marked):
+            if not (self._taking and pk in tickets and self._taking.take(tickets[pk], envelope)):
                 send_envelope(self._outbox, envelope, size, group=group)
         return len(marked)
 
-    def _envelopes(self, lane: Lane, ids: Sequence[int]) -> Iterator[tuple[Envelope, int, str]]:
-        """Yield the envelope of each delivery in order, with its size and its message group."""
+    def _envelopes(
+        self, lane: Lane, ids: Sequence[int]
+    ) -> Iterator[tuple[int, Envelope, int, str]]:
+        """Yield the id and the envelope of each delivery in order, with its size and its message group."""
         rows = self._rows.filter(id__in=ids).order_by("available_at", "id")
         calls = list(
-            rows.values_list("message_id", "topic", "attempts", "requeues", "ordering_key")
+            rows.values_list("message_id", "topic", "attempts", "requeues", "ordering_key", "id")
         )
         keys = [each[0] for each in calls]
         messages = self._messages.filter(message_id__in=keys)
@@ -210,7 +206,7 @@ class Offering:
         }
         groups = groups_of(self._outbox.database, set(keys) - copies.keys())
         niceness = lane.niceness - offset_of(lane)
-        for key, topic, attempts, requeues, ordering_key in calls:
+        for key, topic, attempts, requeues, ordering_key, pk in calls:
             payload, headers, size = copies.get(key, (None, {}, 0))
             task_id, made_at = origins.get(key, ("", 0.0))
             is_tied = ordering_key is not None or offset_of(lane)
@@ -218,7 +214,7 @@ class Offering:
                 key.hex, topic, lane.queue, niceness, payload, headers, attempts, requeues or 0
             )
             envelope = envelope._replace(task_id=task_id, made_at=made_at if is_tied else 0.0)
-            yield envelope, size, groups.get(key, "")
+            yield pk, envelope, size, groups.get(key, "")
 
     def moment(self, stored: datetime) -> datetime:
         """Convert a time that was read from the database."""

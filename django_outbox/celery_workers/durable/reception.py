@@ -22,9 +22,11 @@ from django_outbox.celery_workers.durable.answers import Refusal, answer
 from django_outbox.celery_workers.durable.held import HeldCall
 from django_outbox.celery_workers.durable.line import Line, Place
 from django_outbox.celery_workers.durable.missing import MissingCalls
+from django_outbox.celery_workers.durable.queues import Backlog, Queues
 from django_outbox.celery_workers.durable.recovery import Recovery
 from django_outbox.celery_workers.durable.request import CallMessage
-from django_outbox.celery_workers.durable.slots import growth_of, watch_slots
+from django_outbox.celery_workers.durable.slots import watch_slots
+from django_outbox.celery_workers.durable.tickets import Ticket, Tickets
 from django_outbox.celery_workers.durable.unknown import UnknownTasks
 from django_outbox.celery_workers.durable.vouching import vouch_for, vouching_interval
 from django_outbox.celery_workers.durable.waiting import DatabaseWaits
@@ -41,7 +43,7 @@ _TRIES: Final = 10
 _LOOK: Final = 1.0
 #: The other workers hear of a queue's progress after this many seconds, so that one write covers many wake-ups.
 _SHARE: Final = 0.2
-#: If a taken call has not started after this many seconds, another task has got its slot.
+#: A limited or ordered call that has not started after this many seconds may wait behind a long task.
 _STUCK: Final = 2.0
 
 
@@ -51,6 +53,8 @@ class Reception:
     def __init__(self, keeper: Keeper) -> None:
         self.keeper = keeper
         self.line = Line(self._advance_in)
+        self.queues = Queues(keeper)
+        self.tickets = Tickets(keeper, self.line)
         self._to_pool: Callable[[Any], object] | None = None
         self._waits = DatabaseWaits(keeper)
         self._lock = threading.RLock()
@@ -84,16 +88,20 @@ class Reception:
 
     def stand_before_pool(self, worker: Any) -> None:
         """Let the requests of all tasks wait in the line. Call this before the worker connects."""
-        self.line.slots = watch_slots(worker, self.line.advance)
+        self.line.slots = watch_slots(worker, self._after_task, self.line.advance)
         to_pool = self._to_pool = worker.consumer.on_task_request
 
         def line_up(request: Any) -> None:
             __traceback_hide__ = True
-            self.line.join(Place(partial(to_pool, request)))
+            self.line.join(Place(partial(to_pool, request), self.queues.route_of_request(request)))
             self.line.advance()
             self._after_arrival()
 
         worker.consumer.on_task_request = line_up
+
+    def connect(self, consumer: Any) -> None:
+        """Note that the worker has connected to its broker."""
+        self.tickets.prefetch.connect(consumer, self.queues.driver)
 
     def receive(
         self,
@@ -106,29 +114,30 @@ class Reception:
         """Give the call to Celery, unless this worker already holds the same offer."""
         held = HeldCall(self, outbox, envelope, ack)
         held.place.sent_at = min(sent_at, time())
-        if self._hold(held):
-            self._prepare(held, callbacks)
-            self._after_arrival()
-        else:
+        if not self._hold(held):
             ack()
+            return
+        if not envelope.eta:  # Celery's timer brings the others to the line.
+            self.line.join(held.place)
+        self._prepare(held, callbacks)
+        self._after_arrival()
 
-    def take(self, outbox: OutboxTable, envelope: Envelope) -> bool:
-        """Hold a call that the keeper has read from its row, or return False if this worker cannot."""
-        held = HeldCall(self, outbox, envelope, skip)
-        held.is_in_broker, held.place.is_taken = False, True
+    def take(self, ticket: Ticket, envelope: Envelope) -> bool:
+        """Give the ticket's slot to a call that the keeper has read, or return False if this worker cannot."""
+        held = HeldCall(self, ticket.outbox, envelope, skip)
         with self._lock:
             if (consumer := self.keeper.consumer) is None or not self._hold(held):
                 return False
+            held.use_share(self.tickets.exchange(ticket, held.place))
         self.keeper.in_main_loop(partial(self._prepare, held, consumer.on_task_message))
-        self.keeper.after(_STUCK, partial(self._pass_on_if_stuck, held, monotonic()))
         return True
 
     def _pass_on_if_stuck(self, held: HeldCall, since: float) -> float | None:
-        """Send an envelope too, because another worker may be idle. The call keeps its place here."""
+        """Send another envelope for a tied call if a worker may be idle. The call keeps its place here."""
         if held.is_in_pool or not self._holds(held):
             return None
-        held.pass_on()
-        # This worker may receive the envelope itself, and drop it as a duplicate.
+        if self.queues.backlog(held.place.route) is Backlog.NONE:
+            held.pass_on()  # This worker may receive the envelope itself, and drop it as a duplicate.
         return max(monotonic() - since, _STUCK)
 
     def put_back(self, failed: HeldCall) -> bool:
@@ -155,34 +164,35 @@ class Reception:
         self, wake_up: WakeUp, priority: int, offer: Callable[[], None], ack: Callable[[], Any]
     ) -> None:
         """Let a wake-up wait in the line for its limited or ordered calls, and then run ``offer`` in the keeper."""
-        job, route = wake_up.job, (wake_up.job.queue, priority)
+        job = wake_up.job
+        route = self.queues.route(job.queue, priority)
 
-        def share() -> None:
+        def share_progress() -> None:
+            reached = self.line.progress.reached(route)
             with claiming():
-                store_progress(job.database, *route, self.line.reached(route))
+                store_progress(job.database, route.queue, route.priority, reached)
 
-        def start() -> None:
-            self.offer_next(job.outbox, offer)
-            self.keeper.do(job.outbox, share, _SHARE, ("progress", route))
-            ack()
+        def read_rows() -> None:
+            offer()
+            self.keeper.do(job.outbox, share_progress, _SHARE, ("progress", route))
 
-        if growth_of(self.keeper.consumer) and not self.line.is_busy:
-            self.line.reach(route, wake_up.sent_at)
-            start()
-            return
-        self.line.join(Place(start, job.database, route, wake_up.sent_at))
-        self.line.advance()
+        lanes = [(pk, queue, niceness) for pk, _, queue, niceness, _ in wake_up.hints.lanes]
+        self.tickets.add_wake_up(Ticket(job.outbox, route, read_rows, lanes), wake_up.sent_at, ack)
         self._after_arrival()
 
-    def offer_next(self, outbox: OutboxTable, offer: Callable[[], None]) -> None:
-        """Run ``offer`` in the keeper, and reserve a slot for the call that it may find."""
-        self.line.reserve(key := object())
+    def _after_task(self) -> None:
+        self.tickets.hand_over(lambda: None)  # Only the message of a durable call can be handed on.
 
-        def job() -> None:
-            offer()  # The jobs that it plans run before the next one.
-            self.keeper.do(outbox, partial(self.line.release, key))
-
-        self.keeper.do(outbox, job)
+    def pass_slot_on(self, held: HeldCall) -> bool:
+        """Offer the slot of a call that has ended to a ticket. Return whether that will look for its successor."""
+        self.tickets.hand_over(held.give_up_share)
+        if not (held.envelope.made_at and self.line.has_slot_for_ticket()):
+            return False
+        ticket = Ticket(held.offer.outbox, held.place.route, held.follow)
+        if self.tickets.prefetch.needs_share(held.task):
+            return self.tickets.join_with_share(ticket, held.give_up_share)
+        self.tickets.go_ahead(ticket)
+        return True
 
     def _after_arrival(self) -> None:
         """If the pool is full, look for calls to take, in one outbox after the other."""
@@ -194,7 +204,7 @@ class Reception:
         self.line.wait_for_room()
 
     def _hold(self, held: HeldCall) -> bool:
-        """Give the call its place and return True, unless it is a duplicate."""
+        """Hold the call and return True, unless it is a duplicate."""
         outbox = held.offer.outbox
         with self._lock:
             if any(
@@ -202,9 +212,10 @@ class Reception:
             ):
                 return False
             self.add(held)
-            if not held.envelope.eta:  # Celery's timer brings the others to the line.
-                self.line.join(held.place)
         self.keeper.tend(outbox, partial(self._vouch, outbox), vouching_interval(), "vouch")
+        if held.envelope.made_at:
+            pass_on = partial(self._pass_on_if_stuck, held, monotonic())
+            self.keeper.plan("broker", "", pass_on, _STUCK, None)
         return True
 
     def _advance_in(self, seconds: float) -> None:
@@ -346,6 +357,7 @@ class Reception:
         """
         self._strategies.clear()
         with self._lock:
+            self.tickets.disconnect()
             self.line.disconnect()
             calls, self._held = self._all(), {}
             for each in calls:

@@ -23,7 +23,7 @@ from django_outbox.brokers.celery.log import logger
 from django_outbox.celery_workers.durable.lengths import is_drained, length_of
 from django_outbox.celery_workers.durable.offering import MAY_START, Offering
 from django_outbox.celery_workers.durable.taking import Taker, Taking
-from django_outbox.celery_workers.turns import take_turn
+from django_outbox.celery_workers.turns import announced_lanes, take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_aware, as_microseconds, read_clock
 from django_outbox.databases.outboxes import OutboxTable
@@ -31,7 +31,7 @@ from django_outbox.deliveries.limits import RECOUNT, offset_of
 from django_outbox.deliveries.store import FRONT_CALLS, Lane, LaneKey
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.routing import DURABLE_CONSUMER
-from django_outbox.models import Delivery, DestinationKind
+from django_outbox.models import Delivery
 from django_outbox.pauses.state import PauseWatch
 from django_outbox.tenants import claiming
 
@@ -52,10 +52,8 @@ class Recovery:
         self._rows = Delivery.objects.using(outbox.database)
         self._later = partial(reception.keeper.do, outbox)
         self._pauses = PauseWatch(outbox.database)
-        self._taking = Taking(reception, outbox, lambda lane: self.watch([lane]))
+        self._taking = Taking(reception, outbox, self.watch)
         self._offering = Offering(outbox, self._pauses, self._taking)
-        self._followed: set[LaneKey] = set()
-        """The watched lanes in which this worker has just seen a call arrive or end."""
         self._watched: dict[LaneKey, Lane] = {}
         self._losses: dict[LaneKey, tuple[int, int]] = {}
         """For each lane, the first call that was last found missing, and how often in a row."""
@@ -83,21 +81,21 @@ class Recovery:
             if each.may_unblock:
                 unblocked = self._store.unblock({each.destination_id: each.id})
                 lanes += self._store.lanes_of(unblocked, {each.destination_id: DURABLE_CONSUMER})
-            self._followed.update(lane.key for lane in lanes)
             self.watch(lanes)
 
     def look(self) -> None:
-        """Watch the lanes of this worker's queues, because a wake-up for them would wait behind a backlog."""
-        if self._taking.is_possible():
-            with claiming():
-                survey = self._store.survey(DestinationKind.CONSUMER.value, [DURABLE_CONSUMER])
-            due = [each for each in survey.lanes if each.due_in <= RECOUNT.total_seconds()]
-            self.watch(each for each in due if self._taking.reads(each.queue))
+        """Watch the lanes in which other workers have left calls. Their wake-ups wait behind the backlog."""
+        if not self._taking.is_possible():
+            return
+        with claiming():
+            announced = announced_lanes(self._outbox.database, RECOUNT * 3)
+        for destination_id, queue, niceness in announced:
+            if self._taking.reads(queue):
+                self.watch([Lane(destination_id, DURABLE_CONSUMER, queue, niceness, 0.0)])
 
     def _offer(self, key: LaneKey) -> float | None:
-        lane, is_followed = self._watched.get(key), key in self._followed
-        self._followed.discard(key)
-        if lane and (again := self._offering.offer(lane, is_followed=is_followed)):
+        lane = self._watched.get(key)
+        if lane and (again := self._offering.offer(lane)):
             self._watched[key] = again
             return again.due_in
         self._watched.pop(key, None)

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from typing import Any
+from functools import partial
+from typing import Any, TypeAlias
 
 from django_outbox.brokers.celery.durable import compat
+
+_Hook: TypeAlias = Callable[[], None]
 
 
 class Slots:
@@ -21,49 +24,97 @@ class Slots:
         """Return how many requests the pool would start at once."""
         return sys.maxsize
 
+    def growth(self) -> int:
+        """Return how many slots the autoscaler may add."""
+        return 0
+
     def is_open(self) -> bool:
         """Return False if the worker is stopping, so that no further request may start."""
         return True
 
 
-class _Processes(Slots):
-    """The prefork pool, whose slots Celery counts with a semaphore."""
+class _Watched(Slots):
+    """A pool whose jobs are counted."""
 
-    is_flushed = True
+    def __init__(self, worker: Any, on_end: _Hook, on_free: _Hook) -> None:
+        self._worker = worker
+        self._on_end = on_end
+        self._on_free = on_free
+        self._pool = worker.pool
+        self._apply = self._pool.on_apply
+        self._pool.on_apply = self._apply_and_watch
 
-    def __init__(self, worker: Any, on_free: Callable[[], None]) -> None:
-        self._semaphore = worker.semaphore
-        release = self._semaphore.release
+    def _apply_and_watch(self, *args: Any, callback: Any = None, **options: Any) -> Any:
+        __traceback_hide__ = True
+        return self._apply(*args, callback=partial(self._report, callback), **options)
 
-        def release_and_tell() -> None:
-            release()
-            # The pool reports the task's end after this, and the report may decide who is next.
-            worker.hub.call_soon(on_free)
+    def _report(self, callback: Any, result: Any) -> None:
+        __traceback_hide__ = True
+        self._on_end()
+        if callback:
+            callback(result)
 
-        self._semaphore.release = release_and_tell
-
-    def free(self) -> int:
-        return int(self._semaphore.value)
+    def growth(self) -> int:
+        largest = getattr(self._worker, "max_concurrency", None)
+        if not largest:
+            return 0
+        return max(int(largest) - compat.pool_size(self._pool), 0)
 
     def is_open(self) -> bool:
         return not compat.is_stopping()
 
 
-class _Jobs(Slots):
+class _Processes(_Watched):
+    """The prefork pool.
+
+    Celery's semaphore is released for each process that is replaced, and is reset by a reconnect. So it
+    can count too many free slots, and the pool's jobs are counted as well.
+    """
+
+    is_flushed = True
+
+    def __init__(self, worker: Any, on_end: _Hook, on_free: _Hook) -> None:
+        super().__init__(worker, on_end, on_free)
+        self._semaphore = worker.semaphore
+        self._release = self._semaphore.release
+        self._semaphore.release = self._release_and_tell
+
+    def _release_and_tell(self) -> None:
+        self._release()
+        # The pool reports the task's end after this, and the report may decide who is next.
+        self._worker.hub.call_soon(self._on_free)
+
+    def free(self) -> int:
+        idle = compat.pool_size(self._pool) - compat.unfinished_jobs(self._pool)
+        return min(idle, int(self._semaphore.value))
+
+
+class _Jobs(_Watched):
     """A pool of threads or greenlets, or the solo pool."""
 
-    def __init__(self, pool: Any, on_free: Callable[[], None]) -> None:
-        self._pool, self._on_free = pool, on_free
+    def __init__(self, worker: Any, on_end: _Hook, on_free: _Hook) -> None:
+        super().__init__(worker, on_end, on_free)
         self._jobs: set[object] = set()
-        self.blocks_consumer = pool.is_green
-        self._apply, pool.on_apply = pool.on_apply, self._apply_and_count
+        self.blocks_consumer = self._pool.is_green
 
-    def _apply_and_count(self, *args: Any, **kwargs: Any) -> Any:
+    def _apply_and_watch(self, *args: Any, callback: Any = None, **options: Any) -> Any:
         __traceback_hide__ = True
-        job = self._apply(*args, **kwargs)
-        if job is not None:  # The solo pool has already run the task.
-            self._jobs.add(key := object())
-            compat.when_done(job, lambda _: self._end(key))
+        key = object()
+
+        def free_and_report(result: Any) -> None:
+            __traceback_hide__ = True
+            self._jobs.discard(key)
+            self._report(callback, result)
+
+        self._jobs.add(key)
+        job = None
+        try:
+            job = self._apply(*args, callback=free_and_report, **options)
+        finally:
+            if job is None:  # The solo pool has already run the task.
+                self._jobs.discard(key)
+            else:
+                compat.when_done(job, lambda _: self._end(key))
         return job
 
     def _end(self, key: object) -> None:
@@ -74,20 +125,18 @@ class _Jobs(Slots):
         return compat.pool_size(self._pool) - len(self._jobs)
 
     def is_open(self) -> bool:
-        return bool(self._pool.active) and not compat.is_stopping()
+        return bool(self._pool.active) and super().is_open()
 
 
-def growth_of(consumer: Any) -> int:
-    """Return how many slots the autoscaler may add. It does so only for requests that the worker already has."""
-    largest = getattr(consumer.controller, "max_concurrency", None) if consumer else None
-    return max(int(largest) - compat.pool_size(consumer.pool), 0) if largest else 0
+def watch_slots(worker: Any, on_end: _Hook, on_free: _Hook) -> Slots:
+    """Return the worker's slots.
 
-
-def watch_slots(worker: Any, on_free: Callable[[], None]) -> Slots:
-    """Return the worker's slots. If they can be counted, call ``on_free`` after each task."""
+    If they can be counted, ``on_end`` is called between a task's end and Celery's report of it. ``on_free``
+    is called after that report, and whenever else a slot has become free.
+    """
     pool = compat.pool_name(worker)
     if pool == "gevent" or (pool in ("thread", "solo") and worker.use_eventloop):
-        return _Jobs(worker.pool, on_free)
+        return _Jobs(worker, on_end, on_free)
     if pool == "prefork" and worker.use_eventloop and worker.pool_putlocks:
-        return _Processes(worker, on_free)
+        return _Processes(worker, on_end, on_free)
     return Slots()

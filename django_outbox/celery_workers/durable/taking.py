@@ -1,14 +1,21 @@
-"""Take limited and ordered calls from their rows, whenever this worker has a free slot for them.
+"""Decide how a limited or ordered call that may start reaches a slot.
 
-With an envelope at the end of the queue, each such call would wait for the whole queue again. So it stays
-unoffered until a worker can start it. A full worker lets a *ticket* for the lane wait in its line, and reads
-the lane again when that gets a slot. Idle workers are reached by a wake-up, to which no call is tied.
+With an envelope at the end of a long queue, each such call would wait for the whole queue again. So a
+worker takes the call from its row instead, under these rules:
+
+1. No call waits while a worker of its queue is idle. A call is taken only for a ticket that has a slot.
+   For the calls that it leaves, a worker sends wake-ups, which reach the idle workers.
+2. A worker holds no more messages than its prefetch settings allow. See prefetch.py.
+3. A call goes ahead only of messages of its own queue whose priority is not higher. The line checks
+   the prefetched messages. A worker that does not prefetch asks the broker.
+4. A call waits for its queue once. It has done so when a message that was sent after it has started.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
 from functools import partial
+from math import inf
 from time import monotonic
 from typing import Final, NamedTuple, Protocol
 
@@ -17,34 +24,38 @@ from django_outbox.brokers.celery.durable.envelopes import Envelope
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, Work
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
-from django_outbox.celery_workers.durable.lengths import is_drained, length_of
-from django_outbox.celery_workers.durable.line import SLICE, Line, Place, Route
-from django_outbox.celery_workers.durable.slots import growth_of
+from django_outbox.celery_workers.durable.line import SLICE, Line
+from django_outbox.celery_workers.durable.queues import Backlog, Queues, Route
+from django_outbox.celery_workers.durable.tickets import Ticket, Tickets
 from django_outbox.celery_workers.keeper import Keeper
-from django_outbox.celery_workers.turns import read_progress
+from django_outbox.celery_workers.turns import announce_lane, read_progress
 from django_outbox.databases.outboxes import OutboxTable
-from django_outbox.deliveries.limits import offset_of
+from django_outbox.deliveries.limits import RECOUNT, offset_of
 from django_outbox.deliveries.store import Lane, LaneKey
+from django_outbox.tenants import claiming
 
 #: The seconds that the keeper may need to take a call.
 _QUICK: Final = 0.2
 #: The bounds of the seconds between two wake-ups for a lane whose calls nobody takes.
-_SHORTEST_PAUSE, _LONGEST_PAUSE = 2.0, 60.0
+_SHORTEST_PAUSE: Final = 2.0
+_LONGEST_PAUSE: Final = 60.0
 #: From this many calls on, a batch of envelopes is much cheaper than taking each call for its slot.
 _MANY: Final = 20
-#: The seconds for which a queue that had messages is not measured again.
-_MEASURE_EVERY: Final = 0.25
 
 
 def route_of(lane: Lane) -> Route:
-    """Return the queue and the priority of the lane's messages."""
-    return lane.queue, abs(lane.niceness - offset_of(lane))
+    """Return the route of the lane's messages."""
+    return Route(lane.queue, lane.niceness - offset_of(lane))
 
 
-def wake_for_lane(outbox: OutboxTable, lane: Lane) -> None:
-    """Ask any worker of the lane's queue to read the lane."""
+def wake_for_lane(outbox: OutboxTable, lane: Lane, *, goes_ahead: bool = False) -> None:
+    """Ask any worker of the lane's queue to read the lane.
+
+    With ``goes_ahead``, the wake-up gets RabbitMQ's next higher priority, so it passes the lane's route.
+    """
     named = lane.destination_id, lane.name, lane.queue, lane.niceness, lane.due_since
-    job = Job(Work.CONSUMER, *outbox, lane.name, *route_of(lane))
+    priority = route_of(lane).priority + (1 if goes_ahead else 0)
+    job = Job(Work.CONSUMER, *outbox, lane.name, lane.queue, priority)
     wake_in_background(job, hints=Hints(lanes=[named]))
 
 
@@ -53,8 +64,29 @@ class Taker(Protocol):
 
     keeper: Keeper
     line: Line
+    queues: Queues
+    tickets: Tickets
 
-    def take(self, outbox: OutboxTable, envelope: Envelope) -> bool: ...
+    def take(self, ticket: Ticket, envelope: Envelope) -> bool: ...
+
+
+class TiedCall(NamedTuple):
+    """A limited or ordered call that may start."""
+
+    pk: int
+    """The id of its delivery."""
+    task: str
+    made_at: float
+    """The Unix time at which it was made."""
+
+
+class Ways(NamedTuple):
+    """The ids of the deliveries that this worker takes, and of those that it leaves. The others get envelopes."""
+
+    taken: dict[int, Ticket]
+    left: list[int]
+    wake_up_goes_ahead: bool = False
+    """Whether only the broker can let the calls that are left pass its backlog."""
 
 
 class _Left(NamedTuple):
@@ -69,88 +101,137 @@ class Taking:
     """Decides which calls of one outbox this worker takes. Use it in the keeper's jobs."""
 
     def __init__(
-        self, reception: Taker, outbox: OutboxTable, watch: Callable[[Lane], None]
+        self, reception: Taker, outbox: OutboxTable, watch: Callable[[list[Lane]], None]
     ) -> None:
-        """``watch`` must plan a job that offers the lane's calls."""
-        self._reception, self._outbox, self._watch = reception, outbox, watch
-        self._keeper, self._line = reception.keeper, reception.line
+        """``watch`` must plan a job that offers the calls of these lanes."""
+        self._reception = reception
+        self._line = reception.line
+        self._queues = reception.queues
+        self._tickets = reception.tickets
+        self._outbox = outbox
+        self._watch = watch
         self._left: dict[LaneKey, _Left] = {}
-        self._filled_until: dict[str, float] = {}
+        self._announced_at: dict[LaneKey, float] = {}
 
     def reads(self, queue: str) -> bool:
         """Return whether this worker takes messages from the queue."""
-        return compat.is_reading(self._keeper.consumer, queue)
+        return queue in self._queues.names
 
     def is_possible(self) -> bool:
         """Return False without an event loop, where Celery's timer could take a second for each call."""
-        consumer = self._keeper.consumer
+        consumer = self._reception.keeper.consumer
         return bool(consumer and (consumer.hub or consumer.pool.is_green))
 
-    def queued(self, lane: Lane, made_at: Mapping[int, float]) -> list[int]:
-        """Return those of the deliveries that have waited for their queue, if this worker reads it."""
-        if not self.reads(lane.queue):
-            return []
-        route = route_of(lane)
-        if not self._line.has_queued(route, max(made_at.values())):
-            self._line.reach(route, read_progress(self._outbox.database, *route))
-        return [pk for pk, at in made_at.items() if self._line.has_queued(route, at)]
+    def choose_ways(self, lane: Lane, calls: Sequence[TiedCall]) -> Ways:
+        """Decide what happens to each of the calls, and make sure that those which are left get their turn."""
+        ids = [each.pk for each in calls]
+        if not (calls and self.reads(lane.queue)):
+            ways = Ways({}, ids)
+        elif self._need_shares(calls):
+            ways = self._without_prefetching(lane, ids, self._queued(lane, calls))
+        else:
+            ways = self._with_prefetching(lane, ids, self._queued(lane, calls))
+        self._leave(lane, ways.left, goes_ahead=ways.wake_up_goes_ahead)
+        return ways
 
-    def room(self, lane: Lane) -> int:
-        """Return how many of the lane's calls this worker could start now."""
-        if (consumer := self._keeper.consumer) is None:
+    def _need_shares(self, calls: Sequence[TiedCall]) -> bool:
+        tasks = [project_app().tasks.get(name) for name in {each.task for each in calls}]
+        return any(self._tickets.prefetch.needs_share(each) for each in tasks)
+
+    def _queued(self, lane: Lane, calls: Sequence[TiedCall]) -> list[int]:
+        """Return the ids of the calls that have waited for their queue."""
+        route, progress = route_of(lane), self._line.progress
+        if max(each.made_at for each in calls) > progress.reached(route):
+            progress.reach(route, read_progress(self._outbox.database, route.queue, route.priority))
+        return [each.pk for each in calls if each.made_at <= progress.reached(route)]
+
+    def _with_prefetching(self, lane: Lane, ids: list[int], queued: list[int]) -> Ways:
+        """Take a call for each slot that the line gives to the lane."""
+        tickets = self._tickets_with_slot(lane)
+        most = min(len(queued), self._pool_limit())
+        while len(tickets) < most and self._tickets.borrow(ticket := self._ticket_for(lane)):
+            tickets.append(ticket)
+        taken = dict(zip(queued, tickets, strict=False))
+        if len(queued) - len(taken) >= _MANY and not self._has_backlog(lane):
+            return Ways(taken, [])
+        return Ways(taken, [pk for pk in ids if pk not in taken])
+
+    def _without_prefetching(self, lane: Lane, ids: list[int], queued: list[int]) -> Ways:
+        """Take calls only for wake-ups, or to pass a backlog. Otherwise the broker decides."""
+        tickets = [each for each in self._tickets_with_slot(lane) if each.share]
+        wake_ups = [each for each in tickets if each.is_wake_up]
+        taken = dict(zip(queued, wake_ups, strict=False))
+        backlog = self._queues.backlog(route_of(lane)) if len(taken) < len(ids) else Backlog.NONE
+        if self._may_pass(lane, backlog):
+            taken = dict(zip(queued, tickets, strict=False))
+            if len(taken) > len(wake_ups):
+                self._line.note_overtaking()
+        if backlog is Backlog.NONE:
+            return Ways(taken, [])
+        left = [pk for pk in ids if pk not in taken]
+        if len(taken) == len(queued):
+            return Ways(taken, left)
+        if backlog is Backlog.MIXED:
+            return Ways(taken, left, wake_up_goes_ahead=True)
+        self._tickets.await_share(self._ticket_for(lane))
+        return Ways(taken, left)
+
+    def _may_pass(self, lane: Lane, backlog: Backlog) -> bool:
+        if backlog is Backlog.OTHER_QUEUE:  # The other queue must just have had its turn.
+            return self._line.last_queue != lane.queue
+        return backlog is Backlog.OWN
+
+    def _has_backlog(self, lane: Lane) -> bool:
+        return self._line.is_busy or self._queues.backlog(route_of(lane)) is not Backlog.NONE
+
+    def _pool_limit(self) -> int:
+        """Return the most calls to take at a time, in case the pool's free slots cannot be counted."""
+        consumer = self._reception.keeper.consumer
+        if consumer is None:
             return 0
-        size = compat.pool_size(consumer.pool)
-        return self._line.room((self._outbox, lane.key), size, growth_of(consumer))
+        # The last ticket finds no slot, and waits for the next one.
+        return compat.pool_size(consumer.pool) + self._line.slots.growth() + 1
 
-    def take(self, lane: Lane, envelope: Envelope) -> bool:
-        """Give the call a slot and return True, unless it must go through the broker."""
-        app = project_app()
-        # Such a worker has already asked the broker for one message, which would wait behind a taken call.
-        awaits_message = app.conf.get("worker_disable_prefetch") and is_drained(lane.queue)
-        may_take = envelope.task in app.tasks and not awaits_message
-        is_taken = may_take and self._reception.take(self._outbox, envelope)
-        self._line.release((self._outbox, lane.key))
-        return is_taken
+    def _ticket_for(self, lane: Lane) -> Ticket:
+        return Ticket(self._outbox, route_of(lane), partial(self._watch, [lane]), [lane.key])
 
-    def prefers_envelopes(self, lane: Lane, calls: int) -> bool:
-        """Return whether many calls lack a slot while their queue is empty, so that they lose no place there."""
-        if calls < _MANY or self._line.is_busy:
-            return False
-        if monotonic() < self._filled_until.get(lane.queue, 0.0):
-            return False
-        self._filled_until[lane.queue] = monotonic() + _MEASURE_EVERY
-        return length_of(lane.queue) == 0
+    def _tickets_with_slot(self, lane: Lane) -> list[Ticket]:
+        return self._tickets.with_slot(self._outbox, lane.key, route_of(lane))
 
-    def await_slot(self, lane: Lane) -> None:
-        """Let a ticket wait in the line, and read the lane again when it has a slot."""
-        key, later = (self._outbox, lane.key), partial(self._keeper.do, self._outbox)
-
-        def read_lane() -> None:
-            self._watch(lane)  # The job that this plans runs before the next one.
-            later(partial(self._line.return_slot, ticket))
-
-        ticket = Place(partial(later, read_lane), self._outbox.database, is_ahead=True, lane=key)
-        self._line.add_ticket(ticket)
+    def take(self, ticket: Ticket, envelope: Envelope) -> bool:
+        """Give the call the ticket's slot and return True, unless it must go through the broker."""
+        return envelope.task in project_app().tasks and self._reception.take(ticket, envelope)
 
     def await_rate(self, lane: Lane, seconds: float) -> None:
-        """Reserve a slot for the lane's next start, if another task would keep the slot for much longer."""
-        if seconds < min(self._line.pace / 2, SLICE) and self.reads(lane.queue):
-            self._line.reserve((self._outbox, lane.key), seconds + _QUICK)
+        """Keep a ticket's slot for the lane's next start, if another task would keep it for much longer."""
+        if seconds < min(self._line.pace / 2, SLICE):
+            for ticket in self._tickets_with_slot(lane)[:1]:
+                ticket.kept_until = monotonic() + seconds + _QUICK
 
-    def leave(self, lane: Lane, ids: list[int]) -> None:
-        """Wake another worker for these deliveries, and again at growing intervals while any are left.
+    def _leave(self, lane: Lane, ids: list[int], *, goes_ahead: bool) -> None:
+        """Tell the other workers of these deliveries, and again at growing intervals while any are left.
 
         There is no hurry if messages wait for this worker, because then the others are hardly idle.
         """
-        now, known = monotonic(), self._left.pop(lane.key, None)
+        now = monotonic()
+        known = self._left.pop(lane.key, None)
         if not ids:
             return
+        self._announce(lane)
         left = known or _Left(0, now, now + _SHORTEST_PAUSE)
         has_backlog = self._line.is_busy and self.reads(lane.queue)
         if left.first != ids[0] and not has_backlog:
             left = _Left(ids[0], now, now)
         if now >= left.next_wake_up:
-            wake_for_lane(self._outbox, lane)
+            wake_for_lane(self._outbox, lane, goes_ahead=goes_ahead)
             pause = min(max((now - left.since) / 2, _SHORTEST_PAUSE), _LONGEST_PAUSE)
             left = left._replace(next_wake_up=now + pause)
         self._left[lane.key] = left
+
+    def _announce(self, lane: Lane) -> None:
+        """Name the lane to the busy workers, which would get its wake-up only after their backlog."""
+        now = monotonic()
+        if now >= self._announced_at.get(lane.key, -inf) + RECOUNT.total_seconds():
+            with claiming():
+                announce_lane(self._outbox.database, lane.key)
+            self._announced_at[lane.key] = now

@@ -15,6 +15,7 @@ from celery.worker import state, strategy
 from celery.worker.request import Request
 from kombu.utils.imports import symbol_by_name
 
+from django_outbox.brokers.celery.compat import queue_length
 from django_outbox.libraries.guards import needs
 from django_outbox.libraries.names import DURABLE_RUNS, WORKER_REPORTS
 
@@ -187,10 +188,39 @@ def _is_exit_code(flag: object) -> bool:
     return flag is not None and flag is not False
 
 
-def is_reading(consumer: Any, queue: str) -> bool:
-    """Return whether the worker is connected and takes messages from this queue."""
+def queues_of(consumer: Any) -> list[str]:
+    """Return the names of the queues from which the worker takes messages, if it is connected."""
     reader = consumer and consumer.task_consumer
-    return bool(reader and reader.consuming_from(queue))
+    return [each.name for each in reader.queues] if reader else []
+
+
+def ask_for_messages_only_if(consumer: Any, condition: Callable[[], bool]) -> None:
+    """Make a worker on Redis ask for its next message only while the condition holds, until it reconnects."""
+    limit = consumer.task_consumer.channel.qos
+    has_room = limit.can_consume
+    limit.can_consume = lambda: has_room() and condition()
+
+
+def count_by_priority(connection: Any, queue: str, priority: int) -> tuple[int, int]:
+    """Return how many of the queue's messages have a higher priority than this one, and how many the same.
+
+    Only Redis counts by priority. On other brokers, all messages count as having the same.
+    """
+    if connection.transport.driver_type != "redis":
+        return 0, queue_length(connection, queue)
+    channel = connection.default_channel
+    steps = [each for each in channel.priority_steps if each <= priority]
+    *higher, same = (channel.client.llen(channel._q_for_pri(queue, each)) for each in steps)
+    return sum(higher), same
+
+
+def unfinished_jobs(pool: Any) -> int:
+    """Return how many jobs of the prefork pool wait for a process, or run in one that still exists."""
+    jobs = [each for each in list(pool._pool._cache.values()) if not each.ready()]
+    if not jobs:
+        return 0
+    processes = {each.pid for each in list(pool._pool._pool)}
+    return sum(processes.issuperset(each.worker_pids()) for each in jobs)
 
 
 def pool_size(pool: Any) -> int:

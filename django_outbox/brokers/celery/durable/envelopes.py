@@ -60,11 +60,6 @@ class Envelope(NamedTuple):
         return self.topic.removeprefix(f"{DURABLE_TASKS}.")
 
     @property
-    def route(self) -> tuple[str, int]:
-        """The queue and the priority in the broker."""
-        return self.queue, abs(self.niceness)
-
-    @property
     def message(self) -> Message:
         """The copy of the outbox message."""
         body = json.dumps(self.payload)

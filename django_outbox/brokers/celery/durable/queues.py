@@ -32,8 +32,13 @@ def queue_of_call(app: Any, call: Captured) -> str | None:
 def urgency_of(call: Captured, connection: Any) -> int:
     """Return the call's priority on a scale where a higher one goes first, as on every broker but Redis."""
     priority = call.message["properties"].get("priority")
-    priority = min(max(priority, 0), 100) if isinstance(priority, int) else 0
-    return -priority if connection.transport.driver_type == "redis" else priority
+    return urgency_on(connection.transport.driver_type, priority)
+
+
+def urgency_on(driver: str, priority: object) -> int:
+    """Return a message's priority in this kind of broker on the scale of ``urgency_of()``."""
+    number = min(max(priority, 0), 100) if isinstance(priority, int) else 0
+    return -number if driver == "redis" else number
 
 
 def _is_bound(queue: Any, exchange: str, key: str) -> bool:

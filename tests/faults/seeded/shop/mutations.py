@@ -74,7 +74,7 @@ def no_next_steps():
 
 def always_ahead():
     """Let limited and ordered calls overtake the others for as long as there are any."""
-    Line._must_yield = lambda self, now: False
+    Line.must_yield = lambda self: False
 
 
 def wrong_owner():
