@@ -20,6 +20,17 @@ class Consumer:
         vars(self).update(attributes)
 
 
+class AllQueues:
+    """Reads the app's queues only when it is asked, so that a test can still configure them."""
+
+    def __init__(self, app):
+        self._app = app
+
+    @property
+    def queues(self):
+        return list(self._app.amqp.queues.values())
+
+
 class InlineWorker:
     """A ``KeyboardInterrupt`` stands for the death of the whole worker, and ``SystemExit`` for that of a process."""
 
@@ -37,7 +48,7 @@ class InlineWorker:
             event_dispatcher=None,
             pool=SimpleNamespace(apply_async=self._apply, is_green=False),
             hub=None,
-            task_consumer=SimpleNamespace(queues=list(app.amqp.queues.values())),
+            task_consumer=AllQueues(app),
             timer=SimpleNamespace(call_at=None, call_after=self._call_after),
             task_buckets=defaultdict(bool),
             on_task_request=self._execute,

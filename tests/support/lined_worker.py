@@ -28,7 +28,7 @@ class LinedWorker(SteppedWorker, Slots):
         self.line.slots = self
         self.consumer.hub, self.consumer.on_task_message = True, ()
         self.consumer.pool.num_processes = 1
-        self.consumer.task_consumer.queues = [Queue(shop.queue)]
+        self.consumer.task_consumer = SimpleNamespace(queues=[Queue(shop.queue)])
 
     def read_another_queue(self):
         name = f"{self._shop.queue}.other"
