@@ -5,26 +5,20 @@ Nothing here waits for the database. Whatever needs it is a job of the keeper.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
-from functools import cached_property, partial
+from functools import partial
 from time import monotonic, time
 from typing import Any, Final
-from uuid import UUID
 
-from django_outbox.brokers.celery.compat import connection_errors
-from django_outbox.brokers.celery.durable import compat
-from django_outbox.brokers.celery.durable.consumer import task_of
 from django_outbox.brokers.celery.durable.envelopes import Envelope
-from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import WakeUp
-from django_outbox.celery_workers.durable.answers import Refusal, answer
 from django_outbox.celery_workers.durable.held import HeldCall
+from django_outbox.celery_workers.durable.holding import HeldCalls
 from django_outbox.celery_workers.durable.line import Line, Place
 from django_outbox.celery_workers.durable.missing import MissingCalls
+from django_outbox.celery_workers.durable.opening import Opener
 from django_outbox.celery_workers.durable.queues import Backlog, Queues
 from django_outbox.celery_workers.durable.recovery import Recovery
-from django_outbox.celery_workers.durable.request import CallMessage
 from django_outbox.celery_workers.durable.slots import watch_slots
 from django_outbox.celery_workers.durable.tickets import Ticket, Tickets
 from django_outbox.celery_workers.durable.unknown import UnknownTasks
@@ -33,7 +27,6 @@ from django_outbox.celery_workers.durable.waiting import DatabaseWaits
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.celery_workers.turns import store_progress
 from django_outbox.databases.outboxes import OutboxTable
-from django_outbox.exceptions import UnknownTask
 from django_outbox.libraries.guards import skip
 from django_outbox.tenants import claiming
 
@@ -55,12 +48,11 @@ class Reception:
         self.line = Line(self._advance_in)
         self.queues = Queues(keeper)
         self.tickets = Tickets(keeper, self.line)
-        self._to_pool: Callable[[Any], object] | None = None
+        self._calls = HeldCalls()
         self._waits = DatabaseWaits(keeper)
-        self._lock = threading.RLock()
-        self._looks, self._next_look = 0, 0.0
-        self._held: dict[UUID, list[HeldCall]] = {}
-        self._strategies: dict[str, Callable[..., Any]] = {}
+        self._opener = Opener(keeper, self.line, self._calls, self._waits)
+        self._looks = 0
+        self._next_look = 0.0
         self._recoveries: dict[OutboxTable, Recovery] = {}
         self._missing: dict[OutboxTable, MissingCalls] = {}
         self._unknown: dict[OutboxTable, UnknownTasks] = {}
@@ -89,7 +81,8 @@ class Reception:
     def stand_before_pool(self, worker: Any) -> None:
         """Let the requests of all tasks wait in the line. Call this before the worker connects."""
         self.line.slots = watch_slots(worker, self._after_task, self.line.advance)
-        to_pool = self._to_pool = worker.consumer.on_task_request
+        to_pool = worker.consumer.on_task_request
+        self._opener.to_pool = to_pool
 
         def line_up(request: Any) -> None:
             __traceback_hide__ = True
@@ -119,22 +112,22 @@ class Reception:
             return
         if not envelope.eta:  # Celery's timer brings the others to the line.
             self.line.join(held.place)
-        self._prepare(held, callbacks)
+        self._opener.prepare(held, callbacks)
         self._after_arrival()
 
     def take(self, ticket: Ticket, envelope: Envelope) -> bool:
         """Give the ticket's slot to a call that the keeper has read, or return False if this worker cannot."""
         held = HeldCall(self, ticket.outbox, envelope, skip)
-        with self._lock:
+        with self._calls.lock:
             if (consumer := self.keeper.consumer) is None or not self._hold(held):
                 return False
             held.use_share(self.tickets.exchange(ticket, held.place))
-        self.keeper.in_main_loop(partial(self._prepare, held, consumer.on_task_message))
+        self.keeper.in_main_loop(partial(self._opener.prepare, held, consumer.on_task_message))
         return True
 
     def _pass_on_if_stuck(self, held: HeldCall, since: float) -> float | None:
         """Send another envelope for a tied call if a worker may be idle. The call keeps its place here."""
-        if held.is_in_pool or not self._holds(held):
+        if held.is_in_pool or held not in self._calls:
             return None
         if self.queues.backlog(held.place.route) is Backlog.NONE:
             held.pass_on()  # This worker may receive the envelope itself, and drop it as a duplicate.
@@ -143,7 +136,7 @@ class Reception:
     def put_back(self, failed: HeldCall) -> bool:
         """Return a call that could not be claimed to the front, or return False if it has waited for too long."""
         held, outbox = failed.next_try(), failed.offer.outbox
-        with self._lock:
+        with self._calls.lock:
             if (
                 self.keeper.consumer is None
                 or held.tries > _TRIES
@@ -155,7 +148,7 @@ class Reception:
 
         def try_again() -> None:
             failed.undo_claim()
-            self.keeper.in_main_loop(partial(self._prepare, held, ()))
+            self.keeper.in_main_loop(partial(self._opener.prepare, held, ()))
 
         self._waits.begin(held, try_again)
         return True
@@ -196,8 +189,10 @@ class Reception:
 
     def _after_arrival(self) -> None:
         """If the pool is full, look for calls to take, in one outbox after the other."""
-        if (now := monotonic()) > self._next_look and self.line.slots.free() <= 0:
-            self._looks, self._next_look = self._looks + 1, now + _LOOK
+        now = monotonic()
+        if now > self._next_look and self.line.slots.free() <= 0:
+            self._looks += 1
+            self._next_look = now + _LOOK
             if outboxes := list(self._recoveries):
                 outbox = outboxes[self._looks % len(outboxes)]
                 self.keeper.do(outbox, self._recoveries[outbox].look, _LOOK / 2, "look")
@@ -206,12 +201,8 @@ class Reception:
     def _hold(self, held: HeldCall) -> bool:
         """Hold the call and return True, unless it is a duplicate."""
         outbox = held.offer.outbox
-        with self._lock:
-            if any(
-                each.covers(held.envelope) for each in self._held.get(held.offer.message_id, ())
-            ):
-                return False
-            self.add(held)
+        if not self._calls.add_unless_duplicate(held):
+            return False
         self.keeper.tend(outbox, partial(self._vouch, outbox), vouching_interval(), "vouch")
         if held.envelope.made_at:
             pass_on = partial(self._pass_on_if_stuck, held, monotonic())
@@ -225,141 +216,30 @@ class Reception:
         else:
             advance()
 
-    # From the envelope to Celery's request.
-
-    def _prepare(self, held: HeldCall, callbacks: Any) -> None:
-        if not self._holds(held):
-            return
-        try:
-            message = self._open(held) if held.envelope.payload else None
-        except UnknownTask as error:
-            held.refuse(error)
-            return
-        except Exception:  # The row may have been re-encrypted since.
-            message = None
-        if message is not None:
-            self._hand_over(held, message, callbacks)
-        elif held.offer.outbox.database in self._waits.down:
-            held.give_back()
-        else:
-            self._waits.begin(held, partial(self._load, held, callbacks))
-
-    def _open(self, held: HeldCall) -> CallMessage:
-        __traceback_hide__ = True
-        held.task = task_of(project_app(), held.envelope.payload)
-        if held.task is None:
-            raise UnknownTask("the task is not in this worker's code")
-        message = CallMessage(held.task.app, held.envelope, self._accepted_content)
-        message.held = held
-        return message
-
-    @cached_property
-    def _accepted_content(self) -> list[str]:
-        return list(project_app().conf.accept_content or ())
-
-    def _load(self, held: HeldCall, callbacks: Any) -> None:
-        """Read the call from its row, because its envelope has no usable copy."""
-        __traceback_hide__ = True
-        offer = held.offer
-        if not (found := list(offer.messages.values_list("payload", "headers"))):
-            self.keeper.in_main_loop(partial(answer, Refusal.ROW_MISSING, held))
-            return
-        payload, headers = found[0]
-        attempts, requeues = next(
-            iter(offer.deliveries.values_list("attempts", "requeues")), (0, 0)
-        )
-        held.renew(payload=payload, headers=headers, attempts=attempts, requeues=requeues or 0)
-        try:
-            message = self._open(held)
-        except Exception as error:
-            self.keeper.in_main_loop(partial(held.refuse, error))
-        else:
-            self.keeper.in_main_loop(partial(self._hand_over, held, message, callbacks))
-
-    def _hand_over(self, held: HeldCall, message: CallMessage, callbacks: Any) -> None:
-        __traceback_hide__ = True
-        consumer, task = self.keeper.consumer, held.task
-        if consumer is None or not self._holds(held):
-            return  # The connection was lost, so the broker delivers the envelope again.
-        self._waits.end(held)
-        try:
-            if task.name not in self._strategies:
-                self._strategies[task.name] = compat.strategy_for(
-                    task, consumer, _Pool(consumer.pool), partial(self._on_request, consumer)
-                )
-            if message.sent_event and consumer.event_dispatcher:
-                consumer.event_dispatcher.send("task-sent", **message.sent_event)
-            # A rejected envelope is acknowledged too, because only the row decides on another run.
-            self._strategies[task.name](
-                message, None, held.acknowledge, held.acknowledge, callbacks
-            )
-        except Exception as error:
-            if isinstance(error, connection_errors(consumer)):
-                raise
-            held.request = None
-            held.refuse(error)
-        # The task's own Request may have dropped the call, or given it to Celery's timer.
-        if not (held.is_ready or held.envelope.eta):
-            self.line.leave(held.place)
-        if len(self._held.get(held.offer.message_id, ())) > 1:
-            self._keep_reachable(held)
-        self.line.advance()
-
-    def _on_request(self, consumer: Any, request: Any) -> None:
-        held = request.message.held
-        held.is_ready, held.place.start = True, partial(self._start, consumer, request)
-        if held.envelope.eta:  # The call itself has none, so Celery has set no timer.
-            self.line.join(held.place)
-
-    def _start(self, consumer: Any, request: Any) -> None:
-        __traceback_hide__ = True
-        held = request.message.held
-        try:
-            (self._to_pool or consumer.on_task_request)(request)
-        except Exception as error:
-            if held.is_in_pool or isinstance(error, connection_errors(consumer)):
-                raise
-            held.request = None
-            held.refuse(error)
-
     # The held calls.
 
     def add(self, held: HeldCall) -> None:
         """Hold a call. It may have started although the broker's connection was lost."""
-        with self._lock:
-            others = self._held.setdefault(held.offer.message_id, [])
-            others += [] if held in others else [held]
+        self._calls.add(held)
 
     def remove(self, held: HeldCall) -> None:
         """Forget a call that has ended."""
         if not held.is_in_pool:
             self._waits.end(held)
             self.line.leave(held.place)
-        with self._lock:
-            key = held.offer.message_id
-            if others := [each for each in self._held.pop(key, ()) if each is not held]:
-                self._held[key] = others
-                self._keep_reachable(held)
-
-    def _holds(self, held: HeldCall) -> bool:
-        with self._lock:
-            return held in self._held.get(held.offer.message_id, ())
-
-    def _keep_reachable(self, held: HeldCall) -> None:
-        with self._lock:
-            others = self._held.get(held.offer.message_id, ())
-            compat.keep_reachable(filter(None, [each.request for each in others]))
+        self._calls.remove(held)
 
     def disconnect(self) -> None:
         """Forget the calls that have not started, as Celery does when it loses its broker.
 
         Those that stay in the line still run, and the claim then refuses their second envelopes.
         """
-        self._strategies.clear()
-        with self._lock:
+        self._opener.disconnect()
+        with self._calls.lock:
             self.tickets.disconnect()
             self.line.disconnect()
-            calls, self._held = self._all(), {}
+            calls = list(self._calls)
+            self._calls.clear()
             for each in calls:
                 self._waits.end(each)
                 if each.is_accepted:
@@ -369,29 +249,11 @@ class Reception:
 
     def close(self) -> None:
         """Settle the calls that a cold shutdown has ended. Call this once the pool has stopped."""
-        for each in self._all():
+        for each in self._calls:
             if each.is_accepted:
                 each.on_shutdown()
 
-    def _all(self) -> list[HeldCall]:
-        with self._lock:
-            return [each for same in self._held.values() for each in same]
-
     def _vouch(self, outbox: OutboxTable) -> float | None:
-        own = [each for each in self._all() if each.offer.outbox == outbox and not each.is_accepted]
+        own = [each for each in self._calls if each.offer.outbox == outbox and not each.is_accepted]
         vouch_for(outbox, own)
         return vouching_interval() if own else None
-
-
-class _Pool:
-    """The worker's pool, as Celery's requests for stored calls see it."""
-
-    def __init__(self, pool: Any) -> None:
-        self._pool = pool
-
-    def apply_async(self, trace: Any, args: Any, **options: Any) -> Any:
-        __traceback_hide__ = True
-        return options["callback"].__self__.message.held.apply(self._pool, args, options)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._pool, name)

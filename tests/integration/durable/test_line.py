@@ -4,7 +4,7 @@ import pytest
 from django.db import InterfaceError
 
 from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, LARGEST_COPY
-from django_outbox.celery_workers.durable import line, reception, waiting
+from django_outbox.celery_workers.durable import line, opening, reception, waiting
 from django_outbox.celery_workers.durable.queues import Route
 from tests.support.databases import on_postgresql_and_mysql
 from tests.support.durable_shop import book, booked
@@ -98,7 +98,7 @@ def test_a_worker_that_stops_during_an_outage_replaces_the_acknowledged_envelope
 
 
 def test_a_call_that_can_never_be_loaded_does_not_block_the_line(durable, worker, call, intercept):
-    intercept(reception.Reception, "_load", before=[RuntimeError])
+    intercept(opening.Opener, "_load", before=[RuntimeError])
     paying(durable).delay(1, "x" * LARGEST_COPY)
     with pytest.raises(RuntimeError):
         worker.take()
