@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
-from django.db.migrations import AddIndex
+from django.db.migrations import AddIndex, AlterModelTable
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
@@ -136,11 +136,17 @@ class WakeSleepingRelays(OnPostgreSQL):
         return f"{self.model_name.lower()}_wake"
 
 
+_PARTITIONS = """
+SELECT oid, relname FROM pg_class JOIN pg_inherits ON oid = inhrelid
+WHERE inhparent = to_regclass(%s) AND relkind = 'r' AND pg_table_is_visible(oid)
+"""
+
+
 class AddIndexBesideWriters(AddIndex):
     """Add an index without blocking writes to the table. Use it in a non-atomic migration.
 
     MySQL and MariaDB build every index this way. On PostgreSQL, writes are still blocked if the
-    table is partitioned or the migration runs in a transaction.
+    migration runs in a transaction.
     """
 
     def database_forwards(
@@ -155,6 +161,7 @@ class AddIndexBesideWriters(AddIndex):
         if not self.allow_migrate_model(connection.alias, model):
             return
         how = {}
+        partitions = []
         if connection.vendor == "postgresql":
             with connection.cursor() as cursor:
                 cursor.execute(
@@ -162,9 +169,25 @@ class AddIndexBesideWriters(AddIndex):
                     [schema_editor.quote_name(model._meta.db_table)],
                 )
                 how["concurrently"] = not (cursor.fetchone() or compat.in_atomic_block(connection))
+                if not compat.in_atomic_block(connection):
+                    cursor.execute(_PARTITIONS, [schema_editor.quote_name(model._meta.db_table)])
+                    partitions = cursor.fetchall()
         if not compat.collects_sql(schema_editor):
             with connection.cursor() as cursor:
                 known = connection.introspection.get_constraints(cursor, model._meta.db_table)
             if self.index.name in known:  # An interrupted run left it, so it may be invalid.
                 schema_editor.remove_index(model, self.index, **how)
+        # A partitioned table cannot be indexed concurrently, but it adopts its partitions' indexes.
+        for oid, table in partitions:
+            state = to_state.clone()
+            AlterModelTable(self.model_name, table).state_forwards(app_label, state)
+            partition = state.apps.get_model(app_label, self.model_name)
+            self._add_to_partition(schema_editor, partition, f"{self.index.name}_{oid}")
         schema_editor.add_index(model, self.index, **how)
+
+    def _add_to_partition(self, schema_editor: Any, partition: Any, name: str) -> None:
+        index = self.index.clone()
+        index.name = name
+        # An interrupted run may have left an invalid index. If there is none, this does nothing.
+        schema_editor.remove_index(partition, index, concurrently=True)
+        schema_editor.add_index(partition, index, concurrently=True)
