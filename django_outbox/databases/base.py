@@ -732,6 +732,10 @@ class Database(ABC):
             self.connection, parts, wanted, head, newest_first=newest_first, limit=limit
         )
 
+    def reading_by_index(self) -> AbstractContextManager[None]:
+        """Return a block for read-only queries that must use an index, whatever the planner estimates."""
+        return nullcontext()
+
     def reading_many(self) -> AbstractContextManager[None]:
         """Return a block for read-only queries that evaluate a large expression for many rows."""
         return nullcontext()

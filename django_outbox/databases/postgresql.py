@@ -447,6 +447,15 @@ class PostgreSQL(Database):
         return [pk for (pk,) in self._read_with(_BY_PAGE, *query.get_compiler(self.alias).as_sql())]
 
     @contextmanager
+    def reading_by_index(self) -> Iterator[None]:
+        with self.rolled_back(), self.connection.cursor() as cursor:
+            cursor.execute(
+                "SELECT set_config('enable_seqscan', 'off', TRUE), set_config('jit', 'off', TRUE),"
+                " set_config('max_parallel_workers_per_gather', '0', TRUE)"
+            )
+            yield
+
+    @contextmanager
     def reading_many(self) -> Iterator[None]:
         # JIT would spend seconds on compiling a query that runs for a fraction of one.
         with self.rolled_back(), self.connection.cursor() as cursor:

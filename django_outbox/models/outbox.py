@@ -24,9 +24,9 @@ from django_outbox.databases.columns import (
     Status,
     UnicodeTextField,
 )
-from django_outbox.databases.indexes import VendorIndex
+from django_outbox.databases.indexes import JSONListIndex, VendorIndex
 from django_outbox.databases.parking import is_parked
-from django_outbox.messages.routing import Kind
+from django_outbox.messages.routing import DURABLE_TASKS, Kind
 from django_outbox.models.features import DATABASE_FEATURES
 
 if TYPE_CHECKING:
@@ -296,6 +296,22 @@ class OutboxMessage(models.Model):
                 fields=["correlation_id", "id"],
                 where=~Q(status="pending") & ~Q(correlation_id=""),
                 mysql_fields=["correlation_id", "id"],
+            ),
+            # Finds a durable call by its task id, even while it is pending. On MySQL and MariaDB,
+            # the previous index does that.
+            VendorIndex(
+                name="django_outbox_call",
+                fields=["correlation_id"],
+                where=Q(kind=Kind.DURABLE_TASK.value),
+                mysql_fields=[],
+            ),
+            # Finds the durable calls before a step of a chain, which has no row until it starts.
+            # With a condition on the kind, PostgreSQL could read the whole previous index instead.
+            JSONListIndex(
+                name="django_outbox_later_steps",
+                fields=["payload"],
+                key="later_steps",
+                where=Q(topic__startswith=f"{DURABLE_TASKS}.", payload__has_key="later_steps"),
             ),
         ]
         constraints = [

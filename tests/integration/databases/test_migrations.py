@@ -92,8 +92,11 @@ def test_each_database_has_the_indexes_it_can_have(database: Database) -> None:
         tasks = ["status", "niceness", "available_at", "id"]
         assert columns == {**everywhere, "due": due, "busy": busy, "tasks": tasks}
         return
+    if database.vendor == "postgresql":
+        everywhere["later_steps"] = []  # It is on an expression.
     assert columns == {
         **everywhere,
+        "call": ["correlation_id"],
         "due": ["available_at", "id"],
         "tasks": ["niceness", "available_at", "id"],
         "busy": ["aggregate_type", "aggregate_id", "id"],

@@ -6,8 +6,10 @@ import threading
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from django.core.management import call_command
 from django.db import ProgrammingError, connection, transaction
 from django.db.migrations.state import ProjectState
+from django.test.utils import CaptureQueriesContext
 
 from django_outbox import enqueue
 from django_outbox.databases import partitioning
@@ -97,6 +99,28 @@ def ask(sql, *params):
 
 def indexes(table):
     return dict(ask("SELECT indexname, indexdef FROM pg_indexes WHERE tablename = %s", table))
+
+
+@pytest.mark.slow
+def test_a_migration_indexes_each_partition_without_blocking_writes(months):
+    def counts():
+        return {name: len(indexes(name)) for name in (TABLE, *names(months))}
+
+    before = counts()
+    try:
+        call_command("migrate", "django_outbox", "0033", verbosity=0)
+        assert counts() == {name: number - 2 for name, number in before.items()}
+    finally:
+        with CaptureQueriesContext(connection) as queries:
+            call_command("migrate", "django_outbox", verbosity=0)
+    built = [each for each in queries if "CREATE INDEX CONCURRENTLY" in each["sql"]]
+    assert len(built) == 2 * len(names(months))
+    assert counts() == before
+    # The run was interrupted before Django had recorded it.
+    call_command("migrate", "django_outbox", "0033", fake=True, verbosity=0)
+    call_command("migrate", "django_outbox", verbosity=0)
+    assert counts() == before
+    assert ask("SELECT indexrelid FROM pg_index WHERE NOT indisvalid") == []
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 import pytest
 from celery import chord, group
+from django.db import connection
 
 from django_outbox.brokers.celery.durable import steps
 from django_outbox.contrib.celery import cancel_task
@@ -132,6 +133,30 @@ def test_a_replay_ends_at_a_withdrawn_step(durable, pay, withdraw):
     assert (booked(), last.state) == ([1, 2, 1, 2], "REVOKED")
 
 
+@pytest.mark.parametrize("steps_done", [0, 1])
+def test_a_finished_step_stays_revoked_behind_a_replayed_call(durable, pay, steps_done):
+    last = (pay.si(1) | pay.si(2).set(countdown=3600) | pay.si(3)).delay()
+    durable.work(), durable.later()
+    run(*REPLAY, f"--correlation-id={last.parent.parent.id}")
+    if steps_done:
+        durable.later()
+    assert booked() == [1, 2, 3, 1][: 3 + steps_done]
+    last.revoke()
+    durable.later(), durable.later()
+    assert booked() == [1, 2, 3, 1, 2]
+
+
+@pytest.mark.parametrize("is_pruned", [False, True])
+def test_a_step_is_revoked_if_an_earlier_chain_has_used_its_id(durable, pay, is_pruned):
+    earlier = (pay.si(1) | pay.si(2).set(task_id="last")).delay()
+    durable.work()
+    if is_pruned:
+        OutboxMessage.objects.filter(correlation_id=earlier.parent.id).delete()
+    (pay.si(3) | pay.si(4).set(task_id="last")).delay().revoke()
+    durable.work(), durable.later()
+    assert booked() == [1, 2, 3]
+
+
 def test_a_revoke_warns_if_it_may_miss_a_step(pay, caplog, monkeypatch):
     last = (pay.si(1) | pay.si(2)).delay()
     Relay().drain()
@@ -140,4 +165,4 @@ def test_a_revoke_warns_if_it_may_miss_a_step(pay, caplog, monkeypatch):
     assert "an earlier step is running" in caplog.text
     monkeypatch.setattr(steps, "SEARCHED", 0)
     pay.AsyncResult("unknown").revoke()
-    assert "too many calls" in caplog.text
+    assert ("too many calls" in caplog.text) == (connection.vendor != "postgresql")

@@ -30,7 +30,7 @@ from django_outbox.brokers.celery.calls.writing import (
     has_transaction,
 )
 from django_outbox.brokers.celery.durable.rows import CallRow
-from django_outbox.brokers.celery.durable.steps import calls_before
+from django_outbox.brokers.celery.durable.steps import calls_before, stored_calls
 from django_outbox.brokers.celery.log import logger
 from django_outbox.databases import Database, database_for, outbox_alias, set_to
 from django_outbox.databases.clock import as_utc, read_clock
@@ -38,8 +38,7 @@ from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import MessageInProgress
 from django_outbox.logs import class_name
-from django_outbox.messages.routing import Kind
-from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
+from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage
 from django_outbox.orm.tenancy import UnknownTenant
 from django_outbox.producer.withdrawing import withdraw
 from django_outbox.recovery.marks import REVOKE_LIFTED, REVOKED
@@ -114,21 +113,19 @@ def _revoke(
 ) -> None:
     database = database_for(outbox_alias())
     messages = OutboxMessage.objects.using(database.alias)
-    calls = messages.filter(kind=Kind.DURABLE_TASK, correlation_id__in=task_ids)
-    # Pending and settled rows are in different indexes.
-    parts = (calls.filter(status=Status.PENDING), calls.exclude(status=Status.PENDING))
-    columns = ("message_id", "correlation_id", f"payload__{REVOKED}")
-    rows = [each for part in parts for each in part.values_list(*columns)]
-    named = Q(message_id__in={each[0] for each in rows})
     deliveries = Delivery.objects.using(database.alias)
-    # The outbox comes first, so that a call which gets its delivery meanwhile is not missed.
-    found = {
-        *messages.filter(may(Verb.REVOKE, OutboxMessage), named).values_list("message_id"),
-        *deliveries.filter(may(Verb.REVOKE, Delivery), named).values_list("message_id"),
-    }
-    # The other ids may be those of steps that have no row yet, or that a replay will start again.
-    steps = set(task_ids) - {task_id for key, task_id, mark in rows if mark or (key,) in found}
-    earlier, is_complete = calls_before(steps, database.alias) if steps else ({}, True)
+    with database.reading_by_index():
+        calls = stored_calls(database.alias).filter(correlation_id__in=task_ids)
+        rows = list(calls.values_list("message_id", "correlation_id", f"payload__{REVOKED}"))
+        named = Q(message_id__in={each[0] for each in rows})
+        # The outbox comes first, so that a call which gets its delivery meanwhile is not missed.
+        found = {
+            *messages.filter(may(Verb.REVOKE, OutboxMessage), named).values_list("message_id"),
+            *deliveries.filter(may(Verb.REVOKE, Delivery), named).values_list("message_id"),
+        }
+        # The other ids may be those of steps that have no row yet, or that a replay will start again.
+        steps = set(task_ids) - {task_id for key, task_id, mark in rows if mark or (key,) in found}
+        earlier, is_complete = calls_before(steps, database.alias) if steps else ({}, True)
     if not is_complete and steps.difference((each[1] for each in rows), *earlier.values()):
         _report_step("too many calls are stored to search them all")
     for message_id in sorted({*earlier, *(each for (each,) in found)}):
