@@ -51,7 +51,7 @@ from django_outbox.models import (
 )
 from django_outbox.operations.monitoring import figures
 from django_outbox.operations.monitoring.figures import Count, Subject, in_seconds
-from django_outbox.operations.monitoring.waits import due_since
+from django_outbox.operations.monitoring.waits import due_since, in_grace_period
 from django_outbox.pauses.state import Paused, read_pauses
 
 #: The states that operators see, by the names that URLs, JSON and metrics use.
@@ -453,6 +453,7 @@ def _described(
             When(State.DEAD.condition, then=Coalesce("finished_at", "created_at")),
             When(is_started, then=Coalesce("last_attempted_at", "created_at")),
             When(State.PAUSED.condition, then="created_at"),
+            in_grace_period(),
             When(available_at__lte=DatabaseNow(), then=due_at),
             default=Coalesce("started_at", "created_at"),
         ),

@@ -13,7 +13,9 @@ from django.db.models import Case, Exists, F, OuterRef, Q, Subquery, When
 from django.db.models.functions import Coalesce, Greatest, Least
 
 from django_outbox.causes import Cause
+from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.deliveries import grace
 from django_outbox.models import Outage, OutboxMessage
 
 #: A delivery that was created this long after its message was published comes from a replay.
@@ -23,6 +25,16 @@ _SETTLING: Final = timedelta(seconds=10)
 def due_in_outbox() -> Greatest:
     """Return an expression for the time since which an outbox message has been due, and not paused."""
     return Greatest("available_at", Coalesce("requeued_at", "available_at"))
+
+
+def in_grace_period() -> When:
+    """Return the case of a running delivery whose lease has just ended. It does not wait for a worker yet."""
+    # The grace period begins when a worker sees the ended lease, which can take a tick.
+    period = timedelta(seconds=grace.GRACE) + outbox_settings().celery.tick
+    has_just_ended = Q(
+        lease_expires_at__lte=DatabaseNow(), lease_expires_at__gt=DatabaseNow() - period
+    )
+    return When(has_just_ended, is_running=True, then=DatabaseNow())
 
 
 def due_since() -> Case:
@@ -46,4 +58,4 @@ def due_since() -> Case:
         | (Q(attempts=0, last_cause=Cause.SERVICE_DOWN.value) & ~Exists(outage))
     )
     first = Least("available_at", Coalesce("requeued_at", in_outbox, "created_at"))
-    return Case(When(is_first, then=first), default="available_at")
+    return Case(in_grace_period(), When(is_first, then=first), default="available_at")

@@ -14,7 +14,9 @@ from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.grace import GRACE
 from django_outbox.models import Delivery, OutboxMessage, Quota
 from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.diagnoses.deliveries import wait_for_worker
 from django_outbox.operations.monitoring.status import collect_status
+from django_outbox.operations.monitoring.tallies import count_deliveries
 from tests.support.databases import on_every_database
 from tests.support.durable_shop import book, booked, outcomes
 from tests.support.durable_steps import (
@@ -248,3 +250,16 @@ def test_a_call_that_the_pool_forgets_at_a_reconnect_still_ends(
     search(worker)
     assert (booked(), outcomes()) == ([1], [outcome])
     assert ENVELOPE not in sent(durable)
+
+
+@on_every_database
+def test_a_call_does_not_count_as_waiting_during_its_grace_period(durable):
+    def waited():
+        return wait_for_worker(count_deliveries()["task", "shop.pay"]).total_seconds()
+
+    paying(durable, SystemExit).delay()
+    die(durable)
+    Delivery.objects.update(available_at=in_seconds(-3600), lease_expires_at=in_seconds(-1))
+    assert waited() == 0
+    Delivery.objects.update(lease_expires_at=in_seconds(-600))
+    assert waited() >= 3600
