@@ -16,8 +16,11 @@ from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.models import Delivery, DeliveryStatus
 
-#: The seconds that a worker gets to renew a lease that has been seen to have ended.
-GRACE = 3.0
+#: The seconds that a worker gets to renew a lease that has been seen to have ended. On a busy
+#: machine, a worker needs several seconds to connect again.
+GRACE = 12.0
+#: The seconds after which a lane without ended leases may be examined again.
+_AGAIN = 3.0
 
 
 class EndedLeases:
@@ -27,10 +30,12 @@ class EndedLeases:
         self._store, self.lane = store, lane
         self._seen_at = read_clock(store.database.alias)
         self.found = store.ended_leases(lane, self._seen_at)
-        self._grace_ends = monotonic() + GRACE
+        self._grace_ends = monotonic() + (GRACE if self.found else min(_AGAIN, GRACE))
 
     def grace_left(self, failed_at: float) -> float:
         """Return the seconds to wait, if the database was last unavailable at this monotonic time."""
+        if not self.found:  # A long wait would only delay the next search.
+            return self._grace_ends - monotonic()
         after_outage = max(outbox_settings().lease.total_seconds() / 3, GRACE)
         return max(self._grace_ends, failed_at + after_outage) - monotonic()
 

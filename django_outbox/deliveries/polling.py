@@ -208,7 +208,7 @@ class PollingClaimer(Claimer):
         return None
 
     def _take_over(self) -> None:
-        """Look for dead workers in the lanes whose first delivery is late, once in each grace period."""
+        """Look for dead workers in the lanes whose first delivery is late, but not during a grace period."""
         for lane in self.lanes:
             # A limit hides for how long the delivery has been due.
             is_late = lane.due_in < -1 or is_limited(self.consumers[lane.name], lane)

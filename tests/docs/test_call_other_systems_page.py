@@ -40,7 +40,10 @@ KILLS, BANS, HANGS, UNPAYABLE = 60, 150, 1001, 2000
 #: The shop's models write to the ledger of the test's database, so that the test can read them.
 MODELS = """
 from types import SimpleNamespace as Object
+from tests.support.grace import shorten_grace
 from tests.testapp.models import LedgerEntry
+
+shorten_grace()
 
 def order(pk):
     return Object(update=lambda status, **_: LedgerEntry.objects.get_or_create(account=status, amount=pk))

@@ -32,6 +32,11 @@ TAX_NUMBER = "123-45-6789"
 APP = '    "CELERY": {"APP": "shop.celery:app"},\n'
 NAME = 'name="ledger.book_invoice"'
 TOPICS = 'topics=["invoice.*"]'
+SHORT_GRACE = """
+from django_outbox.celery_workers.passes import searching
+from django_outbox.deliveries import grace
+grace.GRACE = searching.GRACE = 3.0
+"""
 REMINDER = """
 class Reminder(models.Model):
     number = models.CharField(max_length=20)
@@ -192,7 +197,7 @@ def test_events_take_effect_once_and_other_tasks_run_as_before(project):
     project.append("ledger/models.py", REMINDER)
     project.append("ledger/tasks.py", SECOND_TASK)
     project.run("python manage.py makemigrations ledger && python manage.py migrate")
-    project.append("reports/tasks.py", HOLDS)
+    project.append("reports/tasks.py", HOLDS + SHORT_GRACE)
     project.start("worker", f"{WORKER} -l info")
     project.start("mail", MAIL_WORKER)
     project.start("beat", BEAT)

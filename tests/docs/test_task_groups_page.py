@@ -32,8 +32,11 @@ PRICES = """
 import os, random, signal, threading
 from pathlib import Path
 
+from django_outbox.deliveries import grace
 from django_outbox.exceptions import RejectMessage
 from shop.models import Done
+
+grace.GRACE = 3.0  # The test only waits for the leases of killed workers.
 
 
 def record(what, is_killed):

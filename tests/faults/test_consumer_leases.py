@@ -12,7 +12,7 @@ from tests.support.deliveries import SETTINGS
 from tests.support.proxy import TcpProxy
 from tests.support.threads import wait_until
 from tests.support.woken import woken
-from tests.support.workers import workers
+from tests.support.workers import SHIPPED_GRACE, workers
 
 __all__ = ["woken", "workers"]
 
@@ -28,8 +28,7 @@ def start(request, woken):
     woken.outbox["CELERY"]["TICK"] = 1
 
     def start(proxy):
-        # On a busy machine, the rival needs more than the usual three seconds to handle an event.
-        more = {"database": {"HOST": "127.0.0.1", "PORT": proxy.port}, "CHILD_LEASE_GRACE": "12"}
+        more = {"database": {"HOST": "127.0.0.1", "PORT": proxy.port}, **SHIPPED_GRACE}
         if request.param == "celery":
             return woken.worker("--concurrency=1", "--prefetch-multiplier=1", **more)
         outbox = {**SETTINGS, **TIMES}

@@ -12,6 +12,7 @@ from django_outbox import enqueue
 from django_outbox.models import Delivery
 from tests.support.databases import on_postgresql
 from tests.support.observed import LEASE, TICK, open_site, site, wait_until
+from tests.support.workers import SHIPPED_GRACE
 from tests.transports import observed_app
 
 __all__ = ["open_site", "site"]
@@ -165,10 +166,12 @@ def test_a_task_that_outlives_an_outage_of_the_database_does_not_start_again(
     role, other_role, site
 ):
     for pool, count in [("prefork", 2), ("threads", 4)]:
-        site.worker(pool, count, "--prefetch-multiplier", "1", database=role.settings)
+        site.worker(
+            pool, count, "--prefetch-multiplier", "1", database=role.settings, **SHIPPED_GRACE
+        )
         for call in held_calls(site, count, pool):
             call.send("late").wait_for("began")
-    site.worker("threads", 8, database=other_role.settings)
+    site.worker("threads", 8, database=other_role.settings, **SHIPPED_GRACE)
     site.call("plain").hold().send().wait_for("began")
     ending = site.call("ends-in-the-outage").hold().send().wait_for("began")
     role.lock_out()

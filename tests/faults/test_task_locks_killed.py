@@ -17,6 +17,7 @@ from django_outbox.relay.loop import Relay
 from tests.support.children import Child
 from tests.support.databases import on_postgresql_and_mysql
 from tests.support.deliveries import SETTINGS, booked
+from tests.support.grace import shorten_grace
 from tests.support.tasks import task
 from tests.support.threads import wait_until
 from tests.testapp.models import LedgerEntry
@@ -38,6 +39,7 @@ def count_up(account):
 
 
 def work(say):
+    shorten_grace()
     with override_settings(**PROJECT):
         register_consumer()
         call_command("outbox_consume", "--concurrency", "4")

@@ -22,11 +22,14 @@ from django.db import connections
 
 from tests.support import forks
 from tests.support.children import extra_time_to_stop, python_path, signal_groups
+from tests.support.grace import SHORT_GRACE
 from tests.support.threads import PATIENCE, wait_until
 
 _ROOT = Path(__file__).parents[2]
 #: The environment of a worker that reports often, and that knows the event types of tests/transports.
 QUICKLY = {"CHILD_HEARTBEAT": "0.3", "CHILD_EVENTS": "1"}
+#: The environment of a worker that waits for the shipped grace period before it takes work over.
+SHIPPED_GRACE = {"CHILD_LEASE_GRACE": ""}
 
 
 class Diary:
@@ -205,6 +208,7 @@ class Workers:
                 "CHILD_DATABASE": json.dumps(settings, default=str),
                 "CHILD_OUTBOX": json.dumps(outbox),
                 "CHILD_DIARY": str(self.diary.path),
+                "CHILD_LEASE_GRACE": str(SHORT_GRACE),
                 "PYTHONUNBUFFERED": "1",
                 "PYTHONPATH": python_path(_ROOT),
                 "C_FORCE_ROOT": "1",

@@ -11,6 +11,7 @@ from django_outbox import Message
 from django_outbox.consumers import consumer, heartbeat
 from django_outbox.relay import health
 from django_outbox.runtime import limits
+from tests.support.grace import shorten_grace
 from tests.testapp.models import LedgerEntry
 from tests.transports.behaviour import act, never_return, note
 
@@ -20,10 +21,7 @@ if seconds := os.environ.get("CHILD_GRACE"):
     limits.GRACE = float(seconds)
     consumer("patient.*", name="patient", timeout=600)(act)
 if seconds := os.environ.get("CHILD_LEASE_GRACE"):
-    # Older releases load this file too, and lack the module.
-    from django_outbox.deliveries import grace
-
-    grace.GRACE = float(seconds)
+    shorten_grace(float(seconds))
 
 
 @consumer("invoice.*", name="ledger", max_attempts=3)

@@ -159,7 +159,7 @@ def call_interrupted(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 count.number,
             ) % {"name": tallies.name, "number": count}
             advice = _(
-                "Another worker usually repeats such a call or makes it a dead letter within seconds."
+                "Another worker usually repeats such a call or makes it a dead letter within half a minute."
                 " If that does not happen, start a worker that has the task and its keys."
             )
             yield _problem("call_interrupted", Level.WARNING, tallies, cohort, summary, advice)
@@ -272,7 +272,7 @@ def handler_hangs(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             "If it should not take this long, look for a database lock or a request without a timeout,"
             " and restart the worker. To give the message up instead, stop it. With a time limit, a"
             " handler is interrupted automatically. If its worker was killed, the message continues by"
-            " itself when its lease ends."
+            " itself shortly after its lease ends."
         )
         level = Level.ERROR if waited > limits.age else Level.WARNING
         if tallies.is_durable:  # As in Celery, a task may run for hours.

@@ -6,6 +6,7 @@ import signal
 import threading
 from datetime import timedelta
 from io import StringIO
+from math import inf
 from queue import SimpleQueue
 
 import pytest
@@ -17,7 +18,7 @@ from django_outbox import Unique
 from django_outbox.consumers import consumer
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.deliveries import source, workers
+from django_outbox.deliveries import grace, source, workers
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.deliveries.grace import EndedLeases
@@ -415,3 +416,13 @@ def test_a_batch_of_one_aggregate_needs_only_one_grace_period():
         list(Delivery.objects.values_list("is_running", "was_interrupted")) == [(False, True)] * 3
     )
     assert len(store.claim(lane, 10, 10_000, lease)) == 1
+
+
+def test_a_search_that_finds_no_ended_lease_starts_no_grace_period(monkeypatch):
+    consumer("order.*", name="ledger")(book)
+    send(1), fan_out()
+    monkeypatch.setattr(grace, "monotonic", lambda: 0.0)
+    [lane] = store_for().survey("consumer", ["ledger"]).lanes
+    assert EndedLeases(store_for(), lane).grace_left(failed_at=0.0) < grace.GRACE
+    Delivery.objects.update(is_running=True, lease_expires_at=DatabaseNow() - timedelta(minutes=1))
+    assert EndedLeases(store_for(), lane).grace_left(failed_at=-inf) == grace.GRACE
