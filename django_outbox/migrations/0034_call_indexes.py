@@ -27,7 +27,9 @@ class Migration(migrations.Migration):
                 name="django_outbox_later_steps",
                 fields=["payload"],
                 key="later_steps",
-                where=models.Q(topic__startswith="durable-task.", payload__has_key="later_steps"),
+                where=models.Q(
+                    ("topic__startswith", "durable-task."), ("payload__has_key", "later_steps")
+                ),
             ),
         ),
     ]

@@ -311,7 +311,8 @@ class OutboxMessage(models.Model):
                 name="django_outbox_later_steps",
                 fields=["payload"],
                 key="later_steps",
-                where=Q(topic__startswith=f"{DURABLE_TASKS}.", payload__has_key="later_steps"),
+                # The topic comes first, so that writing an event does not read its payload.
+                where=Q(topic__startswith=f"{DURABLE_TASKS}.") & Q(payload__has_key="later_steps"),
             ),
         ]
         constraints = [
