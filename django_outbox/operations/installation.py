@@ -36,6 +36,7 @@ def install() -> None:
 def _install_encryption() -> None:
     from django_outbox.encryption.audit import action_starting
     from django_outbox.encryption.rotation import register_source
+    from django_outbox.encryption.scanning.inventory import messaging
     from django_outbox.encryption.shards import shards
     from django_outbox.operations.personal_data import erasure
     from django_outbox.operations.personal_data.answer_reencryption import SOURCES
@@ -43,6 +44,8 @@ def _install_encryption() -> None:
 
     shards.listed = lambda: () if settings_problems() else outbox_settings().databases
     shards.serving = serving
+    messaging.uses_broker = on_use("operations.receivers.uses_broker")
+    messaging.sends_to_others = on_use("operations.receivers.sends_to_others")
     register_source(PayloadSource())
     for source in SOURCES:
         register_source(source)

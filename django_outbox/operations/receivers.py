@@ -14,10 +14,11 @@ from django_outbox.consumers.registry import (
     registry_problems,
 )
 from django_outbox.deliveries.destinations import database_publishers
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import EVENT_KINDS, TASK_CONSUMER, Kind, Route, covers, overlap
 from django_outbox.publishers.base import ConsumersPublisher, InProcessPublisher
 from django_outbox.publishers.local import LocalPublisher
-from django_outbox.publishers.registry import all_brokers, publisher_class
+from django_outbox.publishers.registry import all_brokers, own_transports, publisher_class
 from django_outbox.startup.parts import uses_celery
 from django_outbox.transports.queues import ConsumedQueue, binding_matches
 
@@ -165,6 +166,30 @@ def is_consumed_directly(topic: str) -> bool:
     """Return whether the topic's route has both a broker and a way to this project's consumers without one."""
     is_direct = any(_is_a(ConsumersPublisher, alias) for alias in publishers_of(topic))
     return is_direct and bool(outward_publishers(topic))
+
+
+def uses_broker() -> bool:
+    """Return whether the project sends to a broker or reads from one, or its settings are invalid."""
+    try:
+        is_reading = outbox_settings().celery.receive_from or own_transports() or broker_queues()
+        return bool(is_reading) or _sends_to_broker()
+    except ImproperlyConfiguredOutbox:
+        return True
+
+
+def sends_to_others() -> bool:
+    """Return whether another service can get the project's events, or its settings are invalid."""
+    try:
+        publishers = outbox_settings().routes.of_kind(*EVENT_KINDS).publishers
+        return _sends_to_broker() or not all(_is_a(ConsumersPublisher, it) for it in publishers)
+    except ImproperlyConfiguredOutbox:
+        return True
+
+
+def _sends_to_broker() -> bool:
+    routes = outbox_settings().routes
+    is_captured = bool(routes.of_kind(Kind.DEBEZIUM).routes)
+    return is_captured or not all(_is_a(InProcessPublisher, each) for each in routes.publishers)
 
 
 def is_local(alias: str) -> bool:

@@ -12,6 +12,7 @@ from django.template.response import TemplateResponse
 
 from django_outbox.encryption.keys.report import key_report
 from django_outbox.encryption.models import KeyFingerprint
+from django_outbox.encryption.scanning.inventory import in_this_project
 from django_outbox.orm.tenancy import confined_tenant
 
 
@@ -53,7 +54,7 @@ class KeyFingerprintAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # generi
                 Counter(kid for each in report.pending_erasures for kid in each.waits_for).items()
             ),
             "problems": report.problems,
-            "not_counted": report.not_counted,
+            "not_counted": in_this_project(report.not_counted),
             "is_counted": is_counted,
             **(extra_context or {}),
         }

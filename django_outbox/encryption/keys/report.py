@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, runtime_checkable
 
@@ -17,6 +18,8 @@ from django_outbox.encryption.scanning.inventory import (
     Inventory,
     exported_kids,
     how_to_release,
+    in_this_project,
+    is_built_in,
     not_counted,
     unseen_places,
 )
@@ -180,8 +183,36 @@ class Export:
     missing: list[str]
 
     def __str__(self) -> str:
-        missing = f", not {', '.join(self.missing)}" if self.missing else ""
-        return f"{self.topic} for {self.recipient}: {', '.join(self.given)}{missing}"
+        has = f"The service {self.recipient!r} has {_keys(self.given)} for {self.topic!r}"
+        if not self.missing:
+            return f"{has}."
+        kid = self.missing[0] if len(self.missing) == 1 else "KID"
+        command = [
+            "outbox_keys",
+            "export",
+            "--topic",
+            self.topic,
+            "--kid",
+            kid,
+            "--for",
+            self.recipient,
+        ]
+        return (
+            f"{has}, but lacks {_keys(self.missing)}. It cannot decrypt an event whose key it lacks."
+            f" Give it the output of: manage.py {shlex.join(command)}"
+        )
+
+
+def _values(number: int) -> str:
+    return "1 value" if number == 1 else f"{number:,} values"
+
+
+def _keys(kids: Sequence[str]) -> str:
+    """Return a phrase such as "the keys 'a' and 'b'"."""
+    if not kids:
+        return "no key"
+    *others, last = map(repr, kids)
+    return f"the keys {', '.join(others)} and {last}" if others else f"the key {last}"
 
 
 def _exports(ring: Keyring) -> Iterator[Export]:
@@ -215,8 +246,8 @@ class KeyReport:
     #: The places that may hold further values, such as brokers' queues.
     not_counted: list[str] = field(default_factory=list)
 
-    def lines(self) -> Iterator[str]:
-        """Yield the report as lines of text."""
+    def lines(self, *, is_detailed: bool = False) -> Iterator[str]:
+        """Yield the report as lines of text. The package's empty tables need ``is_detailed``."""
         for ring, keys in self.keys.items():
             yield f"keyring {ring}"
             for kid, known in keys.items():
@@ -224,10 +255,12 @@ class KeyReport:
                 since = f"first used {used:%Y-%m-%d}" if used else "never used"
                 yield f"  {kid:<12} {known['state']:<10} {known['fingerprint']}  {since}"
         for topic, kids in self.topic_keys.items():
-            yield f"{topic} of another service: {', '.join(kids) or 'no key'}"
+            yield f"This project has {_keys(kids)} for {topic!r}, which another service sends."
         yield from map(str, self.exports)
         for source, by_database in self.values.items():
             for using, counted in by_database.items():
+                if is_built_in(source) and not (counted.total or is_detailed):
+                    continue
                 parts = [f"{kid} {count:,}" for kid, count in sorted(counted.kids.items())]
                 parts += [f"index {k} {count:,}" for k, count in sorted(counted.index_kids.items())]
                 parts += [f"{k} {count:,}" for k, count in sorted(counted.wrapping_kids.items())]
@@ -243,11 +276,9 @@ class KeyReport:
                 if counted.untagged:
                     parts.append(f"not indexed {counted.untagged:,}")
                 counts = f": {', '.join(parts)}" if parts else ""
-                yield f"{source} ({using}): {counted.total:,} values{counts}"
+                yield f"{source} ({using}): {_values(counted.total)}{counts}"
         yield from map(str, self.pending_erasures)
-        yield from not_counted(self.not_counted)
-        for problem in self.problems:
-            yield f"PROBLEM {problem}"
+        yield from not_counted(in_this_project(self.not_counted))
 
 
 def _imported_count(counted: Census, topic: str, kid: str) -> str:
@@ -301,9 +332,9 @@ def leftovers(inventory: Inventory, rings: Iterable[Keyring]) -> Iterator[str]:
                 )
     for (topic, kid), count in sorted(inventory.imported().items()):
         yield (
-            f"{count:,} {'value keeps' if count == 1 else 'values keep'} the key {kid!r} of the"
-            f" service that sends {topic!r}. If it is in"
-            " TOPIC_KEYS, leave it there until their messages are handled or discarded."
+            f"The service that sends {topic!r} has encrypted {_values(count)} with its key {kid!r},"
+            " which this command does not replace. If that key is in TOPIC_KEYS, leave it there until"
+            " the messages are handled or discarded."
         )
     for name, count in inventory.keyless().items():
         yield f"{name}: {count:,} values are still in plaintext, or are damaged."

@@ -18,6 +18,7 @@ from django_outbox.encryption.audit import AuditReport
 from django_outbox.encryption.exceptions import EncryptionError, one_line
 from django_outbox.encryption.fields import EncryptedField
 from django_outbox.encryption.management import add_ignore_argument
+from django_outbox.encryption.scanning.inventory import is_built_in
 from django_outbox.encryption.scanning.locations import Location
 from django_outbox.encryption.scanning.survey import survey, tables_of
 from django_outbox.libraries.commands import StrictCommand, Tuning
@@ -113,11 +114,14 @@ class RewritingCommand(StrictCommand):
                 problems += (f"{source.name}: {error}" for source in together)
                 continue
             for source, result in zip(together, results, strict=True):
-                self._print(source, location, result, task)
+                has_work = result.changed or result.left or result.failures
+                if has_work or verbosity > 1 or not is_built_in(source.name):
+                    self._print(source, location, result, task)
                 action.skipped += result.left
                 left += result.left
         if left and not task.dry_run:
-            problems.append(f"Not done: {left:,} values are left. See the rows listed above.")
+            values = "1 value is" if left == 1 else f"{left:,} values are"
+            problems.append(f"Not done: {values} left. See the rows listed above.")
         return problems
 
     def _with_progress(

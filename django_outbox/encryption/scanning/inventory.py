@@ -7,9 +7,9 @@ they cannot disagree on whether a key is in use.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Final, Protocol
 
 from django.apps import apps
 from django.db import Error
@@ -145,24 +145,54 @@ def exported_kids(among: Collection[str] | None = None) -> dict[tuple[str, str],
     return exported
 
 
+_BUILT_IN: Final = ("django_outbox.", "django_outbox_encryption.", "django_outbox_webhooks.")
+_BACKUPS: Final = "backups, dumps and archives. They need the keys with which they were written."
+_QUEUES: Final = (
+    "messages in brokers' queues and dead-letter queues. Those from before a rotation need the"
+    " old key until they are handled."
+)
+_SERVICES: Final = "other services that have an exported key%s. Run outbox_keys status there too."
+
+
 def unseen_places(
     ring: str = conf.DEFAULT, kid: str | None = None, among: Collection[str] | None = None
 ) -> list[str]:
     """Return the places outside the databases that may need the keyring, or this key of it."""
-    backups = "backups, dumps and archives. They need the keys with which they were written."
     if ring != conf.DEFAULT or not apps.is_installed("django_outbox"):
-        return [backups]
+        return [_BACKUPS]
     exported = exported_kids(among).items()
     holders = sorted({name for (_, name), kids in exported if kid is None or kid in kids})
     known = f", such as {', '.join(holders)}" if holders else ""
-    return [
-        (
-            "messages in brokers' queues and dead-letter queues. Those from before a rotation need the"
-            " old key until they are handled."
-        ),
-        f"other services that have an exported key{known}. Run outbox_keys status there too.",
-        backups,
-    ]
+    return [_QUEUES, _SERVICES % known, _BACKUPS]
+
+
+@dataclass(slots=True)
+class _Messaging:
+    """The app ``django_outbox`` replaces these functions with those that read its settings."""
+
+    uses_broker: Callable[[], bool] = bool
+    sends_to_others: Callable[[], bool] = bool
+
+
+messaging = _Messaging()
+
+
+def in_this_project(places: Sequence[str]) -> list[str]:
+    """Leave out the places to which the project's settings send nothing.
+
+    Destroying a key cannot be undone, so that names every place: the settings may have changed.
+    """
+    absent = []
+    if not (messaging.uses_broker() or conf.encryption_settings().topic_providers):
+        absent.append(_QUEUES)
+    if not messaging.sends_to_others():
+        absent.append(_SERVICES % "")  # A recorded export names its service, and so it stays.
+    return [each for each in places if each not in absent]
+
+
+def is_built_in(source: str) -> bool:
+    """Return whether the source with this name is a table of this package, which may be unused."""
+    return source.startswith(_BUILT_IN)
 
 
 def not_counted(places: Sequence[object]) -> list[str]:

@@ -58,9 +58,9 @@ def test_status_counts_values_by_key_and_shows_no_secret(rings: Any):
     Everything.objects.create(text="y")
     put_stored(Customer.objects.create(), "surname", "clear")
     text = call("outbox_keys", "status")
-    assert "encryptionapp.customer.tax_id (default): 1 values: a 1, index i1 1" in text
-    assert "encryptionapp.everything.text (default): 1 values: b 1" in text
-    assert "encryptionapp.customer.surname (default): 1 values: in plaintext 1" in text
+    assert "encryptionapp.customer.tax_id (default): 1 value: a 1, index i1 1" in text
+    assert "encryptionapp.everything.text (default): 1 value: b 1" in text
+    assert "encryptionapp.customer.surname (default): 1 value: in plaintext 1" in text
     report = json.loads(call("outbox_keys", "status", json=True))
     assert report["keys"]["default"]["a"]["state"] == "retired"
     assert report["keys"]["default"]["b"]["first_used_at"]
@@ -101,9 +101,10 @@ def test_status_says_which_service_was_not_given_the_next_key(rings: Any):
     rings(default=[entry("a"), entry("b", "retired")], TOPIC_KEYS={"stock.moved": exported})
     call("outbox_keys", "export", topic="invoice.issued", kid="b", recipient="search")
     text = call("outbox_keys", "status")
-    assert "\ninvoice.issued for ledger: a, not b\n" in text
-    assert "\ninvoice.issued for search: a, b\n" in text
-    assert "\nstock.moved of another service: a\n" in text
+    assert "'ledger' has the key 'a' for 'invoice.issued', but lacks the key 'b'." in text
+    assert "outbox_keys export --topic invoice.issued --kid b --for ledger\n" in text
+    assert "'search' has the keys 'a' and 'b' for 'invoice.issued'.\n" in text
+    assert "This project has the key 'a' for 'stock.moved'" in text
     report = json.loads(call("outbox_keys", "status", json=True))
     assert report["exports"][0] == {
         "topic": "invoice.issued",

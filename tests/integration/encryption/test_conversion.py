@@ -167,7 +167,7 @@ def test_a_token_that_was_cut_off_near_its_start_is_reported(rings, length):
     row = Customer.objects.create(notes="Latex.")
     put_stored(row, "notes", stored(row, "notes")[:length])
     rings(ALLOW_PLAINTEXT=COLUMNS)
-    with pytest.raises(CommandError, match="1 values are left"):
+    with pytest.raises(CommandError, match="1 value is left"):
         run("reencrypt")
 
 
@@ -192,7 +192,7 @@ def test_an_address_that_resembles_the_start_of_a_token_is_encrypted(rings, text
 def test_text_after_a_token_is_reported_without_any_setting():
     row = Customer.objects.create(notes="Latex.")
     put_stored(row, "notes", stored(row, "notes") + " Called.")
-    with pytest.raises(CommandError, match="1 values are left"):
+    with pytest.raises(CommandError, match="1 value is left"):
         run("reencrypt")
 
 
@@ -259,7 +259,7 @@ def test_a_duplicate_does_not_keep_the_other_columns_of_its_row_in_plaintext(rin
     put_stored(row, "tax_id", "1")
     put_stored(row, "notes", "one")
     rings(ALLOW_PLAINTEXT=COLUMNS)
-    with pytest.raises(CommandError, match="1 values are left"):
+    with pytest.raises(CommandError, match="1 value is left"):
         run("reencrypt")
     assert stored(row, "notes").startswith("ob1.")
 

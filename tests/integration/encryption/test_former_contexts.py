@@ -62,7 +62,7 @@ def test_a_duplicate_that_the_two_contexts_have_hidden_is_reported_and_kept():
     row = with_context("old", "11")
     Customer.objects.create(tax_id="1-1")
     before = stored(row, "tax_id")
-    with pytest.raises(CommandError, match="1 values are left"):
+    with pytest.raises(CommandError, match="1 value is left"):
         reencrypt(COLUMN, "--from-context=old")
     assert stored(row, "tax_id") == before
 
@@ -75,7 +75,7 @@ def test_a_value_of_another_type_gets_the_fields_format_but_is_not_changed():
     assert Everything.objects.get(integer=7) == number
     assert str(Everything.objects.get(pk=exact.pk).decimal) == "1.005"
     with_context("old", "seven", Everything, "integer")
-    with pytest.raises(CommandError, match="1 values are left"):
+    with pytest.raises(CommandError, match="1 value is left"):
         reencrypt("encryptionapp.everything.integer", "--from-context=old")
 
 

@@ -124,7 +124,32 @@ def test_the_lost_key_of_a_finished_message_does_not_stop_migrate_while_others_a
     assert check_fingerprints(databases=["default"]) == []
 
 
-def test_all_commands_name_what_they_cannot_see(rings, destroys_keys, monkeypatch):
+@pytest.mark.parametrize("line", ["outbox_reencrypt django_outbox", "outbox_keys status"])
+def test_only_the_tables_and_places_that_the_project_has_are_named(rings, settings, line):
+    settings.OUTBOX = {}
+    output = run(*line.split())
+    assert "django_outbox." not in output
+    [unseen] = [each for each in output.splitlines() if each.startswith("Not counted")]
+    assert "backups" in unseen
+    assert "django_outbox.outboxmessage.payload" in run(*line.split(), "-v", "2")
+
+    settings.OUTBOX = {"CELERY": {"APP": "shop.celery:app", "RECEIVE_FROM": ["invoices"]}}
+    output = run(*line.split())
+    assert "brokers' queues" in output
+    assert "other services" not in output
+
+
+def test_json_and_destroying_a_key_name_every_place(rings, settings, destroys_keys, monkeypatch):
+    monkeypatch.setattr(rotation, "NOTICED_AFTER", 0)
+    settings.OUTBOX = {}
+    rings(default=ROTATED)
+    assert len(json.loads(run("outbox_keys", "status", "--json"))["not_counted"]) == 3
+    assert run("outbox_keys", "destroy", "a").count("Not counted") == 3
+
+
+def test_all_commands_name_what_they_cannot_see(rings, settings, destroys_keys, monkeypatch):
+    broker = {"BACKEND": "django_outbox.publishers.rabbitmq.RabbitMQPublisher"}
+    settings.OUTBOX = {"PUBLISHERS": {"default": broker}}
     monkeypatch.setattr(rotation, "NOTICED_AFTER", 0)
     message(Status.PUBLISHED)
     run("outbox_keys", "export", "--topic", TOPIC, "--for", "ledger")

@@ -68,7 +68,7 @@ def test_nothing_is_decrypted_while_a_restore_has_undone_an_erasure(rings):
 def test_no_value_is_invented_for_an_erased_field_that_cannot_be_empty(rings):
     erase(subject(nurse()))
     rings(WRITE_PLAINTEXT=["clinic.nurse.boolean"])
-    with pytest.raises(CommandError, match="1 values are left"):
+    with pytest.raises(CommandError, match="1 value is left"):
         decrypt()
 
 
@@ -77,5 +77,5 @@ def test_a_damaged_token_of_a_person_is_reported(rings, added):
     ada = patient()
     put_stored(ada, "name", stored(ada, "name") + added)
     rings(ALLOW_PLAINTEXT=COLUMNS)
-    with pytest.raises(CommandError, match="1 values are left"):
+    with pytest.raises(CommandError, match="1 value is left"):
         run("outbox_reencrypt", "clinic.patient", "--database=default")

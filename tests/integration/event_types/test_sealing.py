@@ -371,8 +371,8 @@ def test_a_secret_that_an_earlier_version_stored_as_a_mask_does_not_block_a_key_
     enqueued(account)
     OutboxMessage.objects.update(payload={"id": 1, "pin": "**********", "old_pin": None})
     out = StringIO()
-    call_command("outbox_reencrypt", "django_outbox", stdout=out)
-    assert "0 left" in out.getvalue()
+    call_command("outbox_reencrypt", "django_outbox", stdout=out, verbosity=2)
+    assert "payload (default): 0 re-encrypted, 0 left" in out.getvalue()
 
 
 def test_a_plaintext_null_in_a_personal_field_that_is_not_a_pydantic_secret_is_refused(database):

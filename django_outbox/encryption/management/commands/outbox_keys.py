@@ -151,7 +151,11 @@ class Command(StrictCommand):
             case "wrap":
                 self.wrap(options["ring"], options["kms_key"], options["kid"], options["kms"])
             case "status":
-                self.status(as_json=options["json"], ignore=options["ignore"])
+                self.status(
+                    as_json=options["json"],
+                    ignore=options["ignore"],
+                    is_detailed=options["verbosity"] > 1,
+                )
             case "export":
                 self.export(options["topic"], options["kid"], options["recipient"])
             case "dump":
@@ -228,15 +232,17 @@ class Command(StrictCommand):
             action.count = 1
         self.stdout.write(json.dumps(jwk))
 
-    def status(self, *, as_json: bool, ignore: Collection[str] = ()) -> None:
+    def status(
+        self, *, as_json: bool, ignore: Collection[str] = (), is_detailed: bool = False
+    ) -> None:
         """Print the key report, and raise ``CommandError`` if it lists problems."""
         report = key_report(ignore=ignore)
         if as_json:
             self.stdout.write(json.dumps(asdict(report), default=str, indent=2))
         else:
-            self.stdout.write("\n".join(report.lines()))
+            self.stdout.write("\n".join(report.lines(is_detailed=is_detailed)))
         if report.problems:
-            raise CommandError("; ".join(report.problems))
+            raise CommandError("\n".join(report.problems))
 
     def dump(self, directory: Path, ignore: Collection[str]) -> None:
         """Write one fixture for each table of persons' keys, and print what each file contains."""

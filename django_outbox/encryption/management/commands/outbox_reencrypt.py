@@ -24,7 +24,13 @@ from django_outbox.encryption.keys.report import (
 from django_outbox.encryption.management import database_errors_in_words
 from django_outbox.encryption.management.rewriting import RewritingCommand, Work, selected_sources
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.scanning.inventory import Inventory, not_counted, unseen_places
+from django_outbox.encryption.scanning.inventory import (
+    Inventory,
+    in_this_project,
+    is_built_in,
+    not_counted,
+    unseen_places,
+)
 from django_outbox.encryption.scanning.survey import Survey, locations_of, survey
 from django_outbox.encryption.subjects.rotation import NewKeys
 
@@ -102,6 +108,10 @@ class Command(RewritingCommand):
             unfinished = []
             for work in (_conversions(tasks, converters, task), tasks):
                 unfinished += self.rewrite(work, task, options["verbosity"], action)
+            if not (action.count or action.skipped) and all(
+                is_built_in(it.name) for it in selected
+            ):
+                self.stdout.write("There is nothing to re-encrypt.")  # No table was listed.
             problems += [*_unreadable(tasks, rings), *unfinished]
             for note in _kept_as_plaintext(selected):
                 if sources:
@@ -133,7 +143,8 @@ class Command(RewritingCommand):
         inventory = Inventory.take(selected, surveyed)
         for line in leftovers(inventory, rings):
             self.stdout.write(line, self.style.WARNING)
-        self.stdout.write("\n".join(not_counted([*inventory.gaps, *unseen_places(among=among)])))
+        unseen = in_this_project(unseen_places(among=among))
+        self.stdout.write("\n".join(not_counted([*inventory.gaps, *unseen])))
 
 
 def _converters(
