@@ -77,14 +77,15 @@ def pause_ignored(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 def ignored_on_queue(queue: str) -> Diagnosis:
     """Return the warning that a process goes on consuming a paused queue."""
-    return Diagnosis(
-        "pause_ignored",
-        Level.WARNING,
-        queue,
-        _("A process that ignores pauses is consuming the queue '%s'.") % queue,
-        _("It is an older version, a Celery worker or another service. Stop or upgrade it."),
-        _button(),
-    )
+    summary = _("A process that ignores pauses is consuming the queue '%s'.")
+    advice = _("It is an older version, a Celery worker or another service. Stop or upgrade it.")
+    if queue in outbox_settings().celery.receive_from:
+        summary = _("A pause does not stop the new events from the queue '%s'.")
+        advice = _(
+            "Without DURABLE_INBOX, Celery workers handle them as they arrive, and a pause holds only"
+            " the events that are stored here. Pause their topic in the project that sends them."
+        )
+    return Diagnosis("pause_ignored", Level.WARNING, queue, summary % queue, advice, _button())
 
 
 def _is_consumed_anyway(stats: Stats, queue: str, pause: PauseSeen) -> bool:

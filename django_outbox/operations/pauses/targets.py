@@ -86,11 +86,30 @@ def why_ignored(pause: Pause) -> str:
         if refusal.code == "shared_topic" and pause.topics:
             return ""
         reason = str(refusal)
+        if refusal.code == "celery" and _holds_stored_events(pause, alias):
+            text = _(
+                "The pause of '%s' holds only the events that are already stored, and they wait until"
+                " you resume it. Celery workers still handle the new events from other services."
+            )
+            return text % shown_name(pause.name)
     else:
         if set(topics) <= set(pause.topics.split()):
             return ""
         reason = _("The consumer now runs inside the relay. Pause it again.")
     return _("The pause of '%s' has no effect.") % shown_name(pause.name) + f" {reason}"
+
+
+def _holds_stored_events(pause: Pause, alias: str) -> bool:
+    """Return whether the pause holds open deliveries, such as those that the durable inbox has left."""
+    if pause.kind == PauseKind.QUEUE or not has_deliveries(alias):
+        return False
+    waiting = Delivery.objects.using(alias).open().order_by()
+    if pause.kind == PauseKind.CONSUMER:
+        return waiting.filter(
+            destination__in=stored_consumers(alias).filter(name=pause.name)
+        ).exists()
+    topics = set(waiting.values_list("topic", flat=True)[:_WAITING])
+    return any(matches(pause.name, topic) for topic in topics)
 
 
 def queue_names() -> set[str]:

@@ -14,10 +14,12 @@ from django_outbox import enqueue
 from django_outbox.brokers.celery.task import ConsumerTask
 from django_outbox.models import ConsumerProcess, OutboxMessage, Pause, ProcessedMessage
 from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.diagnoses.pauses import ignored_on_queue
 from django_outbox.operations.messages.task_names import patterns_of_task
 from django_outbox.operations.monitoring.status import collect_status
 from tests.integration.admin.conftest import LIST, browse
 from tests.support.deliveries import send
+from tests.support.status import deliver
 
 __all__ = ["browse"]
 
@@ -84,6 +86,19 @@ def test_a_task_with_topics_can_be_paused_until_it_has_handled_another_services_
     assert codes() == {"pause_ignored"}
     with pytest.raises(CommandError, match="cancel_consumer invoices"):
         pause("--task", "ledger.remind")
+
+
+def test_a_pause_that_holds_stored_events_is_not_said_to_have_no_effect():
+    pause("--task", "ledger.remind")
+    report_of_worker("ledger.remind")
+    deliver("ledger.remind")
+    [found] = [each for each in diagnose(collect_status()) if each.code == "pause_ignored"]
+    assert "holds only the events that are already stored" in found.advice
+
+
+def test_the_workers_of_a_received_queue_are_not_blamed_for_a_pause():
+    assert "in the project that sends them" in ignored_on_queue("invoices").advice
+    assert "Stop or upgrade" in ignored_on_queue("stock").advice
 
 
 def test_the_pause_of_a_topic_warns_of_the_received_queues():
