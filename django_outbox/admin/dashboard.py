@@ -21,12 +21,10 @@ from django_outbox.admin.menu import other_pages
 from django_outbox.admin.problems import problems
 from django_outbox.admin.queues import QUEUE_KINDS, longest_wait, queue_rows
 from django_outbox.admin.steps import Step, problems_first, steps_of, totals, visible_status
-from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.deliveries.destinations import database_publishers
 from django_outbox.logs.times import in_one_unit
-from django_outbox.messages.routing import EVERY_TOPIC
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import Diagnosis, diagnose
 from django_outbox.operations.diagnoses.merging import across_outboxes, verdict
@@ -110,8 +108,10 @@ def _figures(admin: MessagesAdmin, request: HttpRequest) -> dict[str, Any]:
                 "link": query_string(Selection(state=state)),
             }
             for state in (MessageState.PUBLISHED, MessageState.DISCARDED, MessageState.OTHER_KIND)
-            if state is not MessageState.OTHER_KIND or stats.counts[state].number
+            if stats.counts[state].number
         ],
+        "has_rate": stats.published_per_minute is not None
+        and stats.counts[MessageState.PUBLISHED].number > 0,
         "failures": [_failure(stats, group) for group in stats.failures],
         "relays": _recent(stats.relays),
         "consumers": _recent(stats.consumers),
@@ -149,19 +149,15 @@ def _most_urgent(steps: list[Step]) -> list[Step]:
     return sorted(sorted(ranked, key=lambda it: id(it) not in failed)[:STEPS], key=Step.urgency)
 
 
-def _brokers(stats: Stats) -> list[tuple[str, str, str | None]]:
-    """Return the kind, the name and the state of each publisher, and of each broker without one.
+def _brokers(stats: Stats) -> list[tuple[str, str, str]]:
+    """Return the kind, the name and the state of each publisher or broker that was checked.
 
-    The state is an empty string if the broker is up, the reason if it is down, and None if it has
-    not been checked.
+    The state is an empty string if the broker is up, and the reason if it is down.
     """
-    routes = outbox_settings().routes
-    routed = dict.fromkeys(routes.publishers_of(EVERY_TOPIC)) if routes.are_relayed else {}
-    found = {**routed, **stats.broker_problems}
     # A publisher that writes to the database cannot be down while this page is being shown.
     return [
         (_("Broker"), name, it) if (name := broker_name(alias)) else (_("Publisher"), alias, it)
-        for alias, it in found.items()
+        for alias, it in stats.broker_problems.items()
         if it or alias not in database_publishers()
     ]
 
