@@ -21,7 +21,7 @@ from django_outbox.operations.diagnoses import celery, deliveries
 from django_outbox.operations.diagnoses.absence import Absence, fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.limits import waits_only_for_limits
-from django_outbox.operations.diagnoses.publishing import KEY_CAUSES, last_seen
+from django_outbox.operations.diagnoses.publishing import KEY_CAUSES, is_routed, last_seen
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import (
     CONSUMER,
@@ -128,16 +128,14 @@ def subscription_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         summary = _("'%(name)s' is not subscribed to %(topics)s, so it misses those messages.")
         advice = _(
             "Run manage.py migrate, or start a worker with the new code. Then replay the messages that it"
-            " has missed: manage.py outbox_replay --new-consumer %s --since TIME."
+            " has missed: manage.py outbox_replay --consumer %s --since TIME."
         )
+        advice %= row.name
         if row.kind == QUEUE:
-            advice = _(
-                "Run manage.py outbox_topology. Then replay the messages that the queue has missed, in"
-                " the service that publishes them: manage.py outbox_replay --new-consumer NAME"
-                " --queue %s --since TIME."
-            )
+            first_step = _("Run manage.py outbox_topology.")
+            advice = f"{first_step} {_replay_advice(row.name)}"
         summary %= {"name": shown_name(row.name), "topics": ", ".join(row.unsubscribed)}
-        yield Diagnosis("subscription_missing", Level.ERROR, row.name, summary, advice % row.name)
+        yield Diagnosis("subscription_missing", Level.ERROR, row.name, summary, advice)
 
 
 def _is_unserved(row: FlowRow, stats: Stats, limits: Limits) -> bool:
@@ -468,9 +466,32 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 "Check that this publisher is up and that relays run. If so, start more relays."
             )
             button = Button(_("View the relays"), "django_outbox.relayprocess")
+        if row.kind == PUBLISHER and not is_routed(row.name):
+            summary, advice = _of_former_publisher(row.name, max(oldest, stuck_for))
+            query = {"name": row.name}
+            button = Button(_("View the messages"), view="consumer", args=(PUBLISHER,), query=query)
         is_late = max(oldest, stuck_for) > limits.age
         level = Level.ERROR if is_late else Level.WARNING
         yield Diagnosis("consumer_behind", level, row.name, summary, advice, button, **place)
+
+
+def _of_former_publisher(name: str, waited: timedelta) -> tuple[str, str]:
+    """Return the summary and the advice for the messages of a publisher that no route names."""
+    summary = _(
+        "Messages for '%(name)s' have waited for %(time)s, because the settings no longer send"
+        " anything there."
+    )
+    advice = _(
+        "To send them, put '%(name)s' back into %(setting)s, and restart the relays and workers. If"
+        " nobody needs them, run manage.py outbox_consumers --remove publisher:%(name)s"
+        " --delete-deliveries."
+    )
+    settings = outbox_settings()
+    setting = "OUTBOX['ROUTES']"
+    if settings.celery.app and name not in settings.publishers:
+        setting = "OUTBOX['CELERY']['SEND_TO']"
+    words = {"name": name, "time": in_words(waited), "setting": setting}
+    return summary % words, advice % words
 
 
 def queue_unknown(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:

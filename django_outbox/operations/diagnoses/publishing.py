@@ -25,11 +25,13 @@ from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.backlog import broker_name
 from django_outbox.operations.monitoring.figures import Count
+from django_outbox.operations.monitoring.flow import PUBLISHER
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.publishers.base import InProcessPublisher
 from django_outbox.startup.parts import uses_celery
 
 KEY_CAUSES = (Cause.MISSING_KEY, Cause.KEYS_UNREACHABLE)
+BROKER_OUTAGES = ("broker_down", "broker_unreachable")
 #: The causes with which a message can wait for a day although somebody needs it. A topic that nobody
 #: reads is not among them, because that is often intended.
 _WAITING_CAUSES = (*STALL_CAUSES, Cause.NO_DESTINATION, Cause.ACCESS_REFUSED)
@@ -170,6 +172,11 @@ def mail_refused(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             yield Diagnosis("mail_refused", Level.ERROR, topic, summary, advice, button, error)
 
 
+def has_broker(alias: str) -> bool:
+    """Return False for a mailer, and for a publisher that works inside the relay."""
+    return _without_broker(alias) is None
+
+
 def _without_broker(alias: str) -> tuple[str, str] | None:
     """Return a summary and advice for the outage of a publisher that has no broker, or else None."""
     if alias.startswith(f"{MAIL}."):
@@ -298,9 +305,26 @@ def too_old(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             _("View the failed message"), view="change", args=(stats.oldest_blocked_by,)
         )
     elif stats.relays_alive and not stats.broker_down:
-        advice = _("The relays do not keep up, or none of them publishes its topic.")
+        advice = _(
+            "The relays do not keep up, or none of them publishes its topic. Check their option"
+            " --topics, and otherwise start more relays."
+        )
         advice = celery.advice_if_ticks_are_rare(limits.age) or advice
     yield Diagnosis("too_old", Level.ERROR, "", summary, advice, button)
+
+
+def is_routed(publisher: str) -> bool:
+    """Return whether a route still names this publisher, so that relays send its deliveries."""
+    return publisher in outbox_settings().routes.publishers
+
+
+def waits_for_relay(delay: Diagnosis, stats: Stats) -> bool:
+    """Return whether the diagnosis is about due messages that a working relay would have sent."""
+    if delay.code == "consumer_behind" and not delay.consumer:
+        return (PUBLISHER, delay.subject) in stats.tallies and is_routed(delay.subject)
+    # A message that the broker keeps refusing has the broker's error as its details.
+    is_due = delay.code == "too_old" and not (delay.subject or delay.details)
+    return is_due and stats.oldest_blocked_by is None
 
 
 def _stalled(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:

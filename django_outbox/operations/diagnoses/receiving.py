@@ -240,7 +240,7 @@ def events_left_over(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         )
         advice = _(
             "The workers still handle them, unless they are paused. Resume their pauses, and requeue or"
-            " discard the dead ones. Do not go back to version 0.8.0 before none is left."
+            " discard the dead ones. Go back to version 0.8.0 only when none is left."
         )
         button = Button(_("View the consumers"), view="consumers")
         yield Diagnosis("events_left_over", Level.INFO, "", summary % count, advice, button)

@@ -1,4 +1,4 @@
-"""Find the cause that several diagnoses share: workers that are missing, or that do not keep up.
+"""Find the cause that several diagnoses share, such as workers that are missing or do not keep up.
 
 Each queue and consumer keeps its own diagnosis for alerts. People see only its ``cause``.
 """
@@ -20,13 +20,17 @@ from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.operations.diagnoses import celery
 from django_outbox.operations.diagnoses.absence import fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level
+from django_outbox.operations.diagnoses.brokers import broker_outage, symptoms_of_outages
 from django_outbox.operations.diagnoses.merging import LATE_SCHEDULES
+from django_outbox.operations.diagnoses.publishing import BROKER_OUTAGES, waits_for_relay
+from django_outbox.operations.monitoring.backlog import broker_name
 from django_outbox.operations.monitoring.figures import ProcessSeen
 from django_outbox.operations.monitoring.flow import QUEUE
 from django_outbox.operations.monitoring.queue_table import stored_queues
 from django_outbox.operations.monitoring.received import is_in_code
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.waiting_events import events_for
+from django_outbox.startup.lazy import on_use
 
 #: The problems that belong to a queue's workers, and not to the tasks and consumers in the queue.
 OF_WORKERS: Final = ("no_consumer", "consumer_behind")
@@ -38,7 +42,15 @@ def with_causes(diagnoses: list[Diagnosis], stats: Stats) -> list[Diagnosis]:
     """Return the same diagnoses, with their ``queues``, ``since`` and ``cause``."""
     if any(each.code in (*OF_WORKERS, "no_relay") for each in diagnoses):
         diagnoses = _with_since(_with_queues(diagnoses, stats), stats)
-    causes = {**_of_slow_queues(diagnoses), **_of_missing_workers(diagnoses, stats)}
+    outage = broker_outage(diagnoses, stats)
+    of_outages = symptoms_of_outages(diagnoses, stats, outage)
+    unexplained = [each for each in diagnoses if id(each) not in of_outages]
+    causes = {
+        **_of_slow_queues(unexplained),
+        **_of_missing_relay(unexplained, stats),
+        **_of_missing_workers(unexplained, stats, outage),
+        **of_outages,
+    }
     return [replace(it, cause=causes[id(it)]) if id(it) in causes else it for it in diagnoses]
 
 
@@ -47,15 +59,25 @@ def affected_by(symptom: Diagnosis) -> str:
     others = {
         "no_relay": _("the relay"),
         "no_webhook_sender": _("outgoing webhooks"),
+        "too_old": _("the outbox"),
         **dict.fromkeys(LATE_SCHEDULES, _("schedule '%s'") % symptom.subject),
     }
     if symptom.code == "no_relay" and symptom.queues:
         return ", ".join(_("events for queue '%s'") % each for each in symptom.queues)
     if symptom.code in others:
         return others[symptom.code]
+    if symptom.code in BROKER_OUTAGES and (broker := broker_name(symptom.subject)):
+        return _("the %s queues") % broker
+    if symptom.code in BROKER_OUTAGES or _is_publisher_behind(symptom):
+        return _("publisher '%s'") % symptom.subject
     if symptom.consumer in TASK_CONSUMERS:
         return ", ".join(_("queue '%s'") % each for each in symptom.queues) or _("tasks")
     return (_("consumer '%s'") if symptom.consumer else _("queue '%s'")) % symptom.subject
+
+
+def _is_publisher_behind(symptom: Diagnosis) -> bool:
+    is_behind = symptom.code == "consumer_behind" and not (symptom.consumer or symptom.queues)
+    return is_behind and symptom.subject in outbox_settings().publishers
 
 
 def _with_queues(diagnoses: list[Diagnosis], stats: Stats) -> list[Diagnosis]:
@@ -71,6 +93,8 @@ def _with_queues(diagnoses: list[Diagnosis], stats: Stats) -> list[Diagnosis]:
     for row in stats.flow:
         for code in OF_WORKERS if (row.kind, row.transport) == (QUEUE, "celery") else ():
             found[code, row.name].add(row.name)
+    for name in () if _has_workers(stats) else outbox_settings().celery.receive_from:
+        found["no_consumer", name].add(name)
     return [
         replace(each, queues=each.queues or tuple(sorted(found[each.code, each.subject])))
         for each in diagnoses
@@ -102,12 +126,25 @@ def _of_slow_queues(diagnoses: Sequence[Diagnosis]) -> dict[int, Diagnosis]:
     return {id(it): of_calls[it.queues] for it in slow if it.queues in of_calls and not it.task}
 
 
-def _of_missing_workers(diagnoses: Sequence[Diagnosis], stats: Stats) -> dict[int, Diagnosis]:
+def _of_missing_relay(diagnoses: Sequence[Diagnosis], stats: Stats) -> dict[int, Diagnosis]:
+    """Map the publishers that are behind to the diagnosis that no relay is running."""
+    behind = [id(each) for each in diagnoses if each.subject and waits_for_relay(each, stats)]
+    return {key: each for each in diagnoses if each.code == "no_relay" for key in behind}
+
+
+def _of_missing_workers(
+    diagnoses: Sequence[Diagnosis], stats: Stats, outage: Diagnosis | None
+) -> dict[int, Diagnosis]:
     codes = ("no_consumer", *(_ALSO_BY_CELERY if celery.wakes_workers() else ()))
     found = [each for each in diagnoses if each.code in codes and _needs_only_a_worker(each, stats)]
     states = {each.state for each in stats.consumers}
     if has_workers := _has_workers(stats):
         found = [each for each in found if each.queues]
+    elif celery.wakes_workers() and all(each.is_task for each in stats.relays_alive):
+        # The workers were the only relay. It counts as running for a minute after their last tick.
+        found += [each for each in diagnoses if waits_for_relay(each, stats)]
+    if outage and "disconnected" in states and not has_workers:
+        return dict.fromkeys(map(id, found), outage)
     stops_events = any(
         it.code == "no_relay" and it.queues and it.level is Level.ERROR for it in found
     )
@@ -117,6 +154,8 @@ def _of_missing_workers(diagnoses: Sequence[Diagnosis], stats: Stats) -> dict[in
     waits = {each.name: each.wait for each in stored_queues(stats)}
     if queues and not has_workers:  # Idle queues need a worker too, for new and requeued work.
         queues += [name for row in stats.flow for name in row.stored_parts]
+        if outbox_settings().celery.receive_from:  # Its other tasks need their queue too.
+            queues += on_use("brokers.celery.wakeups.routes.queue_names")("")
         reports = (report for each in stats.consumers for report in each.reports)
         queues = sorted({*queues, *waits, *(name for it in reports for name in it.celery_queues)})
     wait = max((it for name, it in waits.items() if name in queues or not queues), default=None)
@@ -141,9 +180,6 @@ def _of_missing_workers(diagnoses: Sequence[Diagnosis], stats: Stats) -> dict[in
         fate(last) if last and not has_workers else found[0].details,
         since=_since(stats, None if has_workers else last, wait),
     )
-    if "disconnected" in states and not has_workers:
-        brokers = (it for it in diagnoses if it.code in ("broker_down", "broker_unreachable"))
-        cause = next(brokers, cause)
     return dict.fromkeys(map(id, found), cause)
 
 
@@ -155,13 +191,12 @@ def _needs_only_a_worker(diagnosis: Diagnosis, stats: Stats) -> bool:
 
 
 def _advice(found: Sequence[Diagnosis], queues: Sequence[str], stats: Stats) -> str:
-    sentences = []
+    """Return one remedy for Celery's workers, and one for the queues that other processes read."""
+    others = [it for it in found if it.code == "no_consumer" and not (it.consumer or it.queues)]
+    for_others = _("Start manage.py outbox_consume, or the workers that read the queues.")
     if celery.wakes_workers():
-        sentences.append(celery.advice_for_unread_queues(stats, queues))
-        found = [each for each in found if each.code == "no_consumer" and not each.queues]
-    received = outbox_settings().celery.receive_from
-    specific = [each for each in found if each.consumer or each.subject in received]
-    sentences += [each.advice for each in specific]
-    if len(specific) < len(found):
-        sentences.append(_("Start manage.py outbox_consume, or the workers that read the queues."))
-    return " ".join(dict.fromkeys(sentences))
+        advice = celery.advice_for_unread_queues(stats, queues)
+        return f"{advice} {for_others}" if others else advice
+    if all(each.consumer for each in found):
+        return " ".join(dict.fromkeys(each.advice for each in found))
+    return for_others

@@ -116,7 +116,7 @@ def test_a_celery_worker_is_advised_for_a_received_queue(settings, app_path, que
         row = {"started_at": ago(9), "seen_at": ago(5)}
         process(queue, row, transport="memory", queue=queue)
     output = " ".join(printed().split())
-    assert "worker -Q orders" in output
+    assert set(queues) <= set(re.findall(r"worker -Q ([\w,]+)", output)[0].split(","))
     assert "outbox_consume" not in output
 
 
