@@ -137,7 +137,7 @@ def tour_the_commands() -> None:
     expect("Replayed 1 message", run("outbox_replay", "--since", "1h"))
     stored(Status.PENDING, HOUR)
     said = run("outbox_stats")
-    expect(r" 3  due", said)
+    expect(r"in outbox     3 due", said)
     expect(r"oldest due    1 h( \d+ min)? ago", said)
     stats = json.loads(run("outbox_stats", "--json"))
     equal(abs(datetime.fromisoformat(stats["taken_at"]) - datetime.now(UTC)) < HOUR, True)
@@ -319,7 +319,7 @@ def tour_without_autocommit() -> None:
     ):
         expect("AUTOCOMMIT", run(name, *arguments))
     expect("Would requeue 1 message", run("outbox_requeue", "--all", "--dry-run"))
-    expect(" 1  dead", run("outbox_stats"))
+    expect(" 1 dead", run("outbox_stats"))
     messages = "/admin/django_outbox/outboxmessage/"
     expect("invoice.issued", browser.get(f"{messages}?state=dead").content.decode())
     form = {"_selected_action": str(dead.pk), "confirmed": "1", "reason": "again"}

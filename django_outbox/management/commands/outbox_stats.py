@@ -5,11 +5,10 @@ from __future__ import annotations
 import json
 import textwrap
 from argparse import ArgumentParser
-from collections import defaultdict
-from collections.abc import Iterator
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
 from time import sleep
 from typing import Any, Final
 
@@ -27,17 +26,17 @@ from django_outbox.management.arguments import database_errors_in_words
 from django_outbox.management.output import OutboxCommand, Verbatim, lines
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import diagnose, headline, overdue
-from django_outbox.operations.diagnoses.merging import by_cause
+from django_outbox.operations.diagnoses.merging import Problem, by_cause
 from django_outbox.operations.diagnoses.workers import affected_by
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.backlog import delivery_row
 from django_outbox.operations.monitoring.figures import Count
-from django_outbox.operations.monitoring.flow import CONSUMER, FlowRow
+from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.outboxes import left_out, left_out_note, unreadable
 from django_outbox.operations.monitoring.queue_table import stored_queues
 from django_outbox.operations.monitoring.stats import FailureGroup, Stats
 from django_outbox.operations.monitoring.status import collect_status
-from django_outbox.operations.monitoring.tallies import LABELS, with_all_calls
+from django_outbox.operations.monitoring.tallies import LABELS, STATES, TASK, with_all_calls
 from django_outbox.operations.monitoring.waiting_events import with_events_in_outbox
 from django_outbox.runtime.visiting import read_each
 
@@ -55,8 +54,8 @@ class Command(OutboxCommand):
     """
 
     help = (
-        "Shows message counts, waiting times, failures, relays, consumers and problems. Use --max-age to run it"
-        " as a health check."
+        "Shows the problems, and how much work is waiting. With -v 2, it also lists each state, queue, consumer"
+        " and process. Use --max-age to run it as a health check."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
@@ -126,14 +125,17 @@ class Command(OutboxCommand):
         else:
             if options["watch"] is not None and self.stdout.isatty():
                 self.stdout.write(_CLEAR, ending="")
+            is_detailed = options["verbosity"] > 1
             for name, each in found.items():
                 if name:
                     self.stdout.write(lines(["", f"Database {name}:"]))
                 self.stdout.write(
-                    stats_text(each, options["max_age"])
+                    stats_text(each, options["max_age"], is_detailed=is_detailed)
                     if isinstance(each, Stats)
                     else unreadable(name, each).summary
                 )
+            if not is_detailed:
+                self.stdout.write("Add -v 2 to see each state, queue, consumer and process.")
             if omitted:
                 self.stdout.write(lines(["", *_wrapped(left_out_note(omitted), 0)]))
         self.stdout.flush()
@@ -161,46 +163,140 @@ def _fail_if_too_old(stats: Stats, max_age: timedelta, prefix: str) -> None:
 _WIDTH: Final = 80
 
 
-def stats_text(stats: Stats, max_age: timedelta | None = None) -> str:
-    """Return the statistics as text for a terminal. A wait above ``max_age`` is among its problems."""
-    problems = partial(_problems, max_age=max_age)
-    parts = (_head, problems, _counts, _failures, _relays, _flow, _queues, _deliveries, _consumers)
-    return lines([line for part in parts for line in part(stats)])
+def stats_text(stats: Stats, max_age: timedelta | None = None, *, is_detailed: bool = False) -> str:
+    """Return the statistics as text for a terminal. A wait above ``max_age`` is among its problems.
+
+    Unless ``is_detailed`` is true, the length depends only on the problems, not on the project's size.
+    """
+    limit = max_age and min(max_age, outbox_settings().alert_age)
+    problems = by_cause(diagnose(stats, max_age=limit))
+    text = [
+        *_head(stats, is_detailed=is_detailed),
+        *_problems(problems, is_detailed=is_detailed),
+        *_failures(stats, problems),
+    ]
+    details = (_counts, _relays, _flow, _queues, _deliveries, _consumers)
+    for part in details if is_detailed else (_processes,):
+        text += part(stats)
+    return lines(text)
 
 
 def _wrapped(text: str, indent: int) -> list[str]:
+    margin = " " * indent
+    # A break at a hyphen would split the names and options that people copy.
     return textwrap.wrap(
-        printable(text), _WIDTH, initial_indent=" " * indent, subsequent_indent=" " * indent
+        printable(text),
+        _WIDTH,
+        initial_indent=margin,
+        subsequent_indent=margin,
+        break_on_hyphens=False,
     )
 
 
-def _head(stats: Stats) -> Iterator[str]:
+def _head(stats: Stats, *, is_detailed: bool) -> Iterator[str]:
+    """Yield the time and the main figures, except for those that would say nothing."""
+    figures = {
+        "oldest due": _oldest_due(stats),
+        "in outbox": _in_outbox(stats),
+        "deliveries": _in_deliveries(stats),
+        "in queues": _in_queues(stats),
+        "published": _published(stats),
+        "handled": _handled(stats),
+    }
+    if is_detailed and stats.latency is not None:
+        median, p99 = in_words(stats.latency.median), in_words(stats.latency.p99)
+        figures["latency"] = f"{median} median, {p99} p99"
     yield f"Outbox at {with_zone(stats.taken_at)}"
+    for label, text in figures.items():
+        yield from _labelled(label, text, 16)
+
+
+def _labelled(label: str, text: str, indent: int) -> list[str]:
+    """Wrap the text, with the label in the margin of its first line. An empty text has no lines."""
+    found = _wrapped(text, indent)
+    if found:
+        found[0] = f"  {label}".ljust(indent) + found[0].lstrip()
+    return found
+
+
+def _oldest_due(stats: Stats) -> str:
     waits = [stats.oldest_due, *(each["due"].oldest for each in stats.tallies.values())]
     due = max((each for each in waits if each is not None), default=None)
-    yield f"  oldest due    {'nothing is due' if due is None else f'{in_words(due)} ago'}"
+    if due is not None:
+        return f"{in_words(due)} ago"
+    # A broker does not say how old its messages are.
+    queues = (row for row in stats.flow if row.kind == QUEUE)
+    return "nothing is due" if all(row.backlog == Count(0) for row in queues) else ""
+
+
+def _in_outbox(stats: Stats) -> str:
+    finished = (MessageState.PUBLISHED, MessageState.DISCARDED)
+    return _listed({it.label: stats.counts[it] for it in MessageState if it not in finished})
+
+
+def _in_deliveries(stats: Stats) -> str:
+    # The calls of a task are also counted for the consumer that runs it.
+    own = [each for each in stats.tallies.values() if each.kind != TASK]
+    return _listed({LABELS[state]: _sum(each[state].count for each in own) for state in STATES})
+
+
+def _in_queues(stats: Stats) -> str:
+    """Return what waits outside the deliveries, such as in the queues of brokers."""
+    rows = [row for row in stats.flow if (row.kind, row.name) not in stats.tallies]
+    counts = {
+        "waiting": _sum(row.backlog for row in rows),
+        "retrying": _sum(row.retrying for row in rows),
+        # Several queues can share one dead-letter queue.
+        "dead": Count(sum(filter(None, stats.dead_letters.values()))),
+    }
+    return _listed(counts)
+
+
+def _sum(counts: Iterable[Count | None]) -> Count:
+    known = [each for each in counts if each is not None]
+    return Count(sum(each.number for each in known), any(each.is_estimate for each in known))
+
+
+def _listed(counts: Mapping[Any, Count]) -> str:
+    return ", ".join(f"{count} {label}" for label, count in counts.items() if count.number)
+
+
+def _published(stats: Stats) -> str:
+    """Return the rate, unless no published message is stored, as in a service that only receives."""
     rate = stats.published_per_minute
-    yield f"  published     {'not known: rows are deleted' if rate is None else f'{rate:,.0f} a minute'}"
-    if stats.latency is not None:
-        median, p99 = in_words(stats.latency.median), in_words(stats.latency.p99)
-        yield f"  latency       {median} median, {p99} p99"
+    if rate is None or not stats.counts[MessageState.PUBLISHED].number:
+        return ""
+    return f"{rate:,.0f} a minute"
 
 
-def _problems(stats: Stats, max_age: timedelta | None) -> Iterator[str]:
-    found = diagnose(stats, max_age=max_age and min(max_age, outbox_settings().alert_age))
+def _handled(stats: Stats) -> str:
+    rows = [row for row in stats.flow if not row.queue]  # A queue includes its consumers.
+    handled = sum(row.handled_per_minute or 0 for row in rows)
+    failed = sum(row.failed_per_minute or 0 for row in rows)
+    if failed:
+        return f"{handled:,.0f} a minute ({failed:,.0f} failed attempts a minute)"
+    return f"{handled:,.0f} a minute" if handled else ""
+
+
+def _problems(problems: Sequence[Problem], *, is_detailed: bool) -> Iterator[str]:
     yield ""
-    yield "Problems" if found else headline(found)[1]
-    for problem in by_cause(found):
+    yield "Problems" if problems else headline([])[1]
+    for problem in problems:
         each = problem.first
-        first, *rest = _wrapped(f"{each.summary} [{each.code}] {each.since}", 11)
-        yield f"  {problem.level:<9}{first.lstrip()}"
-        yield from (*rest, *_wrapped(each.details, 11), *_wrapped(each.advice, 11))
+        yield from _labelled(problem.level, f"{each.summary} [{each.code}] {each.since}", 11)
+        yield from (*_wrapped(each.details, 11), *_wrapped(each.advice, 11))
         affected = defaultdict[str, list[str]](list)
         for other in problem.others:
             if other.cause is each:  # Its summary would say the same again.
                 affected[other.code].append(affected_by(other))
             else:
-                yield from _wrapped(f"Also: {other.summary} [{other.code}] {other.details}", 11)
+                # The details of one consumer's problems repeat its error.
+                is_repeated = each.details and (other.subject, other.task) == (
+                    each.subject,
+                    each.task,
+                )
+                details = "" if is_repeated and not is_detailed else other.details
+                yield from _wrapped(f"Also: {other.summary} [{other.code}] {details}", 11)
         if names := [
             ", ".join(dict.fromkeys(own)) + (f" [{code}]" if code != each.code else "")
             for code, own in affected.items()
@@ -216,15 +312,15 @@ def _counts(stats: Stats) -> Iterator[str]:
         yield f"{stats.counts[state]!s:>14}  {state.label:<10}  {state.meaning}"
 
 
-def _failures(stats: Stats) -> Iterator[str]:
+def _failures(stats: Stats, problems: Sequence[Problem]) -> Iterator[str]:
     if stats.failures:
         yield ""
         yield "Failures"
-    explained = set[str]()
+    explained = {each.first.advice for each in problems}
     for group in stats.failures:
         yield from _failure(group)
         what_to_do = advice_for(group.cause)
-        if what_to_do not in explained:
+        if not any(what_to_do in each for each in explained):
             explained.add(what_to_do)
             yield from _wrapped(what_to_do, 18)
     if stats.has_more_failures:
@@ -237,11 +333,30 @@ def _failure(group: FailureGroup) -> Iterator[str]:
     yield from _wrapped(group.text or "no error was recorded", 16)
 
 
+def _processes(stats: Stats) -> Iterator[str]:
+    yield ""
+    counts = [_number_of_relays(stats)]
+    if stats.consumers or stats.flow:
+        counts.append(_number_of_consumers(stats))
+    yield ". ".join(counts) + "."
+
+
+def _number_of_relays(stats: Stats) -> str:
+    return f"Relays: {len(stats.relays_alive) or 'none'} running"
+
+
+def _number_of_consumers(stats: Stats) -> str:
+    states = Counter(each.state for each in stats.consumers)
+    text = f"Consumer processes: {states['running'] or 'none'} running"
+    if states["disconnected"]:
+        text += f", {states['disconnected']} not connected"
+    return text
+
+
 def _relays(stats: Stats) -> Iterator[str]:
     yield ""
-    alive = stats.relays_alive
-    yield f"Relays: {len(alive) or 'none'} running"
-    for relay in alive:
+    yield _number_of_relays(stats)
+    for relay in stats.relays_alive:
         yield f"  {relay.label}, since {with_zone(relay.started_at)}"[:_WIDTH]
         for alias, reason in relay.open_breakers.items():
             yield from _wrapped(f"{alias} is down: {reason}", 4)
@@ -270,8 +385,7 @@ def _as_in_admin(row: FlowRow, stats: Stats) -> FlowRow:
     if row.queue or not (own := stats.tallies.get((row.kind, row.name))):
         return row
     whole = with_events_in_outbox(stats, with_all_calls(stats.tallies, own))
-    parts = [whole[state].count for state in ("due", "blocked", "paused")]
-    backlog = Count(sum(it.number for it in parts), any(it.is_estimate for it in parts))
+    backlog = _sum(whole[state].count for state in ("due", "blocked", "paused"))
     oldest = delivery_row(whole).oldest
     return replace(row, backlog=backlog, oldest=oldest, retrying=whole["retrying"].count)
 
@@ -303,8 +417,8 @@ def _queues(stats: Stats) -> Iterator[str]:
         if (events := each.tally("due", CONSUMER).count).number:
             yield f"    events among the due: {events}"
         counts = {it: each.tally(it).count for it in ("retrying", "blocked", "postponed", "paused")}
-        if held := [f"{count} {LABELS[it]}" for it, count in counts.items() if count.number]:
-            yield from _wrapped(f"also waiting: {', '.join(held)}", 4)
+        if held := _listed({LABELS[it]: count for it, count in counts.items()}):
+            yield from _wrapped(f"also waiting: {held}", 4)
         yield from _wrapped(f"workers: {', '.join(sorted(each.workers)) or 'none'}", 4)
 
 
@@ -330,7 +444,7 @@ def _consumers(stats: Stats) -> Iterator[str]:
     alive = [each for each in stats.consumers if each.is_alive]
     if alive or stats.flow:
         yield ""
-        yield f"Consumer processes: {len(alive) or 'none'} running"
+        yield _number_of_consumers(stats)
     for each in alive:
         name = f"{each.celery_name} ({each.name})" if each.celery_name else each.name
         yield from _wrapped(f"{name}, {each.state}: {', '.join(map(shown_name, each.consumes))}", 2)

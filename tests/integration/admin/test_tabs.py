@@ -153,7 +153,12 @@ def test_a_retry_whose_time_has_come_is_due_everywhere(durable, browse):
         "due": 4,
         "dead": 1,
     }
-    row = run("outbox_stats").partition("durable tasks (database)")[2].splitlines()[1].split()
+    row = (
+        run("outbox_stats", "-v", "2")
+        .partition("durable tasks (database)")[2]
+        .splitlines()[1]
+        .split()
+    )
     assert (row[0], *row[-5:-3]) == ("4", "0", "1")
 
 

@@ -401,5 +401,5 @@ def test_stats_and_metrics_count_them_and_live_without_a_broker(database, plant,
     assert json.loads(stats("--json"))["dead_letters"] == {queue: 2}
     assert scraped() == {queue: 2}
     outbox_settings(TOPOLOGY={**plant.settings, "URL": "amqp://guest:guest@127.0.0.1:1/"})
-    assert "unknown" in stats()
+    assert "unknown" in stats("-v", "2")
     assert scraped() == {}

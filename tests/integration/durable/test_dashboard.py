@@ -101,7 +101,7 @@ def test_a_queue_counts_events_and_calls_and_leads_to_both(backlog, browse):
     assert not any(each.level for each in page["steps"])
     steps = client.get(billing.step.figures["due"].url).context["steps"]
     assert [each.name for each in steps] == ["ledger", "shop.billing"]
-    assert "billing: 0 running, 5 due" in run("outbox_stats")
+    assert "billing: 0 running, 5 due" in run("outbox_stats", "-v", "2")
 
 
 def test_without_celery_the_table_has_the_queues_of_brokers_and_django_tasks(
@@ -144,10 +144,10 @@ def test_events_without_a_delivery_wait_in_the_queue_of_their_consumer(durable, 
     assert due_by_queue(page) == {"billing": 12}
     [problem], [ledger] = page["problems"], page["steps"]
     assert problem.diagnosis.since == "Work has waited for 1 h."
-    assert [name for _, name, _ in problem.affected] == ["events for queue 'billing'"]
+    assert [name for _, name, _ in problem.affected] == ["events for queue 'billing'", "the outbox"]
     assert len(client.get(ledger.figures["due"].url).context["cl"].result_list) == 12
     assert "12 due" in client.get(ledger.url).text
-    assert "billing: 0 running, 12 due" in run("outbox_stats")
+    assert "billing: 0 running, 12 due" in run("outbox_stats", "-v", "2")
 
 
 def test_the_outbox_has_only_what_no_queue_counts(backlog, browse):

@@ -74,7 +74,7 @@ def test_the_status_and_the_metrics_have_the_same_queues():
         ("unread", 1, 0, []),
         ("idle", 0, 0, ["celery@one"]),
     ]
-    assert "mail: 2 running, 3 due" in run("outbox_stats")
+    assert "mail: 2 running, 3 due" in run("outbox_stats", "-v", "2")
     metrics = {each.name: each.values for each in gauges(collect_status(with_brokers=False))}
     assert metrics["task_queue_calls"]["mail", "due"] == 3
     assert metrics["task_queue_oldest_seconds"]["mail",] >= 3600
@@ -188,7 +188,7 @@ def test_each_queue_that_is_behind_is_judged_by_its_own_workers():
 def test_a_queue_shows_every_call_that_waits(browse):
     delivered(number=2, attempts=1, available_at=timezone.now() + HOUR)
     in_outbox(number=3, is_paused=True)
-    assert "also waiting: 2 retrying, 3 paused" in run("outbox_stats")
+    assert "also waiting: 2 retrying, 3 paused" in run("outbox_stats", "-v", "2")
     mail = browse("view").get(f"{LIST}dashboard/").context["queues"][0].step
     assert (mail.number("retrying"), [each.number for each in mail.held]) == (2, [3])
 
@@ -204,7 +204,10 @@ def test_all_durable_tasks_add_up_and_no_call_is_in_a_total_twice(browse, monkey
     steps = client.get(f"{LIST}consumers/").context["steps"]
     [due] = [each.figures["due"] for each in steps if each.runs_tasks]
     assert (due.number, page["totals"][0].number) == (5, 6)
-    assert stats_text(stats).partition("durable tasks (database)")[2].split()[0] == "5"
+    assert (
+        stats_text(stats, is_detailed=True).partition("durable tasks (database)")[2].split()[0]
+        == "5"
+    )
     page = client.get(due.url).context
     assert [line["event"] for line in page["lines"]] == own
     asked = client.post(f"{LIST}act/discard/", {"filters": page["message_filters"]})
@@ -213,7 +216,7 @@ def test_all_durable_tasks_add_up_and_no_call_is_in_a_total_twice(browse, monkey
 
 def test_the_workers_relay_is_not_called_beat_except_in_json(browse):
     RelayProcess.objects.create(name=BEAT_RELAY, features="deliveries")
-    for text in (run("outbox_stats"), browse("view").get(f"{LIST}dashboard/").text):
+    for text in (run("outbox_stats", "-v", "2"), browse("view").get(f"{LIST}dashboard/").text):
         assert ("Celery workers" in text, BEAT_RELAY in text) == (True, False)
     assert json.loads(run("outbox_stats", "--json"))["relays"][0]["name"] == "Celery beat"
 

@@ -29,8 +29,8 @@ def test_the_text_is_readable_at_80_columns(database):
         name="host:17",
         breakers={"default": {"reason": "refused " * 30, "since": "2026-12-01T08:00:00+00:00"}},
     )
-    said = run()
-    assert max(map(len, said.splitlines())) <= 80
+    said = run("-v", "2")
+    assert max(map(len, (said + run()).splitlines())) <= 80
     assert re.search(r"oldest due    1 h( \d+ min)? ago", said)
     assert "[broker_down]" in said
     assert "Relays: 1" in said

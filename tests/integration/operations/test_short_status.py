@@ -1,0 +1,174 @@
+"""People read one message for each cause, and nothing that says nothing."""
+
+import sys
+from dataclasses import replace
+from uuid import uuid4
+
+import pytest
+from celery import Celery
+
+from django_outbox.management.commands.outbox_stats import stats_text
+from django_outbox.models import (
+    BEAT_RELAY,
+    ConsumerProcess,
+    Delivery,
+    Destination,
+    RelayProcess,
+    Status,
+)
+from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.diagnoses.merging import by_cause
+from django_outbox.operations.monitoring.figures import Count
+from django_outbox.operations.monitoring.flow import FlowRow
+from django_outbox.operations.monitoring.status import collect_status
+from tests.integration.admin.conftest import LIST, browse
+from tests.support.status import ago, deliver, process
+from tests.support.stored import scheduled, stored
+from tests.support.stored_calls import run
+
+__all__ = ["browse"]
+
+REFUSED = "127.0.0.1:5672: connection refused"
+QUEUES = ("invoices", "replies")
+
+
+@pytest.fixture(autouse=True)
+def billing(database, settings, monkeypatch):
+    app = Celery("billing", broker="memory://", set_as_current=False, fixups=[])
+    monkeypatch.setattr(sys.modules[__name__], "app", app, raising=False)
+    send_to = {queue: ["invoice.*"] for queue in QUEUES}
+    settings.OUTBOX = {"CELERY": {"APP": f"{__name__}:app", "SEND_TO": send_to}}
+
+
+def relay(name="relay:1", down=()):
+    breakers = {alias: {"reason": REFUSED} for alias in down}
+    RelayProcess.objects.create(name=name, features="deliveries", breakers=breakers)
+
+
+def wait_for(*publishers):
+    for name in publishers:
+        destination = Destination.objects.create(kind="publisher", name=name)
+        Delivery.objects.create(
+            destination=destination, message_id=uuid4(), topic="invoice.sent", available_at=ago(9)
+        )
+
+
+def status(**changes):
+    return replace(collect_status(with_brokers=False), **changes)
+
+
+def causes(stats=None):
+    return [each.first for each in by_cause(diagnose(stats or status()))]
+
+
+def test_a_healthy_and_busy_project_fits_into_twelve_lines():
+    relay()
+    stored(Status.PUBLISHED)
+    scheduled()
+    for number in range(20):
+        deliver(f"consumer-{number}")
+        process(f"host:{number}", consumer=f"consumer-{number}", recently_handled=5, window=60)
+    queue = FlowRow(kind="queue", name="orders", backlog=Count(3), attached=1)
+    stats = status()
+    text = stats_text(replace(stats, flow=(*stats.flow, queue)))
+    for figure in ("1 scheduled", "20 due", "3 waiting", "100 a minute", "Nothing is stuck."):
+        assert figure in text
+    *short, hint = run("outbox_stats", "--database", "default").splitlines()
+    assert "-v 2" in hint
+    assert len([*text.splitlines(), hint]) <= 12
+    assert "consumer-7" not in str(short)
+    assert "consumer-7" in run("outbox_stats", "-v", "2")
+
+
+def test_a_broker_that_is_down_is_one_problem_but_alerts_get_each_symptom():
+    relay(down=QUEUES)
+    wait_for(*QUEUES)
+    stored(available_at=ago(9))
+    deliver(available_at=ago(9))
+    process(row={"is_connected": False})
+    stats = status(brokers={"celery-task": "Celery's broker raised OSError"})
+    [cause] = causes(stats)
+    assert cause.details == f"{REFUSED}; Celery's broker raised OSError"
+    text = " ".join(stats_text(stats).split())
+    assert "Also:" not in text
+    assert "none running, 1 not connected" in text
+    assert {each.code for each in diagnose(stats)} == {
+        *("broker_down", "broker_unreachable"),
+        *("no_consumer", "too_old", "consumer_behind"),
+    }
+
+
+def test_an_outage_does_not_explain_another_publisher_or_a_stopped_worker():
+    relay(down=["invoices"])
+    wait_for(*QUEUES)
+    deliver(available_at=ago(9))
+    assert {(each.code, each.subject) for each in causes()} == {
+        ("broker_down", "invoices"),
+        ("consumer_behind", "replies"),
+        ("no_consumer", "ledger"),
+    }
+
+
+def test_a_receiver_without_its_broker_has_one_problem():
+    process(row={"is_connected": False})
+    [cause] = causes(status(brokers={"TOPOLOGY": REFUSED, "celery-task": REFUSED}))
+    assert (cause.code, cause.details) == ("broker_unreachable", REFUSED)
+
+
+@pytest.mark.parametrize("has_just_ticked", [False, True])
+def test_workers_that_were_the_relay_explain_what_waits_for_it(has_just_ticked):
+    if has_just_ticked:
+        relay(BEAT_RELAY)
+    wait_for(*QUEUES)
+    stored(available_at=ago(9))
+    [cause] = causes()
+    assert cause.summary == "No worker is running."
+
+
+def test_a_missing_relay_explains_the_publishers_that_are_behind():
+    process(celery_queue="celery")
+    wait_for(*QUEUES)
+    [cause] = causes()
+    assert cause.code == "no_relay"
+
+
+def test_stopped_workers_of_a_receiver_have_one_remedy(settings):
+    settings.OUTBOX = {"CELERY": {"APP": f"{__name__}:app", "RECEIVE_FROM": ["orders"]}}
+    process(celery_queue="celery", celery_queues=("celery",))
+    ConsumerProcess.objects.update(seen_at=ago(9))
+    queue = FlowRow(kind="queue", name="orders", transport="rabbitmq", backlog=Count(3), attached=0)
+    [cause] = causes(status(flow=(queue,)))
+    assert cause.advice == (
+        f"Start one with: celery -A {__name__}:app worker -Q celery,orders. No messages are lost."
+    )
+
+
+def test_a_queue_that_has_left_the_settings_needs_no_more_relays():
+    relay()
+    wait_for("audit")
+    [cause] = causes()
+    assert "back into OUTBOX['CELERY']['SEND_TO']" in cause.advice
+    run(*cause.advice.partition("manage.py ")[2].removesuffix(".").split())
+    assert causes() == []
+
+
+@pytest.mark.parametrize("kind", ["consumer", "queue"])
+def test_a_missed_topic_is_not_replayed_as_if_its_consumer_were_new(kind):
+    relay()
+    row = FlowRow(kind=kind, name="ledger", backlog=Count(0), unsubscribed=("order.*",))
+    [cause] = causes(status(flow=(row,)))
+    assert "outbox_replay --consumer " in cause.advice
+
+
+@pytest.mark.slow
+def test_the_dashboard_leaves_out_what_says_nothing(browse):
+    client = browse("view")
+    page = client.get(f"{LIST}dashboard/").text
+    for text in ("not checked", "recent messages", "Published per minute", "Last seen"):
+        assert text not in page
+    relay(down=["replies"])
+    stored(Status.PUBLISHED)
+    page = client.get(f"{LIST}dashboard/").text
+    assert "Published per minute" in page
+    assert "<dt>Publisher replies</dt>" in page
+    assert "Publisher invoices" not in page
