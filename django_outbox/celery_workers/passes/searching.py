@@ -150,8 +150,7 @@ class DueWorkSearch(Passes):
         with claiming():
             if due.exclude(kind__in=(Kind.MAIL, Kind.DURABLE_TASK)).exists():
                 return True
-            if not any(each.other_publishers for each in self._routes.routes):
-                return False
+            # A publisher can still have deliveries from a time when its route had several.
             lanes = full_survey(
                 store_for(alias), DestinationKind.PUBLISHER.value, self._routes.publishers
             )

@@ -19,7 +19,14 @@ from django_outbox.celery_workers.durable import claiming, recovery
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.grace import GRACE
-from django_outbox.models import Delivery, OutboxMessage, RelayProcess, WakeUpCount
+from django_outbox.models import (
+    Delivery,
+    Destination,
+    DestinationKind,
+    OutboxMessage,
+    RelayProcess,
+    WakeUpCount,
+)
 from django_outbox.signals import message_published
 from tests.support.celery_shop import PATH
 from tests.support.databases import on_every_database, on_postgresql_and_mysql
@@ -269,6 +276,25 @@ def test_the_keeper_leaves_other_publishers_to_the_pool(durable, outbox_settings
     assert (OutboxMessage.objects.get().status, RelayProcess.objects.count()) == ("pending", 0)
     durable.work()
     assert (OutboxMessage.objects.get().status, RelayProcess.objects.count()) == ("published", 1)
+
+
+def test_a_publisher_gets_its_deliveries_after_its_route_has_lost_the_others(
+    durable, outbox_settings
+):
+    outbox_settings(
+        PUBLISHERS={"default": {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"}}
+    )
+    with transaction.atomic():
+        enqueue("order.paid", {})
+    durable.work()
+    message = OutboxMessage.objects.get(status="published")
+    publisher = Destination.objects.create(kind=DestinationKind.PUBLISHER, name="default")
+    Delivery.objects.create(
+        destination=publisher, message_id=message.message_id, topic=message.topic
+    )
+    InlineWorker(durable.app).search()
+    durable.work()
+    assert Delivery.objects.get().status == "done"
 
 
 def test_workers_prune_only_if_beat_has_not(durable, monkeypatch):
