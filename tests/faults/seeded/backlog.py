@@ -39,6 +39,14 @@ class Backlog:
 
     def run(self):
         """Run the backlog on workers that lack a task, and then restore the task. Return the figures."""
+        figures = self.run_series()
+        figures["envelopes_of_removed_task"] = self._check_removed()
+        self._deployment.release(has_task=True)
+        self._wait("the calls of the restored task", self._have_restored_started)
+        return figures
+
+    def run_series(self):
+        """Keep up the backlog until all series have run, and return their figures."""
         busy = self._deployment.folder / "busy"
         busy.touch()
         self._run_stage("trickle")
@@ -48,11 +56,8 @@ class Backlog:
         figures = {
             "most_rounds": max(self._check_series(each, length, starts) for each in names),
             "longest_overtaking": self._check_ordinary(starts),
-            "envelopes_of_removed_task": self._check_removed(),
         }
         busy.unlink()
-        self._deployment.release(has_task=True)
-        self._wait("the calls of the restored task", self._have_restored_started)
         return figures
 
     def _run_stage(self, stage):
@@ -83,7 +88,7 @@ class Backlog:
         return round(rounds, 1)
 
     def _check_ordinary(self, starts):
-        """Return the most calls of series that a prefork process has started without an ordinary one.
+        """Return the most calls of series that a process or thread has started without an ordinary one.
 
         The first call of a series does not count, because it overtakes nothing.
         """
