@@ -110,6 +110,42 @@ def test_durable_tasks_on_redis_survive_kills_flushes_duplicates_and_backend_out
     assert result["durable_calls"] > 0
 
 
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"redis": True, "pool": "prefork", "prefetch": "default", "replaced": "process"}
+        | {"tie": "max_concurrency", "has_room": True},
+        {"redis": False, "pool": "threads", "prefetch": "late", "tie": "order"},
+    ],
+    ids=["redis", "rabbitmq"],
+)
+@pytest.mark.timeout(600)
+def test_limited_and_ordered_calls_respect_celerys_scheduling(tmp_path, options):
+    broker = not options["redis"]
+
+    result = run(
+        tmp_path, "postgresql", "", scheduling=True, broker=broker, backlog=False, **options
+    )
+
+    assert result["violations"] == {}
+    assert "priority-backlog" in result["scenes"]
+    assert ("prefetch-successor" in result["scenes"]) == (options["prefetch"] == "late")
+
+
+@pytest.mark.deep
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize(("broker", "count"), [("redis", 9), ("rabbitmq", 6)])
+def test_the_rules_of_scheduling_hold_in_each_pool_with_each_kind_of_prefetching(
+    tmp_path, broker, count
+):
+    options = {"scheduling": True, "redis": broker == "redis", "broker": broker == "rabbitmq"}
+
+    results = run_series(tmp_path, "postgresql", f"--schedules={count}", **options)
+
+    assert [each["violations"] for each in results] == [{}] * count
+    assert all(each["most_rounds"] > 0 for each in results)
+
+
 @pytest.mark.timeout(600)
 def test_two_services_keep_effects_and_order_while_the_reader_fails(tmp_path):
     kinds = "reader.kill reader.pause.before_commit database.unreachable broker.unreachable"

@@ -19,7 +19,9 @@ from tests.faults.seeded.faults import Injector, plan
 from tests.faults.seeded.options import choose
 from tests.faults.seeded.oracle import Oracle
 from tests.faults.seeded.queues import Queues
+from tests.faults.seeded.scheduling import Scheduling
 from tests.faults.seeded.two_services import TwoServices
+from tests.faults.seeded.two_workers import TwoWorkers
 from tests.support.database_servers import MariaDBServer, PostgreSQLServer
 
 _SERVERS = {"postgresql": PostgreSQLServer, "mariadb": MariaDBServer}
@@ -80,10 +82,7 @@ def run_schedule(options, arguments, folder, databases, node):
         (folder / "database.sql").write_bytes(database.dump())
     return {
         "seed": options.seed,
-        "violations": {
-            code: {"count": len(examples), "examples": examples[:3]}
-            for code, examples in deployment.violations.items()
-        },
+        "violations": _violations_of(deployment),
         **oracle.statistics(),
         **progress,
         "duplicated_messages": deployment.duplicated_messages,
@@ -92,6 +91,32 @@ def run_schedule(options, arguments, folder, databases, node):
         "seconds": round(time.monotonic() - began, 1),
         "options": asdict(options),
         "faults": [f"{each.at} {each.kind}" for each in faults],
+    }
+
+
+def run_scenes(options, arguments, folder, databases, node):
+    """Run one schedule that has the option ``scheduling``, and return its result."""
+    began = time.monotonic()
+    node.delete_queues()
+    with closing(Endpoints()) as endpoints:
+        deployment = TwoWorkers(options, folder, databases[-1], node, None, endpoints)
+        deployment.prepare()
+        with closing(deployment):
+            deployment.start()
+            figures = Scheduling(deployment, arguments.patience).run()
+    return {
+        "seed": options.seed,
+        "violations": _violations_of(deployment),
+        **figures,
+        "seconds": round(time.monotonic() - began, 1),
+        "options": asdict(options),
+    }
+
+
+def _violations_of(deployment):
+    return {
+        code: {"count": len(examples), "examples": examples[:3]}
+        for code, examples in deployment.violations.items()
     }
 
 
@@ -115,7 +140,8 @@ def main():
             shutil.rmtree(folder, ignore_errors=True)
             folder.mkdir(parents=True)
             used_node = node if options.broker or options.redis else None
-            result = run_schedule(options, arguments, folder.resolve(), databases, used_node)
+            run = run_scenes if options.scheduling else run_schedule
+            result = run(options, arguments, folder.resolve(), databases, used_node)
             print(json.dumps(result), flush=True)
             has_failed |= bool(result["violations"])
     return int(has_failed)

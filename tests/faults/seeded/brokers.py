@@ -78,6 +78,11 @@ class RabbitMQ(Node):
                 connection.default_channel.queue_declare(name, durable=True, auto_delete=False)
                 connection.default_channel.queue_purge(name)
 
+    def delete_queues(self):
+        """Delete Celery's queues."""
+        for name in _CELERY_QUEUES:
+            self.broker.channel.queue_delete(name)
+
 
 class Redis:
     """A Redis server that keeps nothing on disk."""
@@ -104,6 +109,8 @@ class Redis:
 
     def purge(self):
         self._server.client.flushall()
+
+    delete_queues = purge
 
     def refuse_writes(self, seconds):
         self._server.refuse("full")

@@ -163,7 +163,7 @@ class Deployment:
         name = f"{roles[0]}-{len(self.with_role(roles[0]))}"
         proxies = {each: TcpProxy("127.0.0.1", port) for each, port in self._ports(project).items()}
         ports = {server: each.port for server, each in proxies.items()}
-        environment = self._environment(project, ports)
+        environment = self._environment(project, ports) | {"SHOP_SERVICE": roles[0]}
         start = partial(Process, arguments, environment, self.folder / f"{name}.log")
         self.services.append(Service(name, roles, start, proxies, self.report, usual_codes))
 

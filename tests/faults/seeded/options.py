@@ -1,8 +1,10 @@
 """How the shop is configured and deployed in one schedule."""
 
+import itertools
 import random
 from dataclasses import dataclass, replace
 
+import celery
 import django
 
 #: The attempts after which relays and consumers mark a message as dead.
@@ -10,7 +12,7 @@ MAX_ATTEMPTS = 6
 #: How often a durable task may call ``self.retry()``.
 RETRIES = 2
 #: How many tasks a Celery worker runs at once, for each kind of pool.
-POOL_SIZES = {"prefork": 2, "gevent": 8}
+POOL_SIZES = {"prefork": 2, "threads": 2, "gevent": 8}
 #: The durable task that the workers lack while the file ``removed`` exists at their start.
 REMOVED_TASK = "new"
 #: The value of the one personal field. It must appear only in handlers and at endpoints with a grant.
@@ -70,6 +72,20 @@ class Options:
     """Whether the queue between two services is a quorum queue."""
     cloud_events: bool = False
     """Whether ``SEND_TO`` has a list of topics, instead of a dict that names a task."""
+    scheduling: bool = False
+    """Whether the scenes in ``scheduling.py`` replace the traffic and the faults. No seed chooses this."""
+    pool: str = "prefork"
+    """The pool of Celery's workers, unless they use gevent. Only those scenes use ``threads``."""
+    prefetch: str = "default"
+    """Celery's ``default``, ``late`` for ``acks_late`` with a multiplier of 1, or ``disabled``."""
+    replaced: str = ""
+    """What the workers of those scenes replace: a ``process`` of the pool, or their ``connection``."""
+    tie: str = "order"
+    """What ties the calls of those scenes to each other: the ``order`` header, or the name of a limit."""
+    has_room: bool = True
+    """Whether the busy worker of those scenes can prefetch further messages, if it prefetches at all."""
+    durable_backlog: bool = True
+    """Whether the ordinary calls of the standing backlog are durable."""
     mutations: tuple[str, ...] = ()
     """The deliberate bugs from ``shop/mutations.py``."""
 
@@ -81,7 +97,20 @@ class Options:
     @property
     def pools(self):
         """Return the pool of each Celery worker in a schedule with ``woken`` or two services."""
-        return "prefork", "gevent" if self.gevent else "prefork"
+        return self.pool, "gevent" if self.gevent else self.pool
+
+    @property
+    def prefetches(self):
+        """Return whether these workers hold more messages than they can start."""
+        return self.prefetch == "default"
+
+    @property
+    def reduces_prefetch(self):
+        """Return whether these workers prefetch less after a reconnect, as is Celery's default.
+
+        Celery restores the limit in a thread of the pool, where it can wait forever for RabbitMQ's answer.
+        """
+        return self.redis or self.pool != "threads"
 
     @property
     def slots(self):
@@ -122,13 +151,43 @@ def choose(seed, transport, overrides):
         unruly=dice.random() < 0.5,
         processes=dice.choice([None, None, 1, 2]),
     )
-    if overrides.get("woken"):  # Celery's prefork processes may not start processes of their own.
+    if overrides.get("woken") or overrides.get("scheduling"):
+        # Celery's prefork processes may not start processes of their own.
         broker = not overrides.get("redis")
         chosen = replace(chosen, broker=broker, unruly=False, processes=None, combined=False)
         chosen = replace(chosen, gevent=dice.random() < 0.5, results=dice.random() < 0.5)
         chosen = replace(chosen, backlog=True)
+    if overrides.get("scheduling"):
+        chosen = _with_scheduling(chosen, dice, overrides)
     if chosen.has_two_services:
         chosen = replace(chosen, **_NOT_WITH_TWO_SERVICES, gevent=dice.random() < 0.3)
         # Four consecutive seeds cover all combinations.
         chosen = replace(chosen, quorum=seed % 2 == 1, cloud_events=seed % 4 in (1, 2))
     return replace(chosen, **overrides)
+
+
+def _with_scheduling(chosen, dice, overrides):
+    """Add the options of ``scheduling.py``. Consecutive seeds cover all kinds of workers, and all ties."""
+    is_redis = overrides.get("redis", False)
+    prefetching = ["default", "late"]
+    if is_redis and celery.VERSION >= (5, 6):
+        prefetching.append("disabled")
+    pools = [("prefork", "process"), ("threads", "connection"), ("prefork", "connection")]
+    workers = list(itertools.product(prefetching, pools))
+    prefetch, (pool, replaced) = workers[chosen.seed % len(workers)]
+    if overrides.get("pool") == "threads":  # This pool has no processes to replace.
+        replaced = "connection"
+    ties = ["max_concurrency", "order", "max_rate", "rate_limit"]
+    return replace(
+        chosen,
+        woken=True,
+        gevent=False,
+        results=False,
+        beat=False,
+        pool=pool,
+        prefetch=prefetch,
+        replaced=replaced,
+        tie=ties[chosen.seed % len(ties)],
+        has_room=dice.random() < 0.5,
+        durable_backlog=dice.random() < 0.5 or not is_redis,
+    )

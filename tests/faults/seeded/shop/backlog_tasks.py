@@ -3,6 +3,7 @@
 import os
 import random
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -19,13 +20,13 @@ _SECONDS = 0.3
 
 
 def work(series, number):
-    process = "gevent" if IN_GEVENT else os.getpid()
+    process = "gevent" if IN_GEVENT else threading.get_native_id()
     with (_FOLDER / "backlog").open("a") as starts:
         starts.write(f"{series} {number} {process} {time.time():.3f}\n")
     time.sleep(_SECONDS)
 
 
-@app.task(name="backlog.ordinary")
+@app.task(name="backlog.ordinary" if settings.SHOP.durable_backlog else "direct.backlog")
 def ordinary(number):
     if (_FOLDER / "busy").exists():
         work("ordinary", number)
@@ -48,8 +49,9 @@ def call_next(series, number):
 
 @transaction.atomic
 def fill_queue(dice):
-    for _ in range(REMOVED_CALLS):
-        make_call(dice, REMOVED_TASK).delay()
+    if (_FOLDER / "removed").exists():
+        for _ in range(REMOVED_CALLS):
+            make_call(dice, REMOVED_TASK).delay()
     for number in range(backlog_length(settings.SHOP)):
         ordinary.delay(number)
 

@@ -11,6 +11,7 @@ env = environ.Env()
 SHOP = Options(**env.json("SHOP_OPTIONS"))
 BROKER = env.str("SHOP_BROKER")
 FOLDER = Path(env.str("SHOP_CALLS")).parent
+SERVICE = env.str("SHOP_SERVICE", "")
 RESULT_BACKEND = env.str("SHOP_BACKEND")
 
 SECRET_KEY = "faults"
@@ -75,6 +76,8 @@ OUTBOX = {
 }
 if SHOP.woken:
     OUTBOX["CELERY"] = {"APP": "tests.faults.seeded.shop.celery:app", "DURABLE": ["#"]}
+if SHOP.scheduling:
+    OUTBOX["CELERY"]["EXCLUDE"] = ["direct.#"]
 if SHOP.unruly:
     OUTBOX["CONSUMERS"]["TIMEOUT"] = 4
 if SHOP.transport == "rabbitmq":
