@@ -27,6 +27,7 @@ class Step(NamedTuple):
     what: str
     """For a call, ``received``, ``started`` or ``ended``. Otherwise, ``connected``, ``disconnected`` or ``forked``."""
     call: str
+    """The call's name. For the step ``delivered``, it is the queue from which RabbitMQ has sent a message."""
     worker: str
 
 
@@ -39,6 +40,7 @@ class Scene:
 
     def __init__(self, deployment, patience, title):
         self._deployment, self._patience, self._title = deployment, patience, title
+        self._earlier_steps = len(self._all_steps())
         self.calls = []
         deployment.note(f"The scene {title} begins.")
 
@@ -59,9 +61,9 @@ class Scene:
                 (self._deployment.folder / f"open-{self._full_name(call)}").touch()
 
     def steps(self):
-        """Return the steps of this scene's calls, in their order."""
+        """Return the steps since the scene has begun, in their order."""
         prefix = f"{self._title}."
-        own = [each for each in self._all_steps() if each.call.startswith(prefix)]
+        own = self._all_steps()[self._earlier_steps :]
         return [each._replace(call=each.call.removeprefix(prefix)) for each in own]
 
     def count(self, what, worker):

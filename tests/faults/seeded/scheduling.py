@@ -26,6 +26,19 @@ def _calls(name, count, **fields):
     return [Call(f"{name}-{number}", **fields) for number in range(count)]
 
 
+def _started_after_delivery(order, queue):
+    """Return the calls for which RabbitMQ has delivered a message of the queue since the previous start."""
+    found = []
+    is_delivered = False
+    for what, name in order:
+        if (what, name) == ("delivered", queue):
+            is_delivered = True
+        elif what == "started" and is_delivered:
+            found.append(name)
+            is_delivered = False
+    return found
+
+
 class Scheduling:
     """Runs the scenes one after the other. At most two workers run at a time."""
 
@@ -132,11 +145,15 @@ class Scheduling:
         order = [(each.what, each.call) for each in steps]
         between = order[earlier : order.index(("started", urgent.name))]
         passed = [each.name for each in series if ("started", each.name) in between]
-        if not self._options.prefetches:
-            return passed
-        # As in Celery, a message keeps its place behind those that were prefetched before it.
-        before = order[: order.index(("received", urgent.name))]
-        return [name for name in passed if ("received", name) not in before]
+        if self._options.prefetches:
+            # As in Celery, a message keeps its place behind those that were prefetched before it.
+            before = order[: order.index(("received", urgent.name))]
+            return [name for name in passed if ("received", name) not in before]
+        if not self._options.redis and urgent.queue != series[0].queue:
+            # RabbitMQ chooses at random which queue gets a free slot. Following it is not overtaking.
+            chosen = _started_after_delivery(between, series[0].queue)
+            return [name for name in passed if name not in chosen]
+        return passed
 
     def _series(self, count, order_key="series", **fields):
         """Return calls that are tied to each other in the way that the seed has chosen."""

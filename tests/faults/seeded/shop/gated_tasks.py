@@ -62,19 +62,29 @@ def note_new_process(**kwargs):
     note("forked")
 
 
-class NotesConnections(bootsteps.StartStopStep):
-    """Celery has no signal for a reconnect, but it stops and starts the steps of its consumer again."""
+class WatchesBroker(bootsteps.StartStopStep):
+    """Notes each reconnect, and each message from RabbitMQ. Celery has no signals for these."""
 
     requires = ("celery.worker.consumer.tasks:Tasks",)
 
     def start(self, parent):
+        channel = parent.task_consumer.channel
+        convert = channel.message_to_python
+
+        def convert_and_note(raw):
+            message = convert(raw)
+            note("delivered", message.delivery_info["routing_key"])
+            return message
+
+        if not settings.SHOP.redis:
+            channel.message_to_python = convert_and_note
         note("connected")
 
     def stop(self, parent):
         note("disconnected")
 
 
-app.steps["consumer"].add(NotesConnections)
+app.steps["consumer"].add(WatchesBroker)
 
 
 def main():
