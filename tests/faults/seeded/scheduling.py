@@ -46,7 +46,7 @@ class Scheduling:
         self._deployment, self._patience = deployment, patience
         self._options = deployment.options
         self._slots = POOL_SIZES[self._options.pool]
-        self._low, self._high = (9, 0) if self._options.redis else (1, 9)
+        self._low, self._high = (9, 0) if self._options.redis else (1, 2)
         self._finished = []
 
     def run(self):
