@@ -115,7 +115,7 @@ def test_durable_tasks_on_redis_survive_kills_flushes_duplicates_and_backend_out
     [
         {"redis": True, "pool": "prefork", "prefetch": "default", "replaced": "process"}
         | {"tie": "max_concurrency", "has_room": True},
-        {"redis": False, "pool": "threads", "prefetch": "late", "tie": "order"},
+        {"redis": False, "pool": "threads", "prefetch": "late", "tie": "order", "priorities": True},
     ],
     ids=["redis", "rabbitmq"],
 )
@@ -134,13 +134,18 @@ def test_limited_and_ordered_calls_respect_celerys_scheduling(tmp_path, options)
 
 @pytest.mark.deep
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize(("broker", "count"), [("redis", 9), ("rabbitmq", 6)])
+@pytest.mark.parametrize(
+    ("broker", "priorities", "count"),
+    [("redis", True, 9), ("rabbitmq", True, 6), ("rabbitmq", False, 6)],
+)
 def test_the_rules_of_scheduling_hold_in_each_pool_with_each_kind_of_prefetching(
-    tmp_path, broker, count
+    tmp_path, broker, priorities, count
 ):
     options = {"scheduling": True, "redis": broker == "redis", "broker": broker == "rabbitmq"}
 
-    results = run_series(tmp_path, "postgresql", f"--schedules={count}", **options)
+    results = run_series(
+        tmp_path, "postgresql", f"--schedules={count}", priorities=priorities, **options
+    )
 
     assert [each["violations"] for each in results] == [{}] * count
     assert all(each["most_rounds"] > 0 for each in results)

@@ -86,6 +86,8 @@ class Options:
     """Whether the busy worker of those scenes can prefetch further messages, if it prefetches at all."""
     durable_backlog: bool = True
     """Whether the ordinary calls of the standing backlog are durable."""
+    priorities: bool = False
+    """Whether the queues of those scenes have priorities. On Redis, they always have."""
     mutations: tuple[str, ...] = ()
     """The deliberate bugs from ``shop/mutations.py``."""
 
@@ -190,4 +192,5 @@ def _with_scheduling(chosen, dice, overrides):
         tie=ties[chosen.seed % len(ties)],
         has_room=dice.random() < 0.5,
         durable_backlog=dice.random() < 0.5 or not is_redis,
+        priorities=dice.random() < 0.5 or is_redis,
     )

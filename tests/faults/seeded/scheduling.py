@@ -47,6 +47,8 @@ class Scheduling:
         self._options = deployment.options
         self._slots = POOL_SIZES[self._options.pool]
         self._low, self._high = (9, 0) if self._options.redis else (1, 2)
+        if not self._options.priorities:
+            self._low = None
         self._finished = []
 
     def run(self):
@@ -56,7 +58,8 @@ class Scheduling:
             self._check_idle_worker()
             self._deployment.close("busy")
             for has_backlog in (False, True):
-                self._check_overtaking("priority", has_backlog, priority=self._high)
+                if self._options.priorities:
+                    self._check_overtaking("priority", has_backlog, priority=self._high)
                 self._check_overtaking("queue", has_backlog, priority=self._low, queue="mail")
             with self._scene("second-worker") as scene:
                 self._start_replaced(scene, "second")

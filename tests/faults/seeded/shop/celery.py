@@ -33,12 +33,13 @@ app.conf.worker_enable_remote_control = False
 app.conf.broker_connection_retry_on_startup = True
 if settings.SHOP.scheduling:
     app.conf.imports = [*app.conf.imports, f"{__package__}.gated_tasks"]
-    app.conf.task_queue_max_priority = 9
     # These workers have names. On Redis, a full worker notices a broken connection only through this.
     app.conf.worker_enable_remote_control = True
     app.conf.worker_enable_prefetch_count_reduction = settings.SHOP.reduces_prefetch
 else:
     app.conf.broker_heartbeat = 4
+if settings.SHOP.priorities:
+    app.conf.task_queue_max_priority = 9
 if settings.SHOP.prefetch == "late":
     app.conf.task_acks_late = True
     app.conf.worker_prefetch_multiplier = 1
