@@ -27,7 +27,7 @@ class Step(NamedTuple):
     what: str
     """For a call, ``received``, ``started`` or ``ended``. Otherwise, ``connected``, ``disconnected`` or ``forked``."""
     call: str
-    """The call's name. For the step ``delivered``, it is the queue from which RabbitMQ has sent a message."""
+    """The call's name. For the step ``delivered``, it is the queue from which the broker has sent a message."""
     worker: str
 
 

@@ -63,7 +63,7 @@ def note_new_process(**kwargs):
 
 
 class WatchesBroker(bootsteps.StartStopStep):
-    """Notes each reconnect, and each message from RabbitMQ. Celery has no signals for these."""
+    """Notes each reconnect, and each message from the broker. Celery has no signals for these."""
 
     requires = ("celery.worker.consumer.tasks:Tasks",)
 
@@ -76,8 +76,7 @@ class WatchesBroker(bootsteps.StartStopStep):
             note("delivered", message.delivery_info["routing_key"])
             return message
 
-        if not settings.SHOP.redis:
-            channel.message_to_python = convert_and_note
+        channel.message_to_python = convert_and_note
         note("connected")
 
     def stop(self, parent):
