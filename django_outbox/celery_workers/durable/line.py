@@ -48,7 +48,7 @@ class Place:
 
     @property
     def is_message(self) -> bool:
-        """Whether the broker has delivered it. Of the tickets, only a wake-up is a message."""
+        """Whether it has waited in its queue. Of the tickets, only a wake-up can have done so."""
         return not self.is_ticket or self.sent_at > 0
 
 
@@ -211,13 +211,17 @@ class Line:
 
     def _next_in_turn(self) -> Place | None:
         first = self._first_ready(self._arrived)
-        if not self._ahead or (first and self.must_yield()):
-            return first
-        ticket = self._ahead[0]
-        obstacles = [each for each in self._arrived if not self._may_pass(ticket, each)]
+        place = first
+        if self._ahead and not (first and self.must_yield()):
+            place = self._ahead[0]
+        if place is None or not place.is_ticket:
+            return place
+        # Even an early wake-up may stand for a call that would pass these messages.
+        tasks = [each for each in self._arrived if not each.is_ticket]
+        obstacles = [each for each in tasks if not self._may_pass(place, each)]
         if obstacles:
             return self._first_ready(obstacles) or first
-        return ticket
+        return place
 
     def _may_pass(self, ticket: Place, other: Place) -> bool:
         if other.route.niceness < ticket.route.niceness:

@@ -20,6 +20,7 @@ from django_outbox.celery_workers.durable.opening import Opener
 from django_outbox.celery_workers.durable.queues import Backlog, Queues
 from django_outbox.celery_workers.durable.recovery import Recovery
 from django_outbox.celery_workers.durable.slots import watch_slots
+from django_outbox.celery_workers.durable.taking import route_of
 from django_outbox.celery_workers.durable.tickets import Ticket, Tickets
 from django_outbox.celery_workers.durable.unknown import UnknownTasks
 from django_outbox.celery_workers.durable.vouching import vouch_for, vouching_interval
@@ -27,6 +28,7 @@ from django_outbox.celery_workers.durable.waiting import DatabaseWaits
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.celery_workers.turns import store_progress
 from django_outbox.databases.outboxes import OutboxTable
+from django_outbox.deliveries.store import Lane
 from django_outbox.libraries.guards import skip
 from django_outbox.tenants import claiming
 
@@ -169,8 +171,10 @@ class Reception:
             offer()
             self.keeper.do(job.outbox, share_progress, _SHARE, ("progress", route))
 
-        lanes = [(pk, queue, niceness) for pk, _, queue, niceness, _ in wake_up.hints.lanes]
-        self.tickets.add_wake_up(Ticket(job.outbox, route, read_rows, lanes), wake_up.sent_at, ack)
+        lanes = [Lane(*each[:4], due_in=0.0) for each in wake_up.hints.lanes]
+        ticket = Ticket(job.outbox, route, read_rows, [each.key for each in lanes])
+        has_queued = all(route_of(each).niceness <= route.niceness for each in lanes)
+        self.tickets.add_wake_up(ticket, wake_up.sent_at if has_queued else 0.0, ack)
         self._after_arrival()
 
     def _after_task(self) -> None:

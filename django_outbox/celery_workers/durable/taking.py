@@ -23,7 +23,7 @@ from django_outbox.brokers.celery.durable import compat
 from django_outbox.brokers.celery.durable.envelopes import Envelope
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, Work
-from django_outbox.brokers.celery.wakeups.sender import wake_in_background
+from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups, wake_in_background
 from django_outbox.celery_workers.durable.line import SLICE, Line
 from django_outbox.celery_workers.durable.queues import Backlog, Queues, Route
 from django_outbox.celery_workers.durable.tickets import Ticket, Tickets
@@ -95,6 +95,8 @@ class _Left(NamedTuple):
     first: int
     since: float
     next_wake_up: float
+    has_gone_ahead: bool = False
+    """Whether a wake-up with a higher priority was sent for the first call."""
 
 
 class Taking:
@@ -171,10 +173,10 @@ class Taking:
         left = [pk for pk in ids if pk not in taken]
         if len(taken) == len(queued):
             return Ways(taken, left)
-        if backlog is Backlog.MIXED:
-            return Ways(taken, left, wake_up_goes_ahead=True)
         self._tickets.await_share(self._ticket_for(lane))
-        return Ways(taken, left)
+        # The wake-up must start at once. Otherwise it would pass later messages of the priority that it has.
+        has_free_slot = len(tickets) > len(taken)
+        return Ways(taken, left, wake_up_goes_ahead=backlog is Backlog.MIXED and has_free_slot)
 
     def _may_pass(self, lane: Lane, backlog: Backlog) -> bool:
         if backlog is Backlog.OTHER_QUEUE:  # The other queue must just have had its turn.
@@ -220,10 +222,15 @@ class Taking:
         self._announce(lane)
         left = known or _Left(0, now, now + _SHORTEST_PAUSE)
         has_backlog = self._line.is_busy and self.reads(lane.queue)
-        if left.first != ids[0] and not has_backlog:
+        if goes_ahead and not (left.first == ids[0] and left.has_gone_ahead):
+            self._line.note_overtaking()
+            wake_for_lane(self._outbox, lane, goes_ahead=True)
+            flush_wake_ups()  # It must be in the queue before the worker asks for its next message.
+            left = _Left(ids[0], now, now + _SHORTEST_PAUSE, has_gone_ahead=True)
+        elif left.first != ids[0] and not has_backlog:
             left = _Left(ids[0], now, now)
         if now >= left.next_wake_up:
-            wake_for_lane(self._outbox, lane, goes_ahead=goes_ahead)
+            wake_for_lane(self._outbox, lane)
             pause = min(max((now - left.since) / 2, _SHORTEST_PAUSE), _LONGEST_PAUSE)
             left = left._replace(next_wake_up=now + pause)
         self._left[lane.key] = left

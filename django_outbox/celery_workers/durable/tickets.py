@@ -48,13 +48,10 @@ class Ticket:
         self.lanes = lanes
         self.place = Place(None, route, outbox.database, is_ticket=True)
         self.share: Share | None = None
+        self.is_wake_up = False
+        """Whether the broker has chosen this worker and this moment."""
         self.kept_until = 0.0
         """The monotonic time until which it keeps its slot for a call that is almost due."""
-
-    @property
-    def is_wake_up(self) -> bool:
-        """Whether the broker has chosen this worker and this moment."""
-        return self.place.is_message
 
     def is_for(self, outbox: OutboxTable, lane: LaneKey, route: Route) -> bool:
         """Return whether a call of this lane may use the ticket."""
@@ -78,7 +75,11 @@ class Tickets:
     # The ways into the line.
 
     def add_wake_up(self, ticket: Ticket, sent_at: float, ack: Callable[[], object]) -> None:
-        """Let a wake-up wait behind the messages that have arrived before it."""
+        """Let a wake-up wait behind the messages that have arrived before it.
+
+        ``sent_at`` is 0 if it has gone ahead in the broker.
+        """
+        ticket.is_wake_up = True
         ticket.place.sent_at = sent_at
         ticket.share = self.prefetch.reserve()
         if ticket.share:
