@@ -14,6 +14,7 @@ worker takes the call from its row instead, under these rules:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from enum import Enum, auto
 from functools import partial
 from math import inf
 from time import monotonic
@@ -80,13 +81,23 @@ class TiedCall(NamedTuple):
     """The Unix time at which it was made."""
 
 
+class WakeUps(Enum):
+    """How the other workers hear of the calls that a worker leaves."""
+
+    AT_ONCE = auto()
+    """A worker may be idle, so each new first call gets a wake-up."""
+    SLOWLY = auto()
+    """Messages are waiting, so the others are hardly idle."""
+    AHEAD = auto()
+    """Only the broker can let the calls pass its backlog, and a slot is free for the first one."""
+
+
 class Ways(NamedTuple):
     """The ids of the deliveries that this worker takes, and of those that it leaves. The others get envelopes."""
 
     taken: dict[int, Ticket]
     left: list[int]
-    wake_up_goes_ahead: bool = False
-    """Whether only the broker can let the calls that are left pass its backlog."""
+    wake_ups: WakeUps = WakeUps.AT_ONCE
 
 
 class _Left(NamedTuple):
@@ -133,7 +144,7 @@ class Taking:
             ways = self._without_prefetching(lane, ids, self._queued(lane, calls))
         else:
             ways = self._with_prefetching(lane, ids, self._queued(lane, calls))
-        self._leave(lane, ways.left, goes_ahead=ways.wake_up_goes_ahead)
+        self._leave(lane, ways.left, ways.wake_ups)
         return ways
 
     def _need_shares(self, calls: Sequence[TiedCall]) -> bool:
@@ -156,7 +167,8 @@ class Taking:
         taken = dict(zip(queued, tickets, strict=False))
         if len(queued) - len(taken) >= _MANY and not self._has_backlog(lane):
             return Ways(taken, [])
-        return Ways(taken, [pk for pk in ids if pk not in taken])
+        left = [pk for pk in ids if pk not in taken]
+        return Ways(taken, left, WakeUps.SLOWLY if self._line.is_busy else WakeUps.AT_ONCE)
 
     def _without_prefetching(self, lane: Lane, ids: list[int], queued: list[int]) -> Ways:
         """Take calls only for wake-ups, or to pass a backlog. Otherwise the broker decides."""
@@ -171,12 +183,12 @@ class Taking:
         if backlog is Backlog.NONE:
             return Ways(taken, [])
         left = [pk for pk in ids if pk not in taken]
-        if len(taken) == len(queued):
-            return Ways(taken, left)
-        self._tickets.await_share(self._ticket_for(lane))
-        # The wake-up must start at once. Otherwise it would pass later messages of the priority that it has.
-        has_free_slot = len(tickets) > len(taken)
-        return Ways(taken, left, wake_up_goes_ahead=backlog is Backlog.MIXED and has_free_slot)
+        if len(taken) < len(queued):
+            self._tickets.await_share(self._ticket_for(lane))
+            if backlog is Backlog.MIXED and len(taken) < len(tickets):
+                return Ways(taken, left, WakeUps.AHEAD)
+        # A wake-up is replaced, in case no task that ends can hand over its share.
+        return Ways(taken, left, WakeUps.AT_ONCE if wake_ups else WakeUps.SLOWLY)
 
     def _may_pass(self, lane: Lane, backlog: Backlog) -> bool:
         if backlog is Backlog.OTHER_QUEUE:  # The other queue must just have had its turn.
@@ -210,24 +222,20 @@ class Taking:
             for ticket in self._tickets_with_slot(lane)[:1]:
                 ticket.kept_until = monotonic() + seconds + _QUICK
 
-    def _leave(self, lane: Lane, ids: list[int], *, goes_ahead: bool) -> None:
-        """Tell the other workers of these deliveries, and again at growing intervals while any are left.
-
-        There is no hurry if messages wait for this worker, because then the others are hardly idle.
-        """
+    def _leave(self, lane: Lane, ids: list[int], wake_ups: WakeUps) -> None:
+        """Tell the other workers of these deliveries, and again at growing intervals while any are left."""
         now = monotonic()
         known = self._left.pop(lane.key, None)
         if not ids:
             return
         self._announce(lane)
         left = known or _Left(0, now, now + _SHORTEST_PAUSE)
-        has_backlog = self._line.is_busy and self.reads(lane.queue)
-        if goes_ahead and not (left.first == ids[0] and left.has_gone_ahead):
+        if wake_ups is WakeUps.AHEAD and not (left.first == ids[0] and left.has_gone_ahead):
             self._line.note_overtaking()
             wake_for_lane(self._outbox, lane, goes_ahead=True)
             flush_wake_ups()  # It must be in the queue before the worker asks for its next message.
             left = _Left(ids[0], now, now + _SHORTEST_PAUSE, has_gone_ahead=True)
-        elif left.first != ids[0] and not has_backlog:
+        elif wake_ups is WakeUps.AT_ONCE and left.first != ids[0]:
             left = _Left(ids[0], now, now)
         if now >= left.next_wake_up:
             wake_for_lane(self._outbox, lane)
