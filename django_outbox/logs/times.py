@@ -6,7 +6,10 @@ import re
 import sys
 from argparse import ArgumentTypeError
 from datetime import datetime, timedelta
+from typing import Any
 
+from django import forms
+from django.core.exceptions import ValidationError
 from django.utils import formats, timezone
 from django.utils.dateparse import parse_date, parse_datetime
 from django.utils.html import format_html
@@ -101,6 +104,8 @@ _LIKE_SHORT_DATE = re.compile(
          | [23]\d{_MONTH}{_DAY} | {_DAY_AND_MONTH}[23]\d  # 261231, 311226""",
     re.VERBOSE,
 )
+#: Python reads "08.30" and "08:30.15" after a date as a fraction of a second, which nobody means.
+_MISREAD_TIME = re.compile(r"\s*\d{4}[-W\d]{3,6}[^\d.,]\s*\d\d(:?\d\d)?[.,]\d", re.IGNORECASE)
 
 
 def duration(text: str) -> timedelta:
@@ -144,6 +149,8 @@ def moment_or_age(text: str) -> datetime | timedelta:
         if text.strip().endswith("M"):
             sys.stderr.write(f"Warning: {typed} means minutes. For months, give days, as in 30d.\n")
         return duration(text)
+    if _MISREAD_TIME.match(typed):
+        raise ArgumentTypeError(f"{text!r} is not a valid time. Write it with colons, as in 08:30.")
     try:
         day = parse_date(typed)
         found = datetime(day.year, day.month, day.day) if day else parse_datetime(typed)  # noqa: DTZ001 - it is given one below
@@ -165,3 +172,13 @@ def moment_or_age(text: str) -> datetime | timedelta:
             f" {second.isoformat()}."
         )
     return first
+
+
+class TimeField(forms.DateTimeField):
+    """A field for a date and time that refuses "08.30", which Python would read as 08:00."""
+
+    def to_python(self, value: Any) -> Any:
+        """Return the time, or raise ``ValidationError``."""
+        if isinstance(value, str) and _MISREAD_TIME.match(value):
+            raise ValidationError(_("Write the time with a colon, as in 08:30."), "invalid")
+        return super().to_python(value)

@@ -11,6 +11,7 @@ from django.core.exceptions import ValidationError
 from django.utils.html import escape
 from django.utils.translation import gettext_lazy as _
 
+from django_outbox.logs.times import TimeField
 from django_outbox.tenants import current_tenant
 from django_outbox.webhooks.outgoing.declarations import (
     TENANT,
@@ -181,7 +182,7 @@ class RotationForm(forms.Form):
 
 def _time_field(label: Any) -> forms.DateTimeField:
     widget = forms.DateTimeInput(attrs={"type": "datetime-local"})
-    return forms.DateTimeField(label=label, required=False, widget=widget)
+    return TimeField(label=label, required=False, widget=widget)
 
 
 class ReplayForm(forms.Form):
