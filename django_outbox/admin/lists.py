@@ -278,6 +278,9 @@ class MessageList(ChangeList):
     selection: Selection
     found: FoundMessages | None
     """The result of the table scan, newest first, or None if an index covers the filters."""
+    tabs: list[Tab]
+    finer_states: list[Tab]
+    """The states by which the current tab can be filtered."""
 
     def get_filters_params(self, params: Any = None) -> dict[str, Any]:
         """Return the parameters that ``FilterForm`` does not handle, for Django to validate."""
@@ -364,18 +367,29 @@ class MessageList(ChangeList):
         last = self.root_queryset.filter(pk=self.found and self.found.looked_to)
         return last.values_list("created_at", flat=True)
 
-    @cached_property
-    def tabs(self) -> list[Tab]:
-        """Return the tabs. Their links and their counts keep the other filters."""
-        return [self._tab(each, is_current=each == self._current_tab) for each in message_tabs()]
+    def count_tabs(self) -> None:
+        """Fill ``tabs`` and ``finer_states``. Their links and their counts keep the other filters."""
+        shown = self.selection.shown_state
+        main = list(message_tabs())
+        finer = message_tabs()[self._current_tab]
+        if shown not in (self._current_tab, *finer):  # The dashboard links to "other kind".
+            finer.append(shown)
+        links = {it: query_string(self.selection, state=it, outbox=None) for it in main + finer}
+        selections = {state: selection_in(link) for state, link in links.items()}
+        own = self.form.selection()
+        others = [each for each in selections.values() if each and each != own]
+        counts: dict[Selection | None, Count] = {}
+        counts.update(zip(others, self._counter.counts(others), strict=True))
+        counts[own] = Count(self.result_count, bool(self.further) or self.result_count >= COUNTED)
 
-    @cached_property
-    def finer_states(self) -> list[Tab]:
-        """Return the states by which the current tab can be filtered."""
-        shown, states = self.selection.shown_state, message_tabs()[self._current_tab]
-        if shown not in (self._current_tab, *states):  # The dashboard links to "other kind".
-            states.append(shown)
-        return [self._tab(each, is_current=each == shown) for each in states]
+        def tab(state: TabState, *, is_current: bool) -> Tab:
+            count = counts.get(selections[state])
+            if state is None:
+                return Tab("all", _("all"), links[state], count, is_current)
+            return Tab(state.value, state.label, links[state], count, is_current, state.meaning)
+
+        self.tabs = [tab(each, is_current=each == self._current_tab) for each in main]
+        self.finer_states = [tab(each, is_current=each == shown) for each in finer]
 
     @cached_property
     def _current_tab(self) -> TabState:
@@ -385,18 +399,6 @@ class MessageList(ChangeList):
     @cached_property
     def _counter(self) -> MessageCounter:
         return MessageCounter(cast("OutboxMessageQuerySet", self.root_queryset))
-
-    def _tab(self, state: TabState, *, is_current: bool) -> Tab:
-        link = query_string(self.selection, state=state, outbox=None)
-        selection = selection_in(link)
-        if selection == self.form.selection():
-            is_partial = bool(self.further) or self.result_count >= COUNTED
-            count: Count | None = Count(self.result_count, is_partial)
-        else:
-            count = self._counter.count(selection) if selection else None
-        if state is None:
-            return Tab("all", _("all"), link, count, is_current)
-        return Tab(state.value, state.label, link, count, is_current, state.meaning)
 
     @cached_property
     def unlisted_letters(self) -> Count:

@@ -6,6 +6,7 @@ docs/recovery.md.
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin
@@ -18,6 +19,7 @@ from django.utils.translation import gettext_lazy
 from django_outbox.admin import menu, rows
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.models import OutboxMessage
+from django_outbox.orm.reading_once import reading_once
 from django_outbox.startup.lazy import on_use
 
 if TYPE_CHECKING:
@@ -89,15 +91,21 @@ class OutboxMessageAdmin(MessagesAdmin):
             "panel_seconds": dashboard.SECONDS,
             **(extra_context or {}),
         }
-        response = super().changelist_view(request, context)
-        if isinstance(response, TemplateResponse) and response.context_data is not None:
-            from django_outbox.admin.lists import MessageList
-
-            shown = response.context_data.get("cl")
-            if isinstance(shown, MessageList) and (shown.result_count or shown.further):
-                on_everything = self.actions_on(request, shown.selection.shown_state)
-                response.context_data["everything"] = on_everything
+        # A POST runs an action, and that of a subclass can change anything.
+        with reading_once() if request.method == "GET" else nullcontext():
+            response = super().changelist_view(request, context)
+            if isinstance(response, TemplateResponse) and response.context_data is not None:
+                self._complete_list(request, response.context_data)
         return response
+
+    def _complete_list(self, request: HttpRequest, context: dict[str, Any]) -> None:
+        from django_outbox.admin.lists import MessageList
+
+        shown = context.get("cl")
+        if isinstance(shown, MessageList):
+            shown.count_tabs()
+            if shown.result_count or shown.further:
+                context["everything"] = self.actions_on(request, shown.selection.shown_state)
 
     def change_view(
         self,

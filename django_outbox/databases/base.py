@@ -701,6 +701,20 @@ class Database(ABC):
         """Return the ids of up to ``limit`` rows. Use this if an index has many rows to rule out."""
         return list(rows.values_list("pk", flat=True)[:limit])
 
+    def id_lists(self, queries: Sequence[QuerySet[Any]], limit: int) -> list[list[Any]]:
+        """Return the first ``limit`` ids of each flat ``values_list()``, with one statement."""
+
+        def read(sql: str, params: list[Any]) -> list[tuple[Any, ...]]:
+            with self.connection.cursor() as cursor:
+                cursor.execute(sql, params)
+                return list(cursor.fetchall())
+
+        return bounded.id_lists(queries, limit, read)
+
+    def id_lists_by_page(self, queries: Sequence[QuerySet[Any]], limit: int) -> list[list[Any]]:
+        """Return what ``id_lists()`` does. Use this if an index has many rows to rule out."""
+        return self.id_lists(queries, limit)
+
     def grouped(
         self, rows: QuerySet[Any, Any], by: Sequence[str], oldest: str, limit: int
     ) -> list[Group]:

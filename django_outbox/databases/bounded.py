@@ -7,7 +7,7 @@ how many rows are read, however large the table is.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from django.db import connections
@@ -53,6 +53,27 @@ def scalars_sql(
         columns.append(f"({sql})")
         params += its_params
     return f"SELECT {', '.join(columns)}", params
+
+
+def id_lists(
+    queries: Sequence[QuerySet[Any, Any]],
+    limit: int,
+    read: Callable[[str, list[Any]], Iterable[tuple[Any, ...]]],
+) -> list[list[Any]]:
+    """Return the first ``limit`` values of each query, which selects one column. ``read`` runs the statement."""
+    selects: list[str] = []
+    params: list[Any] = []
+    for number, rows in enumerate(queries):
+        if rows.query.is_empty():  # A subclass of the admin may hide all messages.
+            continue
+        sql, its_params = compat.sql_of(rows[:limit])
+        selects.append(f"SELECT {number}, part.* FROM ({sql}) AS part")
+        params += its_params
+    found: list[list[Any]] = [[] for _ in queries]
+    if selects:
+        for number, pk in read(" UNION ALL ".join(selects), params):
+            found[number].append(pk)
+    return found
 
 
 class Group(NamedTuple):

@@ -36,7 +36,7 @@ from django_outbox.databases.base import (
     message_chunks,
     processed_row,
 )
-from django_outbox.databases.bounded import ScalarQuery, scalars_sql
+from django_outbox.databases.bounded import ScalarQuery, id_lists, scalars_sql
 from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Lease
 from django_outbox.databases.clock import MICROSECONDS, as_aware, as_model_value, as_stored
 from django_outbox.databases.connecting import leads_to_server, own_connection
@@ -445,6 +445,10 @@ class PostgreSQL(Database):
     def some_ids(self, rows: QuerySet[Any], limit: int) -> list[Any]:
         query = rows.order_by().values("pk")[:limit].query
         return [pk for (pk,) in self._read_with(_BY_PAGE, *query.get_compiler(self.alias).as_sql())]
+
+    def id_lists_by_page(self, queries: Sequence[QuerySet[Any]], limit: int) -> list[list[Any]]:
+        unordered = [rows.order_by() for rows in queries]
+        return id_lists(unordered, limit, partial(self._read_with, _BY_PAGE))
 
     @contextmanager
     def reading_many(self) -> Iterator[None]:

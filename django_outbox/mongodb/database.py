@@ -465,6 +465,9 @@ class MongoDB(Database):
 
     # Queries for statistics and searches.
 
+    def id_lists(self, queries: Sequence[QuerySet[Any]], limit: int) -> list[list[Any]]:
+        return [list(rows[:limit]) for rows in queries]
+
     def scalars(self, queries: Sequence[ScalarQuery]) -> tuple[Any, ...]:
         # One transaction gives one snapshot. A commit would wait for a majority of the servers.
         with self.rolled_back():

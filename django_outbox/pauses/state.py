@@ -22,6 +22,7 @@ from django_outbox.logs.names import with_kind
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import NO_TOPIC, TopicSelection, pattern_regex
 from django_outbox.models import Pause, PauseKind
+from django_outbox.orm.reading_once import read_once
 
 logger = get_logger("django_outbox.pauses")
 
@@ -87,6 +88,7 @@ def delete_pauses(alias: str, ids: Iterable[int]) -> None:
         Pause.objects.using(alias).filter(id=pause_id).delete()
 
 
+@read_once
 def read_pauses(alias: str) -> Paused:
     """Return the topics, consumers and queues that are paused now in the database ``alias``."""
     found = list(_all_pauses().using(alias))

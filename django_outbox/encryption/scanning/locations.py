@@ -16,6 +16,7 @@ from django.db.models import Model, QuerySet
 
 from django_outbox.encryption.databases import has_pg_catalog, server_is_replica, uses_sql
 from django_outbox.encryption.schema_errors import is_missing_table
+from django_outbox.orm.reading_once import read_once
 from django_outbox.orm.tenancy import detected
 
 
@@ -115,6 +116,7 @@ def home_of(model: type[Model], using: str) -> str:
     return using if router.allow_migrate_model(using, model) else router.db_for_write(model)
 
 
+@read_once
 def has_table(model: type[Model], alias: str) -> bool:
     """Return whether the model's table exists. Database errors are raised, not treated as False."""
     connection = connections[alias]

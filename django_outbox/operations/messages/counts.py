@@ -6,8 +6,8 @@ are more candidates, the result is a lower bound.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
@@ -22,6 +22,7 @@ from django_outbox.models import (
     OutboxMessage,
     OutboxMessageQuerySet,
     Status,
+    StoredDeadLetter,
 )
 from django_outbox.operations.dead_letters.queues import uses_table
 from django_outbox.operations.messages.outcomes import (
@@ -43,11 +44,24 @@ CAP = 1_000
 CANDIDATES = 3_000
 #: No index divides the unfinished deliveries by state or task. Up to this many are read to do that.
 BACKLOG = 100_000
+#: SQLite allows 32,766 parameters in one statement.
+_KEYS_PER_STATEMENT = 30_000
 
 
 def capped(number: int, *, is_partial: bool = False) -> Count:
     """Return a number that was counted up to ``CAP + 1``, possibly in only a part of the rows."""
     return Count(min(number, CAP), is_partial or number > CAP)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Source:
+    """Outbox messages, deliveries or stored dead letters, of which the first are candidates."""
+
+    rows: QuerySet[Any]
+
+    @property
+    def ids(self) -> QuerySet[Any]:
+        return self.rows.values_list("id", flat=True)
 
 
 class MessageCounter:
@@ -56,21 +70,38 @@ class MessageCounter:
     def __init__(self, among: OutboxMessageQuerySet) -> None:
         self._among, self._database = among, database_for(among.db)
 
-    def count(self, selection: Selection) -> Count:
-        """Return the number of selected messages, or a lower bound."""
-        is_partial = False
-        if selection.is_indexed:
-            rows = selection.messages(self._among).order_by(*selection.index_order)
-        else:
-            parts = list(self._candidates(selection))
+    def counts(self, selections: Sequence[Selection]) -> list[Count]:
+        """Return the number of messages in each selection, or a lower bound.
+
+        The selections share their queries, so that a page with many tabs needs only a few.
+        """
+        sources = {it: list(self._sources(it)) for it in selections if not it.is_indexed}
+        found = self._read([source for own in sources.values() for source in own if source])
+        counts: dict[Selection, Count] = {}
+        batches: list[dict[Selection, ScalarQuery]] = [{}]
+        keys_in_batch = 0
+        for selection in selections:
+            parts = [found[each] if each else None for each in sources.get(selection, ())]
             is_partial = any(each is None or len(each) > CANDIDATES for each in parts)
+            counts[selection] = Count(0, is_partial)
             keys = {pk for each in parts for pk in each or () if pk and selection.spans(pk)}
-            if not keys:  # Building the filter takes longer than running it.
-                return Count(0, is_partial)
-            is_candidate = self._database.has_pk_in(list(keys))
-            rows = selection.messages(self._among).filter(is_candidate).order_by("-id")
-        _now, number = self._database.scalars([ScalarQuery(rows.values("id")[: CAP + 1])])
-        return capped(number, is_partial=is_partial)
+            if selection.is_indexed:
+                rows = selection.messages(self._among).order_by(*selection.index_order)
+            elif keys:
+                is_candidate = self._database.has_pk_in(list(keys))
+                rows = selection.messages(self._among).filter(is_candidate).order_by("-id")
+            else:  # Building the filter takes longer than running it.
+                continue
+            keys_in_batch += len(keys)
+            if keys_in_batch > _KEYS_PER_STATEMENT:
+                batches.append({})
+                keys_in_batch = len(keys)
+            batches[-1][selection] = ScalarQuery(rows.values("id")[: CAP + 1])
+        for batch in filter(None, batches):
+            _now, *numbers = self._database.scalars(list(batch.values()))
+            for selection, number in zip(batch, numbers, strict=True):
+                counts[selection] = capped(number, is_partial=counts[selection].is_estimate)
+        return [counts[each] for each in selections]
 
     def unlisted_letters(self) -> Count:
         """Count the stored dead letters that make no message dead, such as those of another service."""
@@ -85,8 +116,8 @@ class MessageCounter:
         _now, total, number = self._database.scalars([every, unlisted])
         return capped(number, is_partial=total > CANDIDATES)
 
-    def _candidates(self, selection: Selection) -> Iterator[list[int | None] | None]:
-        """Yield lists of primary keys, or None for candidates that would take too long to find."""
+    def _sources(self, selection: Selection) -> Iterator[_Source | None]:
+        """Yield where the candidates are, or None for candidates that would take too long to find."""
         outcome = selection.outcome
         if outcome is None:
             yield from self._in_outbox(selection)
@@ -110,25 +141,40 @@ class MessageCounter:
             elif outcome not in (MessageOutcome.WAITING, MessageOutcome.READY):
                 yield None
                 return
-        yield self._messages_of(deliveries, Q(message_id=OuterRef("message_id")))
+        yield _Source(deliveries)
         if outcome is MessageOutcome.DEAD:
-            yield self._messages_of(dead_letters(), is_message_of_letter())
+            yield _Source(dead_letters())
 
-    def _in_outbox(self, selection: Selection) -> Iterator[list[int | None]]:
+    def _in_outbox(self, selection: Selection) -> Iterator[_Source]:
         ranges = [each.rows.order_by(*each.order, "id") for each in selection.sources(self._among)]
         latest = self._among.order_by("-id")
         if selection.state is MessageState.PUBLISHED:
             latest = self._among.published().order_by("-published_at")
-        for rows in ranges or [latest]:
-            yield list(rows.values_list("pk", flat=True)[: CANDIDATES + 1])
+        return map(_Source, ranges or [latest])
 
-    def _messages_of(self, rows: QuerySet[Any], is_own: Q) -> list[int | None]:
-        keys = self._database.some_ids(rows.using(self._among.db), CANDIDATES + 1)
-        if not keys:
-            return []
-        some = rows.model.objects.using(self._among.db).filter(self._database.has_pk_in(keys))
-        message = OutboxMessage.objects.filter(is_own).values("pk")[:1]
-        return list(some.values_list(Subquery(message), flat=True))
+    def _read(self, sources: Sequence[_Source]) -> dict[_Source, list[int | None]]:
+        """Return the primary keys of each source's messages. None stands for a row without a message."""
+        own = [each for each in sources if each.rows.model is OutboxMessage]
+        others = [each for each in sources if each.rows.model is not OutboxMessage]
+        limit = CANDIDATES + 1
+        # The outbox comes first, so that a message which is published meanwhile is not missed.
+        lists = self._database.id_lists([each.ids for each in own], limit)
+        found = dict(zip(own, lists, strict=True))
+        rows = [each.ids.using(self._among.db) for each in others]
+        keys = dict(zip(others, self._database.id_lists_by_page(rows, limit), strict=True))
+        links = {
+            Delivery: Q(message_id=OuterRef("message_id")),
+            StoredDeadLetter: is_message_of_letter(),
+        }
+        for model, is_own in links.items():
+            of_model = [each for each in others if each.rows.model is model]
+            wanted = list({pk for each in of_model for pk in keys[each]})
+            some = model._default_manager.using(self._among.db)
+            some = some.filter(self._database.has_pk_in(wanted))
+            message = OutboxMessage.objects.filter(is_own).values("pk")[:1]
+            messages = dict(some.values_list("pk", Subquery(message))) if wanted else {}
+            found |= {each: [messages.get(pk) for pk in keys[each]] for each in of_model}
+        return found
 
     def _has_pauses(self) -> bool:
         return not held_in_outbox(read_pauses(self._among.db)).is_nothing

@@ -177,7 +177,7 @@ class MessageSearch:
         if not self.candidates:
             return None
         with self._reading():
-            found = [list(each[: AT_ONCE + 1]) for each in self.candidates]
+            found = database_for(self.wanted.db).id_lists(self.candidates, AT_ONCE + 1)
         if any(len(each) > AT_ONCE for each in found):
             return None
         return [pk for pk in set(chain(*found)) if pk and self.after < pk < (self.before or inf)]

@@ -475,14 +475,15 @@ class Selection:
         # Not a join: the planner misjudges the number of deliveries, and may read them for each message.
         pk = OutboxMessage.objects.filter(message_id=OuterRef("message_id")).values("pk")[:1]
         of_task = calls_task(self.task) if self.task else Q()
-        letters = dead_letters() if self.outcome is MessageOutcome.DEAD else dead_letters().none()
-        of_letter = OutboxMessage.objects.filter(is_message_of_letter()).values("pk")[:1]
-        # The outbox comes first, so that a message which is published meanwhile is not missed.
-        return [
+        found = [
             unpublished.rows.order_by(*unpublished.order).values_list("pk", flat=True),
             deliveries.using(messages.db).filter(of_task).values_list(Subquery(pk), flat=True),
-            letters.using(messages.db).values_list(Subquery(of_letter), flat=True),
         ]
+        if self.outcome is MessageOutcome.DEAD:
+            of_letter = OutboxMessage.objects.filter(is_message_of_letter()).values("pk")[:1]
+            letters = dead_letters().using(messages.db)
+            found.append(letters.values_list(Subquery(of_letter), flat=True))
+        return found
 
     def _pending(self, messages: OutboxMessageQuerySet, *, is_tried: bool = False) -> IndexRows:
         pending, state = messages.pending(), self.state

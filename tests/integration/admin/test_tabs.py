@@ -118,7 +118,7 @@ def test_the_age_of_a_call_is_that_of_its_delivery(durable):
 def test_an_empty_tab_takes_no_query_beyond_its_candidates(durable, django_assert_num_queries):
     counter = counts.MessageCounter(OutboxMessage.objects.all())
     with django_assert_num_queries(2):
-        assert counter.count(Selection(outcome=MessageOutcome.DISCARDED)) == Count(0)
+        assert counter.counts([Selection(outcome=MessageOutcome.DISCARDED)]) == [Count(0)]
 
 
 @pytest.mark.parametrize("consumers", [1, 2])
@@ -189,3 +189,16 @@ def test_a_link_can_select_several_topics(durable):
     make(topic="a.b"), make(topic="a.c"), make(topic="a.d")
     found = listing(query_string(Selection(topics=("a.b", "a.c")))).result_list
     assert {each.topic for each in found} == {"a.b", "a.c"}
+
+
+@on_every_database
+def test_a_list_needs_at_most_30_queries(durable, browse, settings, django_assert_max_num_queries):
+    settings.OUTBOX = {**settings.OUTBOX, "CONSUMERS": {"DEAD_LETTERS_IN": "table"}}
+    one_in_every_state()
+    for status in ("pending", "blocked", "dead", "done", "discarded"):
+        delivered(status=status)
+    run("outbox_pause", "--task", "shop.mail", "--reason", "upgrade")
+    client = browse("view")
+    for query in ("", "?state=waiting", "?state=paused&task=shop.mail", "?state=dead"):
+        with django_assert_max_num_queries(30):
+            assert client.get(LIST + query).status_code == 200
