@@ -113,10 +113,17 @@ def _is_plain_queue(name: str, queue: str) -> bool:
     return name in queues and (queue == name or not (queue or is_registered(name)))
 
 
-def _refuse_unless_queue(name: str) -> None:
-    """Say what to type instead of an unknown name, if the project has a list in ``SEND_TO``."""
+def _refuse_unless_queue(name: str, consumers: Sequence[str] = ()) -> None:
+    """Say what to type instead of an unknown name, if the project sends events to Celery's queues."""
+    hints = []
+    tasks = [it.options.get("TASKS") for it in outbox_settings().publishers.values()]
+    names = sorted({name for it in tasks if isinstance(it, Mapping) for name in it.values()})
+    if names and not any(broker.is_configured for broker in configured_brokers()):
+        hints.append(f"This project's events go to {', '.join([*consumers, *names])}.")
     if queues := outbox_settings().celery.plain_queues:
-        raise UnknownConsumer(name, [], hint=plain_queue_advice(queues))
+        hints.append(plain_queue_advice(queues))
+    if hints:
+        raise UnknownConsumer(name, [], hint=" ".join(hints))
 
 
 def plain_queue_advice(queues: Sequence[str]) -> str:
@@ -240,8 +247,9 @@ def _patterns_in_database(name: str) -> Sequence[str]:
         return list(stored.patterns)
     if any(broker.is_configured for broker in configured_brokers()) or _publisher_of_task(name, ""):
         return ()
-    _refuse_unless_queue(name)
-    raise UnknownConsumer(name, sorted(stored_consumers().values_list("name", flat=True)))
+    stored_names = sorted(stored_consumers().values_list("name", flat=True))
+    _refuse_unless_queue(name, stored_names)
+    raise UnknownConsumer(name, stored_names)
 
 
 def _gets_only_received(name: str) -> bool:
