@@ -9,7 +9,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 from uuid import UUID, uuid4
 
@@ -20,7 +20,6 @@ from django.template.response import TemplateResponse
 from django.urls import reverse
 from django.utils.translation import gettext as _
 
-from django_outbox.admin.base import MessagesAdmin
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import as_utc
 from django_outbox.exceptions import OutboxError
@@ -144,22 +143,6 @@ class BulkAction(ABC):
             # The error is safe to show: it says how to fix the problem and contains no message data.
             return str(error)
         return ""
-
-
-class MessagesBulkAction(BulkAction):
-    """A bulk action of the message admin. Its ``name``, such as "requeue", is also that of its permission."""
-
-    admin: MessagesAdmin
-    #: The first word of the action's code in the audit log.
-    subject: ClassVar[str]
-
-    def __init__(self, admin: MessagesAdmin, request: HttpRequest, name: str) -> None:
-        super().__init__(admin, request, f"{self.subject}.{name}")
-        self.name = name
-
-    def is_permitted(self) -> bool:
-        """Return whether the user has the permission for this action on outbox messages."""
-        return self.admin.may(self.request, self.name)
 
 
 def _key(request: HttpRequest) -> UUID:

@@ -6,28 +6,23 @@ confirmation page. That page therefore posts back what it has counted.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, Self
 
 from django import forms
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest
-from django.db.models import Max, Q, QuerySet
+from django.db.models import Max, QuerySet
 from django.http import QueryDict
-from django.utils.translation import gettext_lazy, ngettext
-
-from django_outbox.models import Delivery
-from django_outbox.operations.messages.task_names import task_of
-from django_outbox.recovery.rules import Rule, Verb, ruled
+from django.utils.translation import gettext_lazy
 
 #: The maximum number of rows that can be selected with checkboxes.
 CHOSEN: Final = 1_000
 #: The most ids of counted rows that a confirmation form posts back.
 REMEMBERED: Final = 10_000
-#: The maximum numbers of topics and messages that a confirmation page lists.
-TOPICS, NAMED = 10, 20
+#: The maximum number of messages that a confirmation page names.
+NAMED: Final = 20
 
 
 class ReasonForm(forms.Form):
@@ -90,97 +85,9 @@ class Choice:
         known = tuple(found) if len(found) <= REMEMBERED else ()
         return replace(self, total=len(found), counted=known or self.counted)
 
-    def plan(self, reason: str) -> dict[str, Any]:
+    def plan(self) -> dict[str, Any]:
         """Return the part of a bulk action's plan that is the same for every kind of row."""
-        return {
-            "reason": reason,
-            "after": 0,
-            "last": self.last,
-            "total": len(self.ids) or self.total,
-        }
-
-
-#: The calls about which a confirmation asks, by their name in forms and plans.
-_QUESTIONS: Final = {"interrupted": Rule.WARNS, "revoked": Rule.IF_NAMED}
-
-
-@dataclass(frozen=True, slots=True)
-class Preview:
-    """The number of messages that an action would change, grouped by topic."""
-
-    chosen: Choice
-    """What was counted. The confirmation form posts this choice back to run the action."""
-    by_topic: Counter[str]
-    in_flight: int = 0
-    others: int = 0
-    """The number of individually selected messages whose status the action does not apply to."""
-    has_rest: bool = False
-    """Whether counting stopped early, so that the action cannot be confirmed yet."""
-    interrupted: int = 0
-    """The number of chosen calls that may already have had their effect."""
-    revoked: int = 0
-    """The number of chosen calls that the application has revoked."""
-    is_mixed: bool = False
-    """Whether some of those calls are left out unless the user asks. They are not in ``by_topic``."""
-    included: str = ""
-    """``interrupted`` or ``revoked``, if the action includes these calls because it has no others."""
-
-    def with_questions(
-        self, verb: Verb, rows: QuerySet[Delivery], name_of: Callable[[str], str] = str
-    ) -> Preview:
-        """Count the interrupted and the revoked calls separately. ``name_of`` gives a topic's key."""
-        topics = rows.values_list("topic", flat=True)
-        found = {
-            name: Counter(map(name_of, topics.filter(ruled(verb, Delivery, rule))))
-            for name, rule in _QUESTIONS.items()
-        }
-        rest = self.by_topic - found["interrupted"] - found["revoked"]
-        included = "" if rest else next((name for name in found if found[name]), "")
-        return replace(
-            self,
-            by_topic=found.get(included, rest),
-            interrupted=found["interrupted"].total(),
-            revoked=found["revoked"].total(),
-            is_mixed=any(found[name] for name in found if name != included),
-            included=included,
-        )
-
-    @property
-    def number(self) -> int:
-        """Return the number of messages that the action would change."""
-        return self.by_topic.total()
-
-    @property
-    def topics(self) -> list[tuple[str, int]]:
-        """Return the topics or tasks that have the most messages, each with its count."""
-        return [(task_of(it) or it, number) for it, number in self.by_topic.most_common(TOPICS)]
-
-    @property
-    def other_topics(self) -> int:
-        """Return the number of topics that are not listed in ``topics``."""
-        return max(len(self.by_topic) - TOPICS, 0)
-
-
-def answers_in(form: QueryDict) -> dict[str, bool]:
-    """Return, for an action's plan, what it does with interrupted, revoked and forgotten work."""
-    answers = {f"skips_{name}": not form.get(f"with_{name}") for name in _QUESTIONS}
-    return answers | {"include_forgotten": bool(form.get("include_forgotten"))}
-
-
-def skipped_by(plan: Mapping[str, Any], verb: Verb) -> Q:
-    """Return a filter for the deliveries that the answers in the plan leave out."""
-    rules = (rule for name, rule in _QUESTIONS.items() if plan.get(f"skips_{name}"))
-    return ruled(verb, Delivery, *rules)
-
-
-def with_skipped(done: str, others: int) -> str:
-    """Add to the report of an action how many messages it has skipped because of their state."""
-    text = ngettext(
-        "%d is in another state and was skipped.",
-        "%d are in other states and were skipped.",
-        others,
-    )
-    return f"{done} {text % others}" if others else done
+        return {"last": self.last, "total": len(self.ids) or self.total}
 
 
 def chosen_ids(form: QueryDict) -> tuple[int, ...]:

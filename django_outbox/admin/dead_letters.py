@@ -18,8 +18,9 @@ from django.utils.translation import gettext_lazy
 
 from django_outbox.admin import letter_queues
 from django_outbox.admin.base import MessagesAdmin
+from django_outbox.admin.confirming import AdminAction
 from django_outbox.admin.deliveries import actions_on, visible
-from django_outbox.admin.delivery_actions import DeliveryAction, action_for
+from django_outbox.admin.delivery_actions import action_for
 from django_outbox.admin.links import Links
 from django_outbox.admin.lists import LetterForm, query_parameters, query_string
 from django_outbox.admin.steps import KINDS, OUTBOX
@@ -47,7 +48,7 @@ class Row:
     label: str
     url: str
     """The URL of the list of these dead letters."""
-    actions: list[tuple[DeliveryAction, str]]
+    actions: list[tuple[AdminAction, str]]
     """Each action on the whole group, with the URL of its confirmation page."""
 
 

@@ -6,21 +6,23 @@ of other services.
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 from urllib.parse import urlencode
-from uuid import UUID, uuid4
+from uuid import UUID
 
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
-from django.utils.translation import ngettext
+from django.utils.translation import gettext_lazy
 
-from django_outbox.admin import actions, rows
+from django_outbox.admin import rows
 from django_outbox.admin.arguments import (
     WITH_ARGUMENTS,
     arguments_html,
@@ -29,8 +31,15 @@ from django_outbox.admin.arguments import (
 )
 from django_outbox.admin.audit import audit_selection
 from django_outbox.admin.base import MessagesAdmin
-from django_outbox.admin.bulk import MessagesBulkAction
-from django_outbox.admin.choosing import ReasonForm
+from django_outbox.admin.confirming import (
+    ACTIONS,
+    AdminAction,
+    Confirmation,
+    Flow,
+    Start,
+    consent_in,
+    parts_of,
+)
 from django_outbox.admin.deliveries import events_of
 from django_outbox.admin.links import Links
 from django_outbox.admin.lists import LetterForm
@@ -53,17 +62,30 @@ from django_outbox.operations.dead_letters.actions import (
     read,
     shortfall,
 )
-from django_outbox.operations.dead_letters.inboxes import forgotten_text
 from django_outbox.operations.dead_letters.queues import ON_BROKER
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
+from django_outbox.operations.messages.changes import Changed
+from django_outbox.operations.messages.forgotten import Include
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.selected.base import Consent
+from django_outbox.operations.selected.letters import SelectedLetters
 from django_outbox.orm.tenancy import confined_tenant
-from django_outbox.transports.dead_letters import Decision
 
-#: The actions by permission name. Dead letters use the same permissions and texts as outbox messages.
-ACTIONS = {name: actions.ACTIONS[name] for name in ("requeue", "discard")}
-
-
+_ACTIONS = {
+    "requeue": replace(
+        ACTIONS["requeue"],
+        effect=gettext_lazy(
+            "These dead letters go back to the end of their queue, so they are handled after later"
+            " events of their aggregate. Fix the cause first, or they will fail again."
+        ),
+    ),
+    "discard": replace(
+        ACTIONS["discard"],
+        effect=gettext_lazy(
+            "These dead letters will not be handled, and you cannot requeue them later."
+        ),
+    ),
+}
 #: The name of the permission and button that decrypt personal fields. Revealing changes nothing, so
 #: it does not ask for a reason.
 _REVEAL = "reveal"
@@ -87,28 +109,73 @@ def stores(with_brokers: bool = True) -> AllDeadLetters:
     return AllDeadLetters(needs_database=True, is_bounded=True, with_brokers=with_brokers)
 
 
-class BulkOnLetters(MessagesBulkAction):
-    """The admin's bulk action that requeues or discards the dead letters of one queue, on a broker
-    or in the database.
-    """
+@dataclass(frozen=True, slots=True)
+class Chosen:
+    """The dead letters of one queue that the list's form has posted."""
+
+    store: SearchableStore
+    queue: str
+    filters: Selection
+    selection: Selection
+    is_whole_list: bool
+    posted: dict[str, list[str]]
+
+    def fields(self) -> Iterator[tuple[str, str]]:
+        """Yield the hidden inputs (name, value) with which the confirmation posts them again."""
+        for name, values in self.posted.items():
+            yield from ((name, each) for each in values)
+
+
+class LetterFlow(Flow[Chosen]):
+    """Requeues or discards the dead letters of one queue, on a broker or in the database."""
 
     subject = "dead_letters"
 
+    def preview(self, action: AdminAction, chosen: Chosen) -> Confirmation:
+        """Count the chosen dead letters. A broker can count a whole queue, but read only its start."""
+        now = read_clock(outbox_alias())
+        selected = SelectedLetters(
+            action.action, chosen.store, chosen.queue, chosen.selection, Consent()
+        )
+        preview = selected.preview()
+        counts = preview.counts
+        is_cut = chosen.is_whole_list and preview.unread > 0
+        if is_cut:
+            if chosen.filters != Selection():
+                raise BadRequest(
+                    "A broker cannot count the matches of a filter. Remove the filter."
+                )
+            counts += Changed(preview.unread)
+            chosen = replace(chosen, posted=chosen.posted | {"shown_at": [now.isoformat()]})
+        seen = Confirmation(chosen, counts, Counter() if is_cut else preview.by_topic())
+        seen.has_unread = is_cut and not action.is_dangerous
+        seen.parts = [(_("Queue"), chosen.queue), *parts_of(chosen.filters)]
+        seen.context["parent"] = (self.request.get_full_path(), _("Dead letters"))
+        return seen
+
+    def prepare(self, action: AdminAction, chosen: Chosen, reason: str, consent: Consent) -> Start:
+        """Store the queue and the selection."""
+        selection = chosen.selection
+        named = ", ".join(map(str, selection.message_ids))
+        which = f"{chosen.queue}: {named or selection.describe()}"
+        logged = f"{chosen.queue}: {described(selection)}"
+        if consent.forgotten is Include.ALL:
+            logged += ", including forgotten ones"
+        write = partial(audit_selection, self.request, which, str(action.title), reason)
+        return Start({"queue": chosen.queue, SELECTION: selection.as_json()}, logged, write)
+
     def work(self, step: Step) -> bool:
         """Requeue or discard the next dead letters, and return whether the action is complete."""
-        plan, queue, decision = step.plan, step.plan["queue"], Decision[self.name.upper()]
+        plan = step.plan
+        queue = plan["queue"]
         known = stores()
         if queue not in known.queues():
             return True  # A queue that is not in the settings is listed only while it has dead letters.
         selection = replace(Selection.from_json(plan[SELECTION]), after=plan["after"])
-        visit = known.store_of(queue).change(
-            queue,
-            selection,
-            decision,
-            reason=plan["reason"],
-            seconds=step.seconds_left,
-            include_forgotten=plan.get("include_forgotten", False),
+        selected = SelectedLetters(
+            self.action_in(plan).action, known.store_of(queue), queue, selection, consent_in(plan)
         )
+        visit = selected.visit(plan["reason"], seconds=step.seconds_left)
         changed, problem = visit.requeued + visit.discarded, shortfall(queue, visit)
         if visit.interruption:
             step.record(changed)
@@ -126,13 +193,12 @@ class BulkOnLetters(MessagesBulkAction):
                 "Only the first %d dead letters were read. Use outbox_dead_letters for the rest."
             )
             problem = f"{problem} {text % visit.seen}".strip()
-        refused = visit.refused.total() if visit.last or not goes_on else 0
-        forgotten = visit.forgotten if visit.last or not goes_on else 0
-        step.record(
-            changed,
-            refused + forgotten,
-            forgotten=plan.get("forgotten", 0) + forgotten,
-            handled=plan.get("handled", 0) + visit.handled,
+        counts = Changed(changed, handled=visit.handled)
+        if visit.last or not goes_on:
+            counts += Changed(forgotten=visit.forgotten, refused=visit.refused.total())
+        self.record(
+            step,
+            counts,
             after=visit.last,
             done=done,
             note=problem or plan.get("note", ""),
@@ -140,27 +206,9 @@ class BulkOnLetters(MessagesBulkAction):
         )
         return not goes_on
 
-    def report(self, entry: AuditEntry) -> str:
-        """Return a text that tells the user how many dead letters were changed."""
-        parts, plan = [str(ACTIONS[self.name].done % entry.count)], entry.plan or {}
-        if plan.get("handled"):
-            parts.append(_handled_text(plan["handled"]))
-        if plan.get("forgotten"):
-            parts += [_("Skipped:"), forgotten_text(plan["forgotten"]), str(actions.INCLUDING)]
-        return " ".join(parts)
-
     def origin(self, entry: AuditEntry) -> str:
         """Return the path of the page of dead letters."""
         return Links(self.admin.admin_site, self.request).page("dead_letters")
-
-
-def _handled_text(number: int) -> str:
-    text = ngettext(
-        "%d more is only removed, because all of its consumers have handled it since.",
-        "%d more are only removed, because all of their consumers have handled them since.",
-        number,
-    )
-    return text % number
 
 
 def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
@@ -176,7 +224,7 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         "form": form,
         "is_revealed": revealed,
         "actions": [
-            (name, action.title) for name, action in ACTIONS.items() if admin.may(request, name)
+            (name, action.title) for name, action in _ACTIONS.items() if admin.may(request, name)
         ],
     }
     try:
@@ -298,66 +346,25 @@ def _apply(
 ) -> HttpResponse:
     """Show the confirmation page for the selected dead letters, or start the action once it is confirmed."""
     name = request.POST.get("action", "")
-    if name not in ACTIONS or not admin.may(request, name):
+    if name not in _ACTIONS or not admin.may(request, name):
         raise PermissionDenied
-    form = ReasonForm(request.POST if "confirmed" in request.POST else None)
-    chosen = request.POST.getlist(ACTION_CHECKBOX_NAME)
+    keys = request.POST.getlist(ACTION_CHECKBOX_NAME)
     if "everything" in request.POST:  # that was shown, and nothing that came later
-        chosen = request.POST.get("shown", "").split(",")
+        keys = request.POST.get("shown", "").split(",")
     is_paged = "everything" in request.POST and "shown" not in request.POST
     takes_all = "shown_at" in request.POST and (is_paged or "whole_queue" in request.POST)
-    if not (chosen or takes_all):
+    if not (keys or takes_all):
         text = _("Select at least one dead letter.")
         return admin.redirect_with_message(request, text, request.get_full_path())
-    selection = _as_counted(filters, request) if takes_all else _by_keys(chosen)
-    if not form.is_valid():
-        carried = {name: request.POST.getlist(name) for name in _CARRIED}
-        matching, now = len(chosen), read_clock(outbox_alias())
-        asks = name == "requeue"
-        found = store.find(queue, selection, asks_inboxes=asks) if takes_all or asks else None
-        forgotten, handled = (found.visit.forgotten, found.visit.handled) if found else (0, 0)
-        if found and found.is_cut and takes_all:
-            if filters != Selection():
-                raise BadRequest(
-                    "A broker cannot count the matches of a filter. Remove the filter."
-                )
-            matching, carried["shown_at"] = found.visit.total, [now.isoformat()]
-        elif found:
-            matching = found.matching
-        context = {
-            "title": ACTIONS[name].title,
-            "action": ACTIONS[name],
-            "queue": queue,
-            "parts": list(filters.parts()),
-            "matching": matching - forgotten - handled,
-            "forgotten": forgotten and forgotten_text(forgotten),
-            "handled": handled and _handled_text(handled),
-            "has_unread": asks and takes_all and found and found.is_cut,
-            "carried": [(name, each) for name, values in carried.items() for each in values],
-            "form": form,
-            "key": uuid4(),
-            "back": request.get_full_path(),
-        }
-        return admin.respond(request, "confirm_letters.html", context)
-    which = f"{queue}: {selection.describe() if takes_all else ', '.join(map(str, selection.message_ids))}"
-    title, reason = str(ACTIONS[name].title), form.cleaned_data["reason"]
-    include = bool(request.POST.get("include_forgotten"))
-    left = request.GET.copy()
-    left.pop("id", None)
-    left.pop("after", None)
-    return BulkOnLetters(admin, request, name).start(
-        {
-            "queue": queue,
-            SELECTION: selection.as_json(),
-            "after": 0,
-            "reason": reason,
-            "include_forgotten": include,
-        },
-        f"{queue}: {described(selection)}" + ", including forgotten ones" * include,
-        reason=reason,
-        back=f"{request.path}?{left.urlencode()}",
-        write_admin_log=partial(audit_selection, request, which, title, reason),
-    )
+    selection = _as_counted(filters, request) if takes_all else _by_keys(keys)
+    posted = {each: request.POST.getlist(each) for each in _CARRIED}
+    chosen = Chosen(store, queue, filters, selection, takes_all, posted)
+    query = request.GET.copy()
+    if "confirmed" in request.POST:  # The page that was open may be empty afterwards.
+        query.pop("id", None)
+        query.pop("after", None)
+    back = f"{request.path}?{query.urlencode()}"
+    return LetterFlow(admin, request, name).respond(_ACTIONS[name], chosen, back)
 
 
 def _by_keys(chosen: list[str]) -> Selection:

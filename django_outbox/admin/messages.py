@@ -25,7 +25,7 @@ from django_outbox.startup.lazy import on_use
 if TYPE_CHECKING:
     from django.contrib.admin.views.main import ChangeList
 
-    from django_outbox.admin.actions import MessageAction
+    from django_outbox.admin.confirming import AdminAction
 
 _task_of = on_use("operations.messages.task_names.task_of")
 
@@ -122,11 +122,11 @@ class OutboxMessageAdmin(MessagesAdmin):
 
     # Permissions.
 
-    def actions_on(self, request: HttpRequest, state: str | None) -> list[MessageAction]:
+    def actions_on(self, request: HttpRequest, state: str | None) -> list[AdminAction]:
         """Return the actions that the user may apply to messages in this state, or an empty list if
         ``state`` is None.
         """
-        from django_outbox.admin.actions import ACTIONS
+        from django_outbox.admin.confirming import ACTIONS
 
         return [
             action
@@ -143,10 +143,8 @@ class OutboxMessageAdmin(MessagesAdmin):
         return self.may(request, "discard")
 
     def has_restore_permission(self, request: HttpRequest) -> bool:
-        """Return whether the user may undo a discard, and the project has work that allows it."""
-        return (
-            self.may(request, "requeue") and on_use("operations.messages.outcomes.has_outcomes")()
-        )
+        """Return whether the user may undo a discard."""
+        return self.may(request, "requeue")
 
     def has_replay_permission(self, request: HttpRequest) -> bool:
         """Return whether the user may replay messages."""
@@ -222,6 +220,6 @@ class OutboxMessageAdmin(MessagesAdmin):
         return self._confirmation_page(request, "replay")
 
     def _confirmation_page(self, request: HttpRequest, name: str) -> HttpResponse:
-        from django_outbox.admin.actions import ACTIONS, confirmation_page
+        from django_outbox.admin.actions import confirmation_page
 
-        return confirmation_page(self, request, ACTIONS[name])
+        return confirmation_page(self, request, name)

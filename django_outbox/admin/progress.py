@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+from typing import Any
 from uuid import UUID
 
 from django.http import HttpRequest, HttpResponse
 
 from django_outbox.admin import actions, bulk, delivery_actions, letter_queues
 from django_outbox.admin.base import MessagesAdmin
+from django_outbox.admin.confirming import Flow
 
 
 def progress_page(admin: MessagesAdmin, request: HttpRequest, key: UUID) -> HttpResponse:
     """Show, continue or cancel a bulk action on messages or dead letters."""
-    kinds = (
-        (actions.BulkOnMessages, {each.name for each in actions.ACTIONS.values()}),
-        (letter_queues.BulkOnLetters, letter_queues.ACTIONS),
-        (delivery_actions.BulkOnDeliveries, delivery_actions.ACTIONS),
-    )
-    offered = [kind(admin, request, name) for kind, names in kinds for name in names]
+    flows: dict[type[Flow[Any]], tuple[str, ...]] = {
+        actions.MessageFlow: ("requeue", "discard", "replay"),
+        delivery_actions.DeliveryFlow: ("requeue", "discard"),
+        letter_queues.LetterFlow: ("requeue", "discard"),
+    }
+    offered = [flow(admin, request, name) for flow, names in flows.items() for name in names]
     return bulk.progress_page(request, key, offered)

@@ -10,7 +10,6 @@ from uuid import UUID
 from django.apps import apps
 from django.contrib import messages
 from django.db import Error as DatabaseError
-from django.db.models import Q
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
@@ -18,6 +17,7 @@ from django.views.decorators.debug import sensitive_variables
 
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.deliveries import is_name
+from django_outbox.admin.links import Links
 from django_outbox.admin.lists import SECONDS, query_string, split_aggregate
 from django_outbox.admin.outboxes import in_outbox
 from django_outbox.conf import outbox_settings, task_backends
@@ -25,15 +25,23 @@ from django_outbox.databases import outbox_alias
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.logs.safety import get_logger
-from django_outbox.models import Delivery, DeliveryStatus, OutboxMessageQuerySet
-from django_outbox.operations.messages.outcomes import has_outcomes
+from django_outbox.models import (
+    DeadLetterStatus,
+    Delivery,
+    OutboxMessageQuerySet,
+    StoredDeadLetter,
+)
+from django_outbox.operations.dead_letters.table import DeadLetterTable
+from django_outbox.operations.messages.outcomes import dead_letters, has_outcomes
 from django_outbox.operations.messages.pasted import ids_in, readings, unwrapped
 from django_outbox.operations.messages.received_ids import identities_of, recently_received
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import declared_durable_tasks
 from django_outbox.operations.personal_data.index_tags import tags_to_search
+from django_outbox.operations.selected.ids import ids_like, short_id_in
 from django_outbox.runtime.visiting import read_each
 from django_outbox.startup.parts import outbox_mailers
 
@@ -43,7 +51,6 @@ logger = get_logger("django_outbox.admin.messages")
 _NOTHING = "?unmatched=1"
 #: An e-mail address, with or without a display name. An aggregate as ``type:id`` does not match.
 _ADDRESS = re.compile(r"(?:[^<]*<|mailto:)?[^:<@]*@.*", re.DOTALL)
-_SHORT_ID = re.compile(r"(?:-?[0-9a-f]){8,31}-?")
 _TOPIC = re.compile(r"[\w:/-]+(?:\.[\w:/-]+)*")
 #: A part of an id has no index, so it is searched for among this many of the latest messages.
 RECENT = 100_000
@@ -92,8 +99,8 @@ def _search(admin: MessagesAdmin, request: HttpRequest, text: str) -> str | None
     for each in tried:
         if address := _search_exactly(admin, request, among, each):
             return address
-    if (pk := _by_short_id(among, unwrapped(text))) is not None:
-        return admin.page_address(pk)
+    if (message_id := _by_short_id(among, text)) is not None:
+        return _page_of(admin, request, str(message_id))
     selection = _by_topic(among, unwrapped(text)) or _among_all_received(among, unwrapped(text))
     return None if selection is None else admin.list_address(query_string(selection))
 
@@ -111,6 +118,8 @@ def _search_exactly(
         return admin.list_address(query_string(Selection(event_id=text)))
     if found:
         return admin.page_address(found.pop())
+    if address := _page_of(admin, request, text):
+        return address
     selection = None if is_withheld else _by_aggregate_or_correlation(admin, request, among, text)
     selection = selection or _by_person(admin, request, among, text)
     selection = selection or _by_task(among, text)
@@ -237,12 +246,7 @@ def _not_found(*, is_address: bool) -> str:
 
 def by_id(admin: MessagesAdmin, request: HttpRequest, key: UUID) -> HttpResponse:
     """Redirect to the page of the message with this message id."""
-
-    def find() -> str | None:
-        pk = _by_message_id(admin.get_queryset(request), str(key))
-        return None if pk is None else admin.page_address(pk)
-
-    found = _in_each_outbox(admin, find, is_unique=True)
+    found = _in_each_outbox(admin, partial(_page_of, admin, request, str(key)), is_unique=True)
     return _show(admin, request, found, _("There is no such message."))
 
 
@@ -255,19 +259,34 @@ def _by_message_id(among: OutboxMessageQuerySet, text: str) -> int | None:
 
 
 @sensitive_variables()
-def _by_short_id(among: OutboxMessageQuerySet, text: str) -> int | None:
+def _by_short_id(among: OutboxMessageQuerySet, text: str) -> UUID | None:
     """Return the only recent or dead message whose id ends or begins like this, as the lists show it."""
-    if not _SHORT_ID.fullmatch(part := text.strip("…").lower()):
+    if not (part := short_id_in(text)):
         return None
-    has_part = Q(message_id__endswith=part) | Q(message_id__startswith=part)
     last = among.order_by("-pk").values_list("pk", flat=True).first() or 0
-    places = [among.filter(has_part, pk__gt=last - RECENT), among.dead().filter(has_part)]
+    found = ids_like(part, among.filter(pk__gt=last - RECENT)) | ids_like(part, among.dead())
     if has_deliveries(among.db):
-        dead = Delivery.objects.using(among.db).filter(has_part, status=DeliveryStatus.DEAD)
-        ids = dead.order_by().values_list("message_id", flat=True).distinct()[:2]
-        places.append(among.filter(message_id__in=list(ids)))
-    found = {pk for rows in places for pk in rows.order_by().values_list("pk", flat=True)[:2]}
+        dead = ids_like(part, Delivery.objects.using(among.db).dead())
+        found.update(among.filter(message_id__in=dead).values_list("message_id", flat=True))
+    if has_table(StoredDeadLetter, among.db):
+        found |= ids_like(part, dead_letters().using(among.db))
     return found.pop() if len(found) == 1 else None
+
+
+@sensitive_variables()
+def _page_of(admin: MessagesAdmin, request: HttpRequest, text: str) -> str | None:
+    """Return the URL of the message with this id, or else that of its dead letter in the table."""
+    if (pk := _by_message_id(admin.get_queryset(request), text)) is not None:
+        return admin.page_address(pk)
+    try:
+        message_id = UUID(text)
+    except ValueError:
+        return None
+    for queue, row in DeadLetterTable(outbox_alias()).of_messages([message_id]):
+        if row.status == DeadLetterStatus.DEAD:
+            links = Links(admin.admin_site, request)
+            return links.page("dead_letters", queue=queue, id=str(message_id))
+    return None
 
 
 @sensitive_variables()
@@ -308,12 +327,16 @@ def _by_aggregate_or_correlation(
     if len(text) > 360 or "\x00" in text:
         return None
     kind, rest = split_aggregate(text)
-    is_complete = True
-    for selection in (
+    selections = [
         Selection(aggregate_type=kind, aggregate_id=rest),
         Selection(aggregate_id=text),
         Selection(correlation_id=text),
-    ):
+    ]
+    kind, _space, rest = text.partition(" ")  # Lists show an aggregate as "order 20007".
+    if kind and rest:
+        selections.append(Selection(aggregate_type=kind, aggregate_id=rest))
+    is_complete = True
+    for selection in selections:
         found = selection.find(among=among, newest_first=True, most=1, seconds=SECONDS)
         if found.matches:
             return selection

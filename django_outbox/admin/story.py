@@ -14,8 +14,9 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_outbox.admin.base import MessagesAdmin
+from django_outbox.admin.confirming import AdminAction
 from django_outbox.admin.deliveries import Blocker, actions_on, blockers, listed_as, may_stop
-from django_outbox.admin.delivery_actions import DeliveryAction, action_for
+from django_outbox.admin.delivery_actions import action_for
 from django_outbox.admin.links import Links
 from django_outbox.admin.steps import KINDS
 from django_outbox.causes import Cause
@@ -74,7 +75,7 @@ class ShownReceiver:
     blocker: Blocker | None
     listed_as: str
     """The list on the consumer's page that contains the delivery, or an empty string."""
-    actions: list[DeliveryAction]
+    actions: list[AdminAction]
     can_stop: bool
     stopping: str
     """The outcome of an operator's request to stop the handler, or an empty string."""

@@ -51,7 +51,7 @@ from django_outbox.databases.columns import Status
 from django_outbox.databases.parking import is_parked, shifted
 from django_outbox.logs.text import storable_text
 from django_outbox.messages.batches import Dead, Expired, Published, Released, Retry, Settlement
-from django_outbox.messages.routing import DJANGO_TASKS, Kind
+from django_outbox.messages.routing import Kind
 
 # Values of ``last_error`` that a claim reads. They are stored and written into SQL: do not change them.
 
@@ -249,8 +249,6 @@ _POSTPONED = Q(~Q(leased_by=""), status=Status.PENDING, attempts=0, available_at
 _WAS_TRIED = Q(status=Status.PENDING, attempts__gt=0) | _POSTPONED
 #: A filter for the messages that ``requeue()`` changes, unless they are in flight.
 CAN_REQUEUE = Q(status=Status.DEAD) | _WAS_TRIED & ~is_parked()
-#: A filter for the calls of tasks, whose discard can be undone.
-_IS_CALL = Q(kind=Kind.DURABLE_TASK) | Q(topic__startswith=f"{DJANGO_TASKS}.")
 #: The statuses of the messages that ``discard()`` changes, unless they are in flight.
 UNPUBLISHED = (Status.DEAD, Status.PENDING)
 #: These values end a lease, even an expired one, so that its relay cannot settle the message. The
@@ -301,18 +299,18 @@ def discard(rows: Any, line: str) -> int:
         **_TAKEN_AWAY, status=Status.PUBLISHED, published_at=F("replayed_at"), last_error=error
     )
     values = {"status": Status.DISCARDED, "last_error": error}
-    # A scheduled call keeps its due time, so that it does not run early if it is restored.
-    later = free.filter(_IS_CALL, ~is_parked(), attempts=0, available_at__gt=DatabaseNow())
+    # A scheduled message keeps its due time, so that it does not run early if it is restored.
+    later = free.filter(~is_parked(), attempts=0, available_at__gt=DatabaseNow())
     kept = later.update(**values, lease_token=None, lease_expires_at=None)
     return replays + kept + free.update(**_TAKEN_AWAY, **values)
 
 
 def undo_discard(rows: QuerySet[Any]) -> int:
-    """Make discarded calls pending again. The caller must have asked ``recovery/rules.py``."""
-    calls = rows.filter(_IS_CALL, status=Status.DISCARDED)
+    """Make discarded messages pending again. The caller must have asked ``recovery/rules.py``."""
+    discarded = rows.filter(status=Status.DISCARDED)
     is_in_order = Q(~Q(aggregate_id=""), available_at__lte=DatabaseNow())
     due = Case(When(is_in_order, then=F("created_at")), default=F("available_at"))
-    return calls.update(**_PENDING_AGAIN, available_at=due, requeued_at=DatabaseNow())
+    return discarded.update(**_PENDING_AGAIN, available_at=due, requeued_at=DatabaseNow())
 
 
 def cancel(rows: QuerySet[Any], reason: str) -> int:

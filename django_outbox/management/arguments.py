@@ -1,38 +1,32 @@
-"""Shared code for management commands: message filters, dry runs, progress and error messages."""
+"""Shared code for management commands: message filters, progress and error messages."""
 
 from __future__ import annotations
 
 from argparse import ArgumentParser, ArgumentTypeError, _ArgumentGroup
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from time import monotonic
-from typing import Any, ClassVar, NamedTuple
+from typing import Any
 from uuid import UUID
 
 from django.core.management.base import CommandError, OutputWrapper
 from django.db import Error as DatabaseError
 from django.db import InterfaceError, OperationalError, connections
-from django.db.models import Q
 
 from django_outbox.databases import outbox_alias
-from django_outbox.databases.base import chunks
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_denied, is_transient, is_unmigrated
 from django_outbox.exceptions import OutboxError
 from django_outbox.logs import message_count_text
 from django_outbox.logs.times import moment_or_age
-from django_outbox.management.outboxes import in_each_outbox
-from django_outbox.management.output import OutboxCommand
 from django_outbox.messages.routing import fitting_topic, pattern_regex
 from django_outbox.models import AuditEntry, Status
-from django_outbox.operations.audit import audited, described
-from django_outbox.operations.messages.changes import Action, Changed, Progress
-from django_outbox.operations.messages.forgotten import Include, discarded_text, forgotten_text
-from django_outbox.operations.messages.search import MessageSearch
-from django_outbox.operations.messages.selection import YEARS, Selection, every_message
+from django_outbox.operations.messages.changes import Progress
+from django_outbox.operations.messages.pasted import unwrapped
+from django_outbox.operations.messages.selection import YEARS, Selection
+from django_outbox.operations.selected.ids import full_id, short_id_in, with_calls_of_tasks
 
 
 @contextmanager
@@ -174,7 +168,10 @@ def add_shared_filters(group: ArgumentParser | _ArgumentGroup, *, error: str, mo
         metavar="TIME",
         help=f"{moment} before this time. The format is the same as for --since.",
     )
-    add_message_ids(group, "Select the messages with these ids.")
+    add_message_ids(
+        group,
+        "Select the work with these ids, wherever it is. Give a message id, the short id that a list shows, or the id of a durable task.",
+    )
 
 
 def add_message_ids(group: ArgumentParser | _ArgumentGroup, text: str) -> None:
@@ -223,16 +220,23 @@ def aggregate_name(text: str) -> str:
     return name
 
 
-def message_id(text: str) -> UUID:
-    """Parse a command-line argument as a UUID, ignoring surrounding quotes and punctuation."""
-    from django_outbox.operations.messages.pasted import unwrapped
-
+def message_id(text: str) -> str:
+    """Validate a command-line argument as a UUID or a short id, ignoring quotes and punctuation around it."""
     try:
-        return UUID(unwrapped(text))
+        return short_id_in(text) or str(UUID(unwrapped(text)))
     except ValueError:
         raise ArgumentTypeError(
-            f"{text!r} is not a valid message id. A message id is a UUID"
+            f"{text!r} is not a valid message id. Give a UUID, or the short id that a list shows"
         ) from None
+
+
+def full_ids(given: Iterable[UUID | str] | None) -> list[UUID]:
+    """Return the ids that ``--id`` names. A short id must be unique among all outboxes."""
+    try:
+        # The keywords of call_command() have not been through argparse.
+        return [full_id(message_id(str(each))) for each in given or ()]
+    except (ArgumentTypeError, OutboxError) as error:
+        raise CommandError(str(error)) from None
 
 
 def selection_from(options: Mapping[str, Any], statuses: Sequence[Status]) -> Selection:
@@ -261,7 +265,6 @@ def parse_selection(options: Mapping[str, Any], now: Callable[[], datetime]) -> 
     try:
         # The keywords of call_command() have not been through argparse.
         since, until = (_moment(name, options[name], now) for name in ("since", "until"))
-        ids = tuple(message_id(str(each)) for each in options["message_ids"] or ())
     except ArgumentTypeError as error:
         raise CommandError(str(error)) from None
     type_, _, id_ = (options["aggregate"] or "").partition(":")
@@ -271,7 +274,7 @@ def parse_selection(options: Mapping[str, Any], now: Callable[[], datetime]) -> 
         error=options["error"] or "",
         since=since,
         until=until,
-        message_ids=ids,
+        message_ids=with_calls_of_tasks(options["message_ids"]),
         aggregate_type=type_,
         aggregate_id=id_,
         correlation_id=(options.get("correlation_id") or "").strip(),
@@ -298,174 +301,12 @@ def _moment(name: str, given: Any, now: Callable[[], datetime]) -> datetime | No
     raise CommandError(f"--{name} must be a time between the years {YEARS[0]} and {YEARS[-1]}.")
 
 
-# What ``outbox_requeue``, ``outbox_discard`` and ``outbox_replay`` have in common.
-
-#: The exit code if some selected messages were skipped because they are being published.
+#: The exit code if some selected work was skipped, for example because a relay or a worker has it.
 LEFT_ALONE = 3
 #: The exit code after Ctrl-C, following the shell convention.
 INTERRUPTED = 130
-#: The maximum number of message groups that --dry-run lists.
-_GROUPS = 10
 #: Seconds between two progress lines if the output is not a terminal.
 _PROGRESS = 10.0
-
-
-class MessageGroup(NamedTuple):
-    """The columns by which --dry-run groups messages."""
-
-    status: str
-    topic: str
-    error: str
-    """The beginning of the first line of the messages' last error."""
-
-
-class SkippedRows(NamedTuple):
-    """The primary keys of the messages that --dry-run counts as skipped, for each reason."""
-
-    forgotten: set[int]
-    discarded: set[int]
-    not_taken: set[int]
-
-
-class ActionCommand(OutboxCommand):
-    """The base class of commands that change selected messages in chunks and support --dry-run."""
-
-    action: Action
-    done: ClassVar[str]
-    reason_help: ClassVar[str] = "A note for the audit log. Do not include personal data."
-    including: ClassVar[str] = "To accept a repeat, select the messages with --id."
-    """How to send the messages that are skipped because an inbox may have forgotten them."""
-
-    def add_arguments(self, parser: ArgumentParser) -> None:
-        super().add_arguments(parser)
-        add_filters(parser, self.action.statuses)
-        parser.add_argument(
-            "--dry-run",
-            action="store_true",
-            help="Show how many messages match, without changing them.",
-        )
-        parser.add_argument("--reason", default="", help=self.reason_help)
-        add_database_argument(parser)
-
-    @in_each_outbox
-    @errors_in_words()
-    def handle(self, *args: Any, **options: Any) -> None:
-        selection = selection_from(options, self.action.statuses)
-        with ProgressLine(self.stderr, options["verbosity"]) as progress:
-            self.run(selection, progress, options)
-
-    def run(self, selection: Selection, progress: ProgressLine, options: dict[str, Any]) -> None:
-        """Change the selected messages, or only count them with ``--dry-run``, and print the result."""
-        search = selection.search(
-            self.takes(selection, options),
-            is_tried=self.action.is_for_tried,
-            on_progress=progress.looked_through,
-        )
-        if options["dry_run"]:
-            self._preview(selection, search, options)
-            return
-        which = self.describe(selection, options)
-        with audited(
-            f"messages.{self.action.name}", which, reason=options.get("reason", "")
-        ) as entry:
-            done = self.apply(search, progress.counting_in(entry), options)
-            entry.count, entry.skipped = (
-                done.changed,
-                done.in_flight + done.forgotten + done.discarded,
-            )
-        progress.end()
-        if not (entry.count or entry.skipped):
-            self._say_nothing_matches(selection, options)
-            return
-        self.stdout.write(
-            f"{self.done} {message_count_text(done.changed)} ({selection.describe()})."
-        )
-        self._say_skipped("Skipped", done.forgotten, done.discarded)
-        if done.in_flight:
-            raise CommandError(
-                f"Skipped {message_count_text(done.in_flight)} that a relay is publishing. Run"
-                " this command again in a moment.",
-                returncode=LEFT_ALONE,
-            )
-
-    def describe(self, selection: Selection, options: dict[str, Any]) -> str:
-        """Return the description of the selected messages for the audit log, with personal values masked."""
-        return described(selection)
-
-    def takes(self, selection: Selection, options: dict[str, Any]) -> Q:
-        """Return the query condition for the messages that the command changes or a dry run counts."""
-        return self.action.takes_from(selection)
-
-    def apply(self, search: MessageSearch, progress: Progress, options: dict[str, Any]) -> Changed:
-        """Apply the action to the messages that the search finds."""
-        return self.action.apply(
-            search, reason=options.get("reason", ""), progress=progress, include=_included(options)
-        )
-
-    def skipped(self, ids: list[int], options: dict[str, Any]) -> SkippedRows:
-        """Return those of these primary keys that the action would skip."""
-        forgotten = set[int]()
-        for chunk in chunks(ids):
-            rows = every_message().filter(id__in=chunk)
-            found = self.action.skips(rows, _included(options)).forgotten
-            forgotten.update(rows.filter(message_id__in=found).values_list("id", flat=True))
-        return SkippedRows(forgotten, set(), set())
-
-    def say_not_taken(self, number: int, options: dict[str, Any]) -> None:
-        """Report the messages that are skipped because no consumer would take them. Only a replay has any."""
-        return
-
-    def _say_skipped(self, verb: str, forgotten: int, discarded: int) -> None:
-        if forgotten:
-            self.stdout.write(f"{verb} {forgotten_text(forgotten)} {self.including}")
-        if discarded:
-            self.stdout.write(f"{verb} {discarded_text(discarded)}")
-
-    def _preview(
-        self, selection: Selection, search: MessageSearch, options: dict[str, Any]
-    ) -> None:
-        found: Counter[MessageGroup] = Counter()
-        in_flight = forgotten = discarded = not_taken = 0
-        for batch in search.batches():
-            skipped = self.skipped([match.id for match in batch.matches], options)
-            for match in batch.matches:
-                if match.is_in_flight:
-                    in_flight += 1
-                elif match.id in skipped.forgotten:
-                    forgotten += 1
-                elif match.id in skipped.discarded:
-                    discarded += 1
-                elif match.id in skipped.not_taken:
-                    not_taken += 1
-                else:
-                    error = match.error.partition("\n")[0].strip()
-                    found[MessageGroup(match.status, match.topic, error)] += 1
-        if not (found or in_flight or forgotten or discarded or not_taken):
-            self._say_nothing_matches(selection, options)
-            return
-        self.say_not_taken(not_taken, options)
-        number = message_count_text(found.total())
-        self.stdout.write(f"Would {self.action.name} {number} ({selection.describe()}).")
-        for line in largest_groups(found):
-            self.stdout.write(line)
-        self._say_skipped("Would skip", forgotten, discarded)
-        if in_flight:
-            self.stdout.write(
-                f"Would skip {message_count_text(in_flight)} that a relay is publishing."
-            )
-
-    def _say_nothing_matches(self, selection: Selection, options: dict[str, Any]) -> None:
-        text = f"Nothing to {self.action.name}: no message matches ({selection.describe()})."
-        others = self.action.statuses[1:]
-        if others and not options["status"]:
-            text += f" To search other messages, add --status {others[0].value}."
-        if Status.DEAD in selection.statuses:
-            text += " For messages that failed in a consumer, use outbox_dead_letters."
-        self.stdout.write(text)
-
-
-def _included(options: dict[str, Any]) -> Include:
-    return Include.UNSEEN if options["message_ids"] else Include.NONE
 
 
 class ProgressLine(AbstractContextManager["ProgressLine"]):
@@ -523,13 +364,3 @@ class ProgressLine(AbstractContextManager["ProgressLine"]):
         else:
             self._next = monotonic() + _PROGRESS
             self._stream.write(f"{text} so far.")
-
-
-def largest_groups(groups: Counter[MessageGroup]) -> Iterator[str]:
-    """Yield a line for each of the largest message groups, and one line for all other groups."""
-    largest = sorted(groups.items(), key=lambda each: (-each[1], each[0]))
-    for (status, topic, error), number in largest[:_GROUPS]:
-        yield f"{number:>10,}  {status:<9}  {topic}  {error}".rstrip()
-    if others := largest[_GROUPS:]:
-        number = sum(number for _, number in others)
-        yield f"{number:>10,}  of {len(others):,} other kinds"

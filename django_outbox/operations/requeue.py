@@ -2,9 +2,24 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import cast
+from uuid import UUID
 
-from django_outbox.operations.messages.changes import CHUNK, REQUEUE, Messages, Progress
+from django.db.models import QuerySet
+
+from django_outbox.databases import outbox_alias
+from django_outbox.databases.outboxes import serving_if_listed, serving_message
+from django_outbox.exceptions import DeadLettersUnavailable
+from django_outbox.models import Status
+from django_outbox.operations.messages.changes import CHUNK, REQUEUE, Changed, Messages, Progress
+from django_outbox.operations.messages.search import MessageSearch
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.selected.base import Selected
+from django_outbox.operations.selected.database import select_rows
+from django_outbox.operations.selected.ids import full_id, letters_named, with_calls_of_tasks
 
 __all__ = ["requeue"]
 
@@ -26,24 +41,55 @@ class Requeued:
 
 
 def requeue(
-    messages: Messages, *, chunk: int = CHUNK, progress: Progress | None = None
+    messages: Messages | UUID | str | Iterable[UUID | str],
+    *,
+    chunk: int = CHUNK,
+    progress: Progress | None = None,
 ) -> Requeued:
     """Make dead and retrying messages due immediately, as the ``outbox_requeue`` command does.
 
     Dead messages become pending again, and their attempt count is reset. Retrying and postponed
     messages keep their attempt count. All other messages are skipped, and so are retrying messages
     in the state ``paused``, revoked calls, and old messages that another service may have handled and
-    forgotten. To send one of those, use ``outbox_requeue --id``.
+    forgotten. To send one of those, give its id.
 
-    Only the outbox is changed. A message or a task that has failed in a worker is already published,
-    so requeue it with ``call_command("outbox_dead_letters", "--requeue", …)``.
+    A queryset changes only the outbox. An id also finds work that has failed in a consumer or a task,
+    whether that is a delivery or a dead letter. As with ``--id``, it includes revoked calls and old
+    messages, and each delivery or dead letter counts as one message.
 
-    :param messages: A queryset of ``OutboxMessage`` objects.
-    :param chunk: The number of messages to change per transaction.
+    :param messages: A queryset of ``OutboxMessage`` objects, or one or more ids as ``--id`` takes them.
+    :param chunk: The number of a queryset's messages to change per transaction.
     :param progress: A function that is called after each chunk with the number of messages
         inspected so far.
     :returns: An object with four counts: ``requeued``, ``in_flight`` (skipped because a relay is
         publishing them), ``forgotten`` and ``not_failed`` (skipped for any other reason).
+    :raises OutboxError: If a short id is unknown or ambiguous, or if a dead-letter queue cannot be
+        read. In the second case, the other work has been requeued.
     """
-    done = REQUEUE.apply(messages, chunk=chunk, progress=progress)
+    if isinstance(messages, QuerySet | MessageSearch):
+        done = REQUEUE.apply(cast("Messages", messages), chunk=chunk, progress=progress)
+    else:
+        given = [messages] if isinstance(messages, UUID | str) else messages
+        done = _requeue_ids([full_id(each) for each in given], progress)
     return Requeued(done.changed, done.in_flight, done.others, done.forgotten)
+
+
+def _requeue_ids(ids: list[UUID], progress: Progress | None) -> Changed:
+    by_outbox = defaultdict[str, list[UUID]](list)
+    for message_id in ids:
+        with serving_message(message_id):
+            by_outbox[outbox_alias()].append(message_id)
+    done = Changed()
+    for alias, own in by_outbox.items():
+        with serving_if_listed(alias):
+            statuses = frozenset({Status.DEAD, Status.PENDING})
+            selection = Selection(statuses=statuses, message_ids=with_calls_of_tasks(own))
+            rows = select_rows(REQUEUE, selection)
+            parts: list[Selected] = [rows, *letters_named(REQUEUE, selection)]
+            for part in parts:
+                done += part.apply("", lambda seen, changed: None)
+        if progress:
+            progress(done.changed + done.skipped)
+    if done.problems:
+        raise DeadLettersUnavailable(" ".join(done.problems))
+    return done

@@ -33,6 +33,7 @@ from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, Outb
 from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.messages.story import as_received
 from django_outbox.operations.receivers import finishing_consumer
+from django_outbox.operations.selected.ids import full_id
 from django_outbox.startup.lazy import on_use
 from django_outbox.tenants import TENANT_HEADER, in_tenant_of, sharing_tenant, unscoped
 
@@ -102,7 +103,7 @@ def stop(
 
     Inside a transaction, the worker sees the request only after the commit, so this does not wait.
 
-    :param message_id: The message's id, which is also the ``id`` of a task's result.
+    :param message_id: The message's id, which is also the ``id`` of a task's result, or its short id.
     :param by: Who is stopping it, such as a user name.
     :param reason: Why. Other operators see it, so do not include personal data.
     :param consumer: The consumer's name. It is needed only if the message has several consumers,
@@ -140,9 +141,9 @@ def _look(row: QuerySet[Delivery]) -> StopOutcome:
 
 def _delivery(message_id: UUID | str, consumer: str | None) -> Delivery:
     try:
-        wanted = UUID(str(message_id))
-    except ValueError:
-        raise StopRefused("The message id is not a UUID.") from None
+        wanted = full_id(message_id)
+    except OutboxError as error:
+        raise StopRefused(str(error)) from None
     alias, tenant = outbox_alias(), sharing_tenant(OutboxMessage)
     messages = OutboxMessage.objects.using(alias)
     if not messages.filter(message_id=wanted).exists():  # Celery has its own id for a durable call.

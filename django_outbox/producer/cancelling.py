@@ -53,7 +53,7 @@ from django_outbox.producer.placement import database_to_change, named
 from django_outbox.producer.withdrawing import withdraw
 from django_outbox.recovery.marks import CANCELLED, REPLACED
 from django_outbox.recovery.rules import Verb, allows
-from django_outbox.recovery.stages import HAS_NO_ERROR, IS_CALL, Stage, Work, stage_of
+from django_outbox.recovery.stages import HAS_NO_ERROR, Stage, Work, stage_of
 from django_outbox.tenants import TENANT_HEADER, current_tenant, own_id, scope_of, sharing_tenant
 
 __all__ = ["cancel"]
@@ -82,8 +82,7 @@ class _Found(NamedTuple):
     @property
     def needs_withdrawing(self) -> bool:
         """Whether it can be cancelled, and could otherwise still run."""
-        is_final = self.message.status == Status.DISCARDED and not IS_CALL.holds(Work(self.message))
-        return self.allows(Verb.CANCEL) and not (is_final or self.has(Stage.WITHDRAWN))
+        return self.allows(Verb.CANCEL) and not self.has(Stage.WITHDRAWN)
 
 
 def cancel(

@@ -353,7 +353,7 @@ def test_an_operator_retries_and_discards_a_waiting_delivery_of_a_publisher():
     Destination.objects.filter(name="ledger").update(kind="publisher", name="broker")
     store_for().retry(*claim("broker", "publisher"), HOUR, 1, "refused")
     waiting = ("--status", "pending", "--all")
-    assert "publisher:broker (1)" in run("outbox_requeue", *waiting)
+    assert "1 message for publisher:broker" in run("outbox_requeue", *waiting)
     assert "Requeued 1" in run("outbox_requeue", "--consumer", "publisher:broker", *waiting)
     assert "Discarded 1" in run("outbox_discard", "--consumer", "publisher:broker", *waiting)
     assert states("broker") == [("discarded", 1)]
@@ -369,10 +369,10 @@ def test_an_operator_retries_a_waiting_delivery_of_one_consumer():
     failing.clear()
 
     said = run("outbox_requeue", "--status", "pending", "--all")
-    assert "ledger (1), mail (1)" in said
+    assert "1 message for ledger, and more for mail" in said
     assert "Would requeue 1 delivery" in run(*RETRY, "--aggregate", "order:a", "--dry-run")
-    assert "Requeued 0 deliveries" in run(*RETRY, "--aggregate", "order:b")
-    assert "Requeued 0 deliveries" in run(*RETRY, "--error", "KeyError")
+    assert "Nothing to requeue" in run(*RETRY, "--aggregate", "order:b")
+    assert "Nothing to requeue" in run(*RETRY, "--error", "KeyError")
     assert "--status pending" in run("outbox_requeue", "--consumer", "ledger", "--all")
     consume()
     assert booked() == []

@@ -215,6 +215,6 @@ def test_a_call_that_is_revoked_with_a_soft_signal_cannot_be_restored(site):
     call.revoke(terminate=True, signal="SIGUSR1")
     stopped = Delivery.objects.discarded().filter(last_cause="stopped")
     wait_until(stopped.exists, "the call is stopped")
-    assert "Requeued 0 " in run(
+    assert "Nothing to requeue" in run(
         "outbox_requeue", "--consumer=celery-tasks", "--status=discarded", "--all"
     )

@@ -13,6 +13,7 @@ from django_outbox.logs.times import shown
 from django_outbox.management.arguments import (
     add_message_ids,
     database_errors_in_words,
+    full_ids,
     outbox_errors_in_words,
 )
 from django_outbox.management.output import OutboxCommand, lines
@@ -77,7 +78,7 @@ class Command(OutboxCommand):
     @database_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
         filters = {
-            "message_id__in": options["message_ids"],
+            "message_id__in": full_ids(options["message_ids"]) or None,
             "consumer": options["consumer"],
             "name": options["name"],
         }
@@ -109,8 +110,8 @@ class Command(OutboxCommand):
                 self._requeue(chosen, options, entry)
                 return
         self.stdout.write(
-            f"Resolved: {number:,}. Replay the messages so that their consumers can continue, or"
-            " requeue their dead letters with outbox_dead_letters."
+            f"Resolved: {number:,}. To let their consumers continue, run outbox_requeue --id with"
+            " the ids of the messages."
         )
 
     def _requeue(

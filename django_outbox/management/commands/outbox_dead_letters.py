@@ -4,71 +4,64 @@ from __future__ import annotations
 
 import sys
 from argparse import ArgumentParser
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
-from functools import partial
+from datetime import UTC, datetime
 from math import inf
-from shlex import quote
 from typing import Any, Final
-from uuid import UUID
 
 from django.core.management.base import CommandError
 
-from django_outbox.conf import has_durable_setting
 from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.logs import message_count_text
 from django_outbox.logs.names import shown_name
-from django_outbox.logs.times import in_words, shown
-from django_outbox.management import dead_deliveries
+from django_outbox.management import dead_letters as listing
+from django_outbox.management.actions import ActionCommand, Part, refuse_problems
 from django_outbox.management.arguments import (
     HOW_FILTERS_COMBINE,
-    ProgressLine,
-    add_database_argument,
     add_shared_filters,
     aggregate_name,
-    errors_in_words,
     not_empty,
     parse_selection,
 )
-from django_outbox.management.outboxes import in_each_outbox
-from django_outbox.management.output import OutboxCommand, lines
-from django_outbox.messages.routing import DURABLE_CONSUMER
-from django_outbox.models import AuditEntry, AuditOutcome
+from django_outbox.management.elsewhere import Elsewhere
+from django_outbox.management.output import lines
+from django_outbox.models import AuditEntry, Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.dead_letters.actions import (
     FoundLetters,
-    SearchableStore,
-    content,
     dead_letters,
     shortfall,
-    unsent_of,
 )
-from django_outbox.operations.dead_letters.inboxes import forgotten_text
 from django_outbox.operations.dead_letters.mover import move_queue, problem_of
 from django_outbox.operations.dead_letters.queues import (
     IN_TABLE,
-    ON_BROKER,
     broker_queues,
     dead_letter_queues,
     keeps_in_table,
 )
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.dead_letters.table import end_handled
+from django_outbox.operations.messages.changes import DISCARD, REQUEUE
 from django_outbox.operations.messages.faults import fault_groups
-from django_outbox.operations.messages.selection import Selection
-from django_outbox.startup.parts import uses_celery
-from django_outbox.transports.dead_letters import DeadLetter, Decision, Visit
+from django_outbox.operations.messages.forgotten import Include
+from django_outbox.operations.messages.selection import Selection, every_message
+from django_outbox.operations.selected.base import Consent
+from django_outbox.operations.selected.database import select_rows
+from django_outbox.operations.selected.deliveries import SelectedDeliveries
+from django_outbox.operations.selected.letters import SelectedLetters
+from django_outbox.operations.selected.warnings import risk_warnings, warnings_about
+from django_outbox.transports.dead_letters import Decision
 
 #: How many ids are listed for each reason and topic. ``-v 2`` lists all that were read.
 _NAMED: Final = 3
-_DONE: Final = {Decision.REQUEUE: "Requeued", Decision.DISCARD: "Discarded"}
+_WITH_IDS: Final = "The same deliveries with their ids, by --queue:"
+_WITHOUT_IDS: Final = "To list the messages of a consumer, add --queue NAME."
 
 
-class Command(OutboxCommand):
+class Command(ActionCommand):
     """Lists, shows, requeues or discards the dead letters that match the filters."""
 
     help = (
@@ -76,11 +69,9 @@ class Command(OutboxCommand):
         " and topic. Use --id to show a message with its personal data masked, --requeue to"
         " deliver messages again, or --discard to delete them."
     )
+    subject = "dead_letters"
 
-    _has_written = False
-
-    def add_arguments(self, parser: ArgumentParser) -> None:
-        super().add_arguments(parser)
+    def add_selection(self, parser: ArgumentParser) -> None:
         parser.add_argument(
             "--queue",
             nargs="+",
@@ -144,30 +135,15 @@ class Command(OutboxCommand):
             help="With --requeue: also send the messages that are so old that an inbox may have"
             " forgotten handling them. Their effects may be repeated.",
         )
-        parser.add_argument(
-            "--dry-run",
-            action="store_true",
-            help="With --requeue, --discard or --move: show how many dead letters match, without"
-            " changing them.",
-        )
-        parser.add_argument(
-            "--reason",
-            default="",
-            help="A note that is logged with the action. Do not include personal data.",
-        )
-        add_database_argument(parser)
 
-    @in_each_outbox
-    @errors_in_words()
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self) -> None:
+        options = self.options
         selection = _selection(options)
-        if options["include_forgotten"] and options["decision"] is not Decision.REQUEUE:
-            raise CommandError("--include-forgotten can only be used with --requeue.")
         names = options["queue"] or ()
-        self._has_written, is_main = False, not is_secondary(outbox_alias())
+        is_main = not is_secondary(outbox_alias())
         if options["move"]:
             if is_main:
-                self._move(names, selection, options)
+                self._move(names, selection)
             return
         is_named = any(
             name.startswith(("consumer:", "publisher:")) or name.endswith(IN_TABLE)
@@ -178,7 +154,7 @@ class Command(OutboxCommand):
         )
         stores = AllDeadLetters(needs_database=is_named or is_for_deliveries)
         if not is_main and not (names := stores.in_tables(names)):
-            self.stdout.write("No such dead letters are stored here.")
+            self.say(["No such dead letters are stored here."])
             return
         if stores.table and options["decision"] is None and not options["dry_run"]:
             end_handled(stores.table.alias, inf)
@@ -190,57 +166,105 @@ class Command(OutboxCommand):
                 " transport. For a broker's dead letters, use --id, --topic or --error."
             )
         if not queues:
-            raise CommandError(
-                "No queues are configured in the settings. Specify one with --queue."
-            )
-        decision, which = options["decision"], f"{', '.join(queues)}: {described(selection)}"
-        which += ", including forgotten ones" * options["include_forgotten"]
-        self._requeued = defaultdict[str, set[UUID]](set)
-        visit = partial(self._visit, stores, selection, options)
-        if decision is Decision.REQUEUE and of_deliveries:
+            raise CommandError("The settings have no queue. Name one with --queue.")
+        self.action = DISCARD if options["decision"] is Decision.DISCARD else REQUEUE
+        show_or_change = self._change if options["decision"] else self._show
+        if not show_or_change(stores, queues, selection):
+            places = ", ".join(map(shown_name, queues))
+            self.say([f"No dead letters in {places} ({selection.describe()})."])
+            self.say(_why_none(selection, has_deliveries=bool(of_deliveries)))
+        elif options["dry_run"] or selection.since or selection.until:
+            self.say([f"Selected: {selection.describe()}."])
+        if not (options["decision"] and selection.message_ids) and self._has_in_outbox(selection):
+            self.say(filter(None, [Elsewhere(self.action, selection, options).dead_in_outbox()]))
+
+    def _has_in_outbox(self, selection: Selection) -> bool:
+        """Return whether the filters apply to the outbox too, and match a dead message there."""
+        if self.options["queue"] or selection.cause or selection.location:
+            return False
+        with suppress(Exception):  # The database may be down, or the project may have none.
+            return selection.messages().dead().exists()
+        return False
+
+    def _change(self, stores: AllDeadLetters, queues: Sequence[str], selection: Selection) -> bool:
+        """Requeue or discard the dead letters, and return whether any have matched."""
+        consent = Consent.implied_by(selection)
+        logged = f"{', '.join(queues)}: {described(selection)}"
+        if self.options["include_forgotten"]:
+            consent = replace(consent, forgotten=Include.ALL)
+            logged += ", including forgotten ones"
+        if of_deliveries := [each for each in queues if each in stores.deliveries.destinations]:
             rows = stores.deliveries.everywhere(selection, of_deliveries)
-            for warning in dead_deliveries.requeue_warnings(rows, selection):
-                self._write(warning)
-        is_listing = decision is None and not selection.message_ids
-        summed_up = self._table(stores, of_deliveries, selection, options) if is_listing else ()
-        _in_each(
-            sorted((each for each in queues if each not in summed_up), key=stores.is_on_broker),
-            visit,
-            decision.name.lower() if decision else "",
-            which,
-            options,
-        )
-        if self._has_written and options["dry_run"]:
-            self.stdout.write(f"Selected: {selection.describe()}.")
-        if not self._has_written:
-            self.stdout.write(
-                f"No dead letters in {', '.join(map(shown_name, queues))} ({selection.describe()})."
+            deliveries = SelectedDeliveries(self.action, rows, consent)
+            self.say(risk_warnings(deliveries))
+            self.say(warnings_about(self.action, every_message().none(), deliveries))
+        letters = SelectedLetters.in_each(self.action, stores, queues, selection, consent)
+        parts = [Part.of_letters(each) for each in letters]
+        if selection.message_ids and self._has_in_outbox(selection):
+            dead = replace(selection, statuses=frozenset({Status.DEAD}))
+            in_outbox = replace(select_rows(self.action, dead), deliveries=None)
+            self.say(in_outbox.warnings())
+            parts.append(Part(in_outbox, "in the outbox"))
+        return self.carry_out(parts, logged)
+
+    def _show(self, stores: AllDeadLetters, queues: Sequence[str], selection: Selection) -> bool:
+        """List the dead letters, or show those that are named. Return whether any have matched."""
+        unlisted = sorted(queues, key=stores.is_on_broker)
+        of_deliveries = [each for each in queues if each in stores.deliveries.destinations]
+        is_verbose = self.options["verbosity"] > 1
+        has_matched = False
+        if of_deliveries and not selection.message_ids:
+            groups = fault_groups(stores.deliveries.everywhere(selection, of_deliveries))
+            is_detailed = is_verbose or bool(self.options["queue"] or selection.aggregate_id)
+            has_ids = is_detailed or len({each.name for each in groups}) <= _NAMED
+            if groups:
+                has_matched = True
+                self.say(listing.table(groups, is_complete=is_detailed))
+                self.say(["", _WITH_IDS] if has_ids else [_WITHOUT_IDS])
+            if not (groups and has_ids):
+                unlisted = [each for each in unlisted if each not in of_deliveries]
+        problems = []
+        for queue in unlisted:
+            try:
+                found = stores.store_of(queue).find(
+                    queue,
+                    selection,
+                    with_bodies=bool(selection.message_ids),
+                    asks_inboxes=stores.is_on_broker(queue) and not selection.message_ids,
+                )
+            except DeadLettersUnavailable as error:
+                problems.append(str(error))
+                continue
+            has_matched |= bool(found.letters) or found.is_cut
+            self.say(self._lines(found, selection, is_delivery=queue in of_deliveries))
+            problems.append(shortfall(queue, found.visit))
+        if any(problems):
+            raise CommandError(lines(filter(None, problems)))
+        return has_matched
+
+    def _lines(
+        self, found: FoundLetters, selection: Selection, *, is_delivery: bool
+    ) -> Iterator[str]:
+        ids = [each.id for each in found.letters]
+        aggregates = listing.aggregates_of(ids) if is_delivery and ids else {}
+        if selection.message_ids:
+            for letter in found.letters:
+                facts = [f"  about     {aggregates[letter.id]}"] if letter.id in aggregates else []
+                if is_delivery:
+                    facts += listing.history(letter.id)
+                yield from listing.letter_lines(found.queue, letter, facts)
+        elif found.letters:
+            named = sys.maxsize if self.options["verbosity"] > 1 else _NAMED
+            yield from listing.queue_lines(found, named, aggregates)
+            if handled := found.visit.handled:
+                yield f"Handled since by all consumers: {handled:,}. A requeue only removes those."
+        if found.is_cut and not found.letters:
+            yield (
+                f"Only the first {found.visit.seen:,} of {found.visit.total:,} dead letters in"
+                f" {shown_name(found.queue)} were inspected. A requeue or a discard reads them all."
             )
-            for line in _why_none(selection, has_deliveries=bool(of_deliveries)):
-                self.stdout.write(lines([line]))
 
-    def _table(
-        self,
-        stores: AllDeadLetters,
-        queues: Sequence[str],
-        selection: Selection,
-        options: dict[str, Any],
-    ) -> Sequence[str]:
-        """Write one table of the dead deliveries in these queues. Return those that need no list."""
-        if not queues:
-            return ()
-        groups = fault_groups(stores.deliveries.everywhere(selection, queues))
-        is_detailed = options["verbosity"] > 1 or bool(options["queue"] or selection.aggregate_id)
-        if not groups:
-            return queues
-        self._write(lines(dead_deliveries.table(groups, is_complete=is_detailed)))
-        if is_detailed or len({each.name for each in groups}) <= _NAMED:
-            self._write(lines(["", "The same deliveries with their ids, by --queue:"]))
-            return ()
-        self._write("To list the messages of a consumer, add --queue NAME.")
-        return queues
-
-    def _move(self, names: Sequence[str], selection: Selection, options: dict[str, Any]) -> None:
+    def _move(self, names: Sequence[str], selection: Selection) -> None:
         if not keeps_in_table():
             raise CommandError("--move requires OUTBOX['CONSUMERS']['DEAD_LETTERS_IN'] = 'table'.")
         if selection != Selection():
@@ -251,143 +275,32 @@ class Command(OutboxCommand):
         for name in chosen:
             if name not in dead_letter_queues():
                 raise CommandError(f"The queue {name!r} is not in the settings. Add it there.")
-        if options["dry_run"]:
+        if self.options["dry_run"]:
             for name, number in dead_letters().count(chosen).items():
                 many = "an unknown number" if number is None else message_count_text(number)
-                self._write(f"Would move {many} from {name} to the table.")
+                self.say([f"Would move {many} from {name} to the table."])
             return
-        _in_each(chosen, partial(self._move_queue, options), "move", ", ".join(chosen), options)
+        reason = self.options["reason"]
+        with audited("dead_letters.move", ", ".join(chosen), reason=reason) as entry:
+            refuse_problems(entry, [it for name in chosen if (it := self._move_queue(name, entry))])
 
-    def _move_queue(self, options: dict[str, Any], name: str, entry: AuditEntry) -> str:
+    def _move_queue(self, name: str, entry: AuditEntry) -> str:
         """Move one queue's dead letters to the table. Return a problem's description, or ""."""
-        queue, moved = dead_letter_queues()[name], 0
-        with ProgressLine(self.stderr, options["verbosity"]) as progress:
-            while True:
-                visit = move_queue(queue)
-                moved, entry.count = moved + visit.moved, entry.count + visit.moved
-                progress(moved)
-                if not visit.moved or visit.seen >= visit.total or visit.interruption:
-                    break
-        self._write(f"Moved {message_count_text(moved)} from {name} to the table.")
+        queue = dead_letter_queues()[name]
+        moved = 0
+        while True:
+            visit = move_queue(queue)
+            moved += visit.moved
+            entry.count += visit.moved
+            self.progress(moved)
+            if not visit.moved or visit.seen >= visit.total or visit.interruption:
+                break
+        self.say([f"Moved {message_count_text(moved)} from {name} to the table."])
         if problem := problem_of(visit):
             return f"Could not move every dead letter from {name!r}: {problem}"
         if visit.total and not visit.seen:
             return f"Another process is listing or moving {name!r}. Try again later."
         return ""
-
-    def _visit(
-        self,
-        stores: AllDeadLetters,
-        selection: Selection,
-        options: dict[str, Any],
-        queue: str,
-        entry: AuditEntry,
-    ) -> str:
-        """List, show, requeue or discard the dead letters of one queue, as the options say.
-
-        Return a description of any problem, or an empty string.
-        """
-        store, decision, verbosity = (
-            stores.store_of(queue),
-            options["decision"],
-            options["verbosity"],
-        )
-        if store is stores.deliveries and decision is Decision.REQUEUE:
-            store = replace(stores.deliveries, is_for_requeue=True)
-        # A message that is requeued from the table can fail again before the broker's queue is read.
-        requeued = self._requeued[queue.removesuffix(ON_BROKER).removesuffix(IN_TABLE)]
-        selection = replace(selection, except_ids=frozenset(requeued))
-        include = options["include_forgotten"] or None
-        try:
-            if decision is Decision.DISCARD and (problem := _ambiguity(store, queue, selection)):
-                return problem
-            if decision is not None and not options["dry_run"]:
-                with ProgressLine(self.stderr, verbosity) as progress:
-                    visit = store.change(
-                        queue,
-                        selection,
-                        decision,
-                        reason=options["reason"],
-                        progress=progress,
-                        include_forgotten=include,
-                    )
-                requeued |= visit.requeued_ids
-                done = visit.requeued + visit.discarded
-                entry.count += done
-                entry.skipped += visit.refused.total() + visit.forgotten
-                if done:
-                    self._write(
-                        f"{_DONE[decision]} {message_count_text(done)} from {shown_name(queue)}."
-                    )
-                self._explain_unsent(queue, visit, "Removed", "Skipped")
-                return shortfall(queue, visit)
-            is_shown = bool(selection.message_ids) and decision is None
-            asks = decision is Decision.REQUEUE and bool(unsent_of(selection, include))
-            asks |= decision is None and not is_shown and stores.is_on_broker(queue)
-            found = store.find(queue, selection, with_bodies=is_shown, asks_inboxes=asks)
-        except DeadLettersUnavailable as error:
-            return str(error)
-        is_delivery = queue in stores.deliveries.destinations
-        ids = [each.id for each in found.letters]
-        aggregates = dead_deliveries.aggregates_of(ids) if is_delivery and ids else {}
-        if is_shown:
-            for letter in found.letters:
-                facts = [f"  about     {aggregates[letter.id]}"] if letter.id in aggregates else []
-                facts += dead_deliveries.history(letter.id) if is_delivery else ()
-                self._write(lines(_page(queue, letter, facts)))
-        elif found.letters:
-            if decision is not None:
-                visit = replace(found.visit, forgotten=0) if include else found.visit
-                changed = found.matching - visit.forgotten - visit.handled
-                number = "at least " * found.is_cut + message_count_text(changed)
-                self._write(f"Would {decision.name.lower()} {number} from {shown_name(queue)}.")
-                self._explain_unsent(queue, visit, "Would remove", "Would skip")
-            self._write(lines(_list(found, sys.maxsize if verbosity > 1 else _NAMED, aggregates)))
-            if decision is None and found.visit.handled:
-                self._write(
-                    f"Handled since by all consumers: {found.visit.handled:,}. A requeue only removes those."
-                )
-        if found.is_cut and (decision is not None or not found.letters):
-            self._write(
-                f"Only the first {found.visit.seen:,} of {found.visit.total:,} dead letters in {shown_name(queue)}"
-                " were inspected. A requeue or a discard reads all of them, and may find more."
-            )
-        return shortfall(queue, found.visit)
-
-    def _explain_unsent(self, queue: str, visit: Visit, removed: str, skipped: str) -> None:
-        if visit.handled:
-            number = message_count_text(visit.handled)
-            self._write(
-                f"{removed} {number} from {shown_name(queue)} that all consumers have handled since."
-            )
-        if visit.forgotten:
-            self._write(
-                f"{skipped} {message_count_text(visit.forgotten)} in {shown_name(queue)}."
-                f" {forgotten_text(visit.forgotten)} To accept that, add --include-forgotten."
-            )
-
-    def _write(self, text: str) -> None:
-        self._has_written = True
-        self.stdout.write(text)
-
-
-def _in_each(
-    queues: Sequence[str],
-    work: Callable[[str, AuditEntry], str],
-    verb: str,
-    which: str,
-    options: dict[str, Any],
-) -> None:
-    """Call ``work`` for each queue, and then raise a ``CommandError`` with the problems that it returned.
-
-    The action ``verb`` is written to the audit log, unless it is empty or this is a dry run.
-    """
-    recorded = audited(f"dead_letters.{verb}", which, reason=options["reason"])
-    with recorded if verb and not options["dry_run"] else nullcontext(AuditEntry()) as entry:
-        if problems := [problem for queue in queues if (problem := work(queue, entry))]:
-            entry.outcome = AuditOutcome.PARTIAL if entry.count else AuditOutcome.FAILED
-            entry.details = " ".join(problems)
-            raise CommandError(lines(problems))
 
 
 def _why_none(selection: Selection, *, has_deliveries: bool) -> Iterator[str]:
@@ -402,34 +315,9 @@ def _why_none(selection: Selection, *, has_deliveries: bool) -> Iterator[str]:
             "On a broker, --task finds only Celery's messages. The dead letters of outbox_consume name"
             " no task, so select them with --queue and --topic."
         )
-    is_known = False
     for message_id in selection.message_ids if has_deliveries else ():
-        if changes := list(dead_deliveries.history(message_id)):
-            is_known = True
+        if changes := list(listing.history(message_id)):
             yield from (str(message_id), *changes)
-    if selection.message_ids and not is_known and has_durable_setting():
-        yield (
-            "--id takes a message id. For the id of a Celery task, use outbox_requeue"
-            f" --consumer {DURABLE_CONSUMER} --correlation-id TASK_ID, or outbox_discard with"
-            " the same options. Add --dry-run to look first."
-        )
-
-
-def _ambiguity(store: SearchableStore, queue: str, selection: Selection) -> str:
-    """Return a problem if an ``--id`` selects the dead letters of several Celery tasks, or else ""."""
-    if not (selection.message_ids and uses_celery()):
-        return ""
-    tasks = defaultdict[UUID, set[str]](set)
-    for letter in store.find(queue, selection, with_bodies=True).letters:
-        tasks[letter.id].add(letter.task)
-    for message_id, names in tasks.items():
-        if len(names := names - {""}) > 1:
-            return (
-                f"Nothing was discarded from {queue!r}, because {message_id} has dead letters of several"
-                f" tasks: {', '.join(sorted(names))}. Choose one with --task {quote(min(names))}, or in"
-                " the admin."
-            )
-    return ""
 
 
 def _selection(options: dict[str, Any]) -> Selection:
@@ -450,50 +338,6 @@ def _selection(options: dict[str, Any]) -> Selection:
         raise CommandError(
             "--discard deletes messages permanently and requires --reason, which is logged."
         )
+    if options["include_forgotten"] and options["decision"] is not Decision.REQUEUE:
+        raise CommandError("--include-forgotten can only be used with --requeue.")
     return selection
-
-
-def _list(found: FoundLetters, named: int, aggregates: Mapping[UUID, str]) -> Iterator[str]:
-    """Yield lines that group the dead letters by topic and reason, largest group first.
-
-    Each group lists the ids of up to ``named`` of its oldest dead letters.
-    """
-    visit = found.visit
-    among = f" among the first {visit.seen:,} of {visit.total:,}" if found.is_cut else ""
-    yield f"{found.queue}: {message_count_text(found.matching)}{among}"
-    if any(cause for cause, _ in found.causes):
-        causes = (f"{cause or 'not recorded'} {number:,}" for cause, number in found.causes)
-        yield f"{'':>10}  by cause: {', '.join(causes)}"
-    of_group: defaultdict[tuple[str, str], list[DeadLetter]] = defaultdict(list)
-    for letter in found.letters:
-        of_group[letter.topic, letter.reason].append(letter)
-    for group in found.groups:
-        yield f"{group.number:>10,}  {group.topic}  {group.reason}"
-        letters = of_group[group.topic, group.reason][:named]
-        for each in letters:
-            about = aggregates.get(each.id, "")
-            yield f"{'':>10}    {each.id}  {_age(each.given_up_at)}  {about}".rstrip()
-        if more := group.number - len(letters):
-            which = f"and {more:,} more, the last one" if letters else "the last one"
-            yield f"{'':>10}    {which} {_age(group.latest)}"
-    if others := found.matching - sum(group.number for group in found.groups):
-        yield f"{others:>10,}  with other topics or reasons"
-
-
-def _page(queue: str, letter: DeadLetter, facts: Sequence[str]) -> Iterator[str]:
-    """Yield lines with the details of one dead letter. Personal data is masked."""
-    yield f"{letter.id}  {letter.topic}"
-    yield f"  in        {queue}"
-    yield f"  died      {_age(letter.given_up_at)}" + (
-        f", by {shown_name(letter.queue)}" if letter.queue else ""
-    )
-    yield f"  because   {letter.reason}"
-    yield from facts
-    yield from content(letter).split("\n")
-
-
-def _age(moment: datetime | None) -> str:
-    if moment is None:
-        return "at an unknown time"
-    age = max(datetime.now(UTC) - moment, timedelta(0))
-    return f"{shown(moment)}, {in_words(age)} ago"

@@ -12,7 +12,8 @@ class Command(ChangingCommand):
     help = (
         "Discards dead messages, or pending messages with --status pending. Discarded"
         " messages are not published and no longer block later messages. With --consumer, it"
-        " discards the deliveries of one consumer instead."
+        " discards the deliveries of one consumer instead. outbox_requeue --status discarded undoes"
+        " a discard, except that of a broker's dead letter."
     )
-    action, done = DISCARD, "Discarded"
+    action = DISCARD
     reason_help = "A note that is stored with the messages and in the audit log. Do not include personal data."

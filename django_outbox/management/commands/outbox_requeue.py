@@ -12,7 +12,6 @@ class Command(ChangingCommand):
     help = (
         "Makes dead messages due now and resets their attempts. With --status pending, it"
         " retries failing messages now instead of after their backoff. With --consumer, it does the"
-        " same for the deliveries of one consumer. With --status discarded, it undoes the discard"
-        " of a task's calls or of a consumer's deliveries."
+        " same for the deliveries of one consumer. With --status discarded, it undoes a discard."
     )
-    action, done = REQUEUE, "Requeued"
+    action = REQUEUE

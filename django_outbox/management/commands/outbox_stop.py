@@ -15,6 +15,7 @@ from django_outbox.logs.times import duration
 from django_outbox.management.arguments import (
     add_database_argument,
     errors_in_words,
+    full_ids,
     message_id,
     not_empty,
 )
@@ -34,7 +35,9 @@ class Command(OutboxCommand):
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)
         parser.add_argument(
-            "message_id", type=message_id, help="The id of the message, or of the task's result."
+            "message_id",
+            type=message_id,
+            help="The id or short id of the message, or the id of the task's result.",
         )
         parser.add_argument(
             "--consumer",
@@ -58,15 +61,16 @@ class Command(OutboxCommand):
     @errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
         alias = options["database"]
-        with serving(alias) if alias else serving_message(options["message_id"]):
+        [wanted] = full_ids([options["message_id"]])
+        with serving(alias) if alias else serving_message(wanted):
             outcome = stop(
-                options["message_id"],
+                wanted,
                 by=Actor.of_command(),
                 reason=options["reason"] or "",
                 consumer=options["consumer"],
                 timeout=options["timeout"].total_seconds(),
             )
-        text = f"Message {options['message_id']}: {outcome.meaning}"
+        text = f"Message {wanted}: {outcome.meaning}"
         if outcome is StopOutcome.REQUESTED:
             raise CommandError(f"{text} Run the command again to see the outcome.", returncode=3)
         self.stdout.write(text)

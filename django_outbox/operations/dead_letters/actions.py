@@ -26,8 +26,11 @@ from django_outbox.messages import Message, json_fault
 from django_outbox.operations.audit_trail import ATTEMPTED, note_changes
 from django_outbox.operations.dead_letters.inboxes import Inboxes
 from django_outbox.operations.inbox_retention import Memory
+from django_outbox.operations.messages.forgotten import Include
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.publishers.registry import configured_brokers
+from django_outbox.recovery.rules import RULES, Rule, Verb
+from django_outbox.recovery.stages import Stage
 from django_outbox.transports.dead_letters import (
     DeadLetter,
     DeadLetterStore,
@@ -47,6 +50,12 @@ PAGE: Final = 100
 #: The maximum number of (topic, reason) groups that are listed for a queue that is stored in the
 #: database.
 GROUPS: Final = 50
+#: The stage of a dead letter in the table of rules, by what the inboxes of its consumers say.
+_STAGES: Final = {
+    Memory.HANDLED: Stage.DONE,
+    Memory.UNHANDLED: Stage.DEAD,
+    Memory.FORGOTTEN: Stage.DEAD,
+}
 
 
 def dead_letters() -> DeadLetterStore:
@@ -136,7 +145,7 @@ class SearchableStore(Protocol):
         reason: str = "",
         progress: Callable[[int], object] = ...,
         seconds: float | None = None,
-        include_forgotten: bool | None = None,
+        include: Include | None = None,
     ) -> Visit:
         """Requeue or discard the matching dead letters, as ``decision`` says, and return the
         counts.
@@ -145,8 +154,8 @@ class SearchableStore(Protocol):
         number of dead letters inspected so far. ``seconds`` is a time limit, which some stores
         ignore. If it ends the work early, the result's ``seen`` is less than its ``total``.
 
-        A requeue skips the dead letters that an inbox may have forgotten, unless ``include_forgotten``
-        is true. By default, it is true if the selection names message ids.
+        A requeue skips the dead letters that an inbox may have forgotten, unless ``include``
+        covers them. By default, it does if the selection names message ids.
         """
 
 
@@ -219,7 +228,7 @@ class BrokerQueues:
         reason: str = "",
         progress: Callable[[int], object] = lambda seen: None,
         seconds: float | None = None,
-        include_forgotten: bool | None = None,
+        include: Include | None = None,
     ) -> Visit:
         """Requeue or discard the matching dead letters, as ``decision`` says, and return the counts.
 
@@ -228,7 +237,7 @@ class BrokerQueues:
         """
         seen, decided = 0, list[tuple[UUID, str]]()
         inboxes, skipped = self._inboxes(queue), Counter[Memory]()
-        unsent = unsent_of(selection, include_forgotten) if decision is Decision.REQUEUE else ()
+        unsent = unsent_of(selection, include) if decision is Decision.REQUEUE else []
         restores = decision is Decision.DISCARD
 
         def decide(letter: DeadLetter) -> Decision:
@@ -282,11 +291,16 @@ class BrokerQueues:
         return visit
 
 
-def unsent_of(selection: Selection, include_forgotten: bool | None) -> tuple[Memory, ...]:
+def unsent_of(selection: Selection, include: Include | None) -> list[Memory]:
     """Return the answers of the inboxes for which a requeue does not send a dead letter."""
-    if include_forgotten is None and selection.message_ids:
-        return ()
-    return (Memory.HANDLED,) if include_forgotten else (Memory.HANDLED, Memory.FORGOTTEN)
+    if include is None:
+        include = Include.UNSEEN if selection.message_ids else Include.NONE
+    if include is Include.UNSEEN:  # The operator has named it, and its consumers deduplicate.
+        return []
+    unsent = [it for it, stage in _STAGES.items() if RULES[stage, Verb.REQUEUE] is Rule.NO]
+    if include is Include.NONE:
+        unsent.append(Memory.FORGOTTEN)
+    return unsent
 
 
 # What the two kinds of dead letter in the database have in common.

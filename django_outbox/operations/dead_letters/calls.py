@@ -17,10 +17,10 @@ from django_outbox.exceptions import OutboxError
 from django_outbox.models import ExternalCall, StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import SearchableStore
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
-from django_outbox.operations.dead_letters.inboxes import forgotten_text
 from django_outbox.operations.dead_letters.queues import IN_TABLE, ON_BROKER, dead_letter_queues
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.dead_letters.table import DeadLetterTable, redis_queues
+from django_outbox.operations.messages.forgotten import Include
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.orm.tenancy import configured
 from django_outbox.publishers.registry import all_brokers
@@ -30,6 +30,10 @@ from django_outbox.transports.dead_letters import Decision, Visit
 #: The maximum number of (dead letter, tenant) combinations that are tried in one queue to find the
 #: messages of external requests.
 _PAIRS: Final = 500_000
+_FORGOTTEN: Final = (
+    "an inbox may have forgotten messages older than OUTBOX['RETENTION']['processed']."
+    " To accept a repeat, use outbox_dead_letters --requeue --include-forgotten"
+)
 
 
 def requeue_for(
@@ -92,11 +96,10 @@ def _requeue(
                     selection,
                     Decision.REQUEUE,
                     reason=reason,
-                    include_forgotten=None if is_named else False,
+                    include=Include.UNSEEN if is_named else Include.NONE,
                 )
                 if visit.forgotten:
-                    advice = "To accept that, use outbox_dead_letters --requeue --include-forgotten"
-                    visit.refused[f"{forgotten_text(visit.forgotten)} {advice}"] = visit.forgotten
+                    visit.refused[_FORGOTTEN] = visit.forgotten
         except OutboxError as error:
             visits[queue] = Visit(total=0, interruption=str(error))
     return visits

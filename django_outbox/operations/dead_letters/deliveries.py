@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from uuid import UUID
 
@@ -26,19 +26,16 @@ from django_outbox.operations.dead_letters.actions import (
     groups_of,
     log_change,
     page_of,
-    unsent_of,
 )
-from django_outbox.operations.inbox_retention import Memory
 from django_outbox.operations.messages.changes import CHUNK, DISCARD, REQUEUE
 from django_outbox.operations.messages.deliveries import (
-    change_deliveries,
-    left_out,
     operable_destinations,
 )
 from django_outbox.operations.messages.delivery_lists import filtered
-from django_outbox.operations.messages.forgotten import forgotten_deliveries
+from django_outbox.operations.messages.forgotten import Include
 from django_outbox.operations.messages.selection import Selection
-from django_outbox.recovery.rules import Verb
+from django_outbox.operations.selected.base import Consent
+from django_outbox.operations.selected.deliveries import SelectedDeliveries
 from django_outbox.transports.dead_letters import DeadLetter, Decision, Visit
 
 
@@ -53,8 +50,6 @@ class DeadDeliveries:
     alias: str
     destinations: dict[str, int]
     """The id of each ``Destination``, keyed by a queue name such as ``consumer:ledger``."""
-    is_for_requeue: bool = False
-    """Whether ``find()`` leaves out what a requeue would leave out, for a dry run."""
 
     @classmethod
     def stored_in(cls, alias: str) -> DeadDeliveries:
@@ -95,8 +90,11 @@ class DeadDeliveries:
     ) -> FoundLetters:
         """Return one page of the matching dead deliveries, and count all of them by topic and reason."""
         matching = self.matching(queue, selection)
-        if self.is_for_requeue:
-            matching = matching.exclude(left_out(Verb.REQUEUE, selection))
+        forgotten = 0
+        if asks_inboxes:
+            consent = replace(Consent.implied_by(selection), forgotten=Include.NONE)
+            forgotten = SelectedDeliveries(REQUEUE, matching, consent).forgotten().count()
+            matching = matching.exclude(consent.leaves_out(REQUEUE.verb))
         rows, next_after = page_of(matching, selection)
         messages: dict[UUID, Message] = {}
         if with_bodies:
@@ -105,7 +103,6 @@ class DeadDeliveries:
             messages = {each.id: each for each in messages_of(wanted)}
         groups = groups_of(matching, error="last_error", dead_at="finished_at")
         total = sum(each.number for each in groups) if len(groups) < GROUPS else matching.count()
-        forgotten = _count_forgotten(matching) if asks_inboxes else 0
         return FoundLetters(
             queue,
             tuple(_letter(row, messages.get(row.message_id)) for row in rows),
@@ -124,7 +121,7 @@ class DeadDeliveries:
         reason: str = "",
         progress: Callable[[int], object] = lambda seen: None,
         seconds: float | None = None,
-        include_forgotten: bool | None = None,
+        include: Include | None = None,
     ) -> Visit:
         """Requeue or discard the matching dead deliveries, oldest first, and return the counts.
 
@@ -132,21 +129,18 @@ class DeadDeliveries:
         called with the number of deliveries read so far. No further chunk starts once ``seconds``
         have passed. Only a publisher's deliveries can be skipped as forgotten.
         """
-        visit, dead = (
-            Visit(total=0, last=selection.after),
-            Delivery.objects.using(self.alias).dead(),
-        )
-        include = Memory.FORGOTTEN not in unsent_of(selection, include_forgotten)
+        visit = Visit(total=0, last=selection.after)
+        consent = Consent.implied_by(selection)
+        consent = replace(consent, forgotten=include or consent.forgotten)
+        action = REQUEUE if decision is Decision.REQUEUE else DISCARD
+        dead = SelectedDeliveries(action, Delivery.objects.using(self.alias).dead(), consent)
         for ids in chunks_of(self.matching(queue, selection), CHUNK, visit, seconds):
-            if decision is Decision.REQUEUE:
-                wanted = dead.exclude(left_out(Verb.REQUEUE, selection))
-                if not include:
-                    visit.forgotten += _count_forgotten(wanted.filter(id__in=ids))
-                visit.requeued += change_deliveries(
-                    REQUEUE, wanted, ids, reason, include_forgotten=include
-                )
-            elif decision is Decision.DISCARD:
-                visit.discarded += change_deliveries(DISCARD, dead, ids, reason)
+            done = dead.change(ids, reason)
+            visit.forgotten += done.forgotten
+            if action is REQUEUE:
+                visit.requeued += done.changed
+            else:
+                visit.discarded += done.changed
             progress(visit.seen)
         log_change(queue, visit, reason)
         return visit
@@ -167,10 +161,6 @@ def queue_of(destination: Destination) -> str:
     ``consumer:ledger``.
     """
     return f"{destination.kind}:{destination.name}"
-
-
-def _count_forgotten(rows: QuerySet[Delivery]) -> int:
-    return rows.filter(forgotten_deliveries(rows)).count()
 
 
 def _letter(delivery: Delivery, message: Message | None) -> DeadLetter:

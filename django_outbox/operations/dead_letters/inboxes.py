@@ -14,7 +14,6 @@ from datetime import datetime
 from functools import cache, cached_property
 
 from django.db import Error as DatabaseError
-from django.utils.translation import ngettext
 
 from django_outbox.brokers.celery.events.format import from_task_message, is_task_message
 from django_outbox.causes import Cause
@@ -52,18 +51,6 @@ def message_in(letter: DeadLetter) -> Message:
         message = Message(id=letter.id, event_id=str(letter.id), topic=letter.topic, body="")
     times = filter(None, (message.created_at, letter.given_up_at))
     return replace(message, created_at=min(times, default=None))
-
-
-def forgotten_text(number: int) -> str:
-    """Return the explanation of why a requeue skips so many dead letters."""
-    text = ngettext(
-        "%d dead letter is older than OUTBOX['RETENTION']['processed'], or nearly so. A consumer may have handled"
-        " it although its inbox has no record. A requeue would then repeat the effect.",
-        "%d dead letters are older than OUTBOX['RETENTION']['processed'], or nearly so. A consumer may have"
-        " handled them although its inbox has no record. A requeue would then repeat the effects.",
-        number,
-    )
-    return text % number
 
 
 class Inboxes:

@@ -45,6 +45,7 @@ from django_outbox.operations.dead_letters.queues import (
     own_stores,
 )
 from django_outbox.operations.inbox_retention import Memory
+from django_outbox.operations.messages.forgotten import Include
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.orm.tenancy import configured
 from django_outbox.tenants import TenantRefused, bound_to_outbox, current_tenant, refuse_misplaced
@@ -165,7 +166,7 @@ class DeadLetterTable:
         reason: str = "",
         progress: Callable[[int], object] = lambda seen: None,
         seconds: float | None = None,
-        include_forgotten: bool | None = None,
+        include: Include | None = None,
     ) -> Visit:
         """Requeue or discard the queue's dead letters that match the selection, oldest first.
 
@@ -177,7 +178,7 @@ class DeadLetterTable:
         newest = rows.order_by("-id").values_list("id", flat=True).first() or 0
         matching = self.matching(queue, selection).filter(id__lte=newest)
         visit = Visit(total=0, last=selection.after)
-        inboxes, unsent = self._inboxes(queue), unsent_of(selection, include_forgotten)
+        inboxes, unsent = self._inboxes(queue), unsent_of(selection, include)
         with ExitStack() as stack:
             send: SendBack | None = None
             for ids in chunks_of(matching, STEP, visit, seconds):

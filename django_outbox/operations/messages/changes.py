@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
 from functools import partial
+from operator import add
 from typing import Any, TypeAlias
 from uuid import UUID
 
@@ -28,7 +29,6 @@ from django_outbox.operations.messages.forgotten import (
 from django_outbox.operations.messages.received_replays import replay_received
 from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import Selection, every_message
-from django_outbox.operations.messages.task_names import is_call
 from django_outbox.recovery.marks import (
     REVOKE_LIFTED,
     REVOKED,
@@ -69,6 +69,22 @@ class Changed:
     """How many of the skipped messages a replay still delivers to some of their consumers."""
     unhandled: int = 0
     """How many of ``others`` are received events for which a replay has found no consumer."""
+    running: int = 0
+    """The number of deliveries skipped because their handler is running."""
+    handled: int = 0
+    """The number of dead letters that a requeue only removes, because they have been handled since."""
+    refused: int = 0
+    """The number of dead letters that could not be requeued."""
+    problems: tuple[str, ...] = ()
+    """Why some dead letters could not be read or changed."""
+
+    def __add__(self, other: Changed) -> Changed:
+        return Changed(*map(add, astuple(self), astuple(other)))
+
+    @property
+    def skipped(self) -> int:
+        """The number of messages that were selected and had the right state, but were not changed."""
+        return self.in_flight + self.running + self.forgotten + self.discarded + self.refused
 
 
 #: A callback that is called inside each chunk's transaction. If it raises an exception, the chunk is undone.
@@ -109,7 +125,7 @@ def _discard(rows: OutboxMessageQuerySet, reason: str) -> int:
 
 
 def _restore(rows: OutboxMessageQuerySet, reason: str) -> int:
-    """Make the calls among ``rows`` that an operator has discarded pending again."""
+    """Make the messages among ``rows`` that an operator has discarded pending again."""
     note_changes(RESTORE.name, _about_to_change(RESTORE, rows))
     remove_notes(rows.filter(RESTORE.takes))
     return lifecycle.undo_discard(rows.filter(RESTORE.takes))
@@ -237,7 +253,8 @@ class Action:
         database aborts a transaction, the chunk is retried. ``include`` says which old messages
         are sent although an inbox may have forgotten them.
         """
-        changed = in_flight = forgotten = discarded = partly = unhandled = seen = 0
+        total = Changed()
+        seen = 0
         database = database_for(every_message().db)
 
         def change(ids: list[int], skipped: Skipped) -> Changed:
@@ -258,21 +275,15 @@ class Action:
         for ids in id_chunks(messages, chunk):
             rows = every_message().filter(id__in=ids)
             skipped = self.skips(rows.filter(self.takes), include)
-            done = database.retrying(partial(change, ids, skipped))
+            total += database.retrying(partial(change, ids, skipped))
+            total += Changed(unhandled=len(skipped.unhandled - skipped.ids))
             skipped.deliver_owed(database.alias)
-            changed += done.changed
-            in_flight += done.in_flight
-            forgotten += done.forgotten
-            discarded += done.discarded
-            partly += done.partly
-            unhandled += len(skipped.unhandled)
             seen += len(ids)
             if progress is not None:
                 progress(seen)
-        if changed:
+        if total.changed:
             database.wake_relays()
-        others = seen - changed - in_flight - forgotten - discarded
-        return Changed(changed, in_flight, others, forgotten, discarded, partly, unhandled)
+        return total
 
 
 #: These are selected too, so that an action can report that it has skipped them.
@@ -295,8 +306,9 @@ RESTORE = Action(
     REQUEUE.name,
     Verb.RESTORE,
     _restore,
-    may(Verb.RESTORE, OutboxMessage) & is_call(),
+    may(Verb.RESTORE, OutboxMessage),
     (Status.DISCARDED,),
+    skips=skipped_by_requeue,
 )
 DISCARD = Action(
     "discard",

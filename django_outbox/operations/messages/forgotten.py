@@ -42,6 +42,7 @@ from django_outbox.models import (
     DestinationKind,
     OutboxMessage,
     OutboxMessageQuerySet,
+    Status,
 )
 from django_outbox.operations.inbox_retention import Memory, is_in_cache, recall, unseen_retention
 from django_outbox.operations.messages.loading import in_parts
@@ -106,12 +107,10 @@ class Skipped:
 def forgotten_text(number: int) -> str:
     """Return the number of messages that an action skips because of their age, with the reason."""
     text = ngettext(
-        "%d message older than OUTBOX['RETENTION']['processed'], or nearly so. A consumer here or in another service"
-        " may have handled it although its inbox has no record, and would repeat the effect. Consumers"
-        " on the database transport that failed on it or were added later are not skipped.",
-        "%d messages older than OUTBOX['RETENTION']['processed'], or nearly so. A consumer here or in another service"
-        " may have handled them although its inbox has no record, and would repeat the effects. Consumers"
-        " on the database transport that failed on them or were added later are not skipped.",
+        "%d message older than OUTBOX['RETENTION']['processed'], or nearly so. An inbox may"
+        " have forgotten handling it, so its effect could be repeated.",
+        "%d messages older than OUTBOX['RETENTION']['processed'], or nearly so. An inbox may"
+        " have forgotten handling them, so their effects could be repeated.",
         number,
     )
     return text % number
@@ -120,12 +119,10 @@ def forgotten_text(number: int) -> str:
 def discarded_text(number: int) -> str:
     """Return the number of messages that a replay skips because of a discard, and what to do about it."""
     text = ngettext(
-        "%d message that was discarded or stopped, or has expired, for all of its consumers, or for one that"
-        " has since left the database transport. To send it to one consumer, use outbox_replay --consumer"
-        " NAME. To lift the discards of one that has left, use outbox_consumers --remove NAME --delete-deliveries.",
-        "%d messages that were discarded or stopped, or have expired, for all of their consumers, or for one that"
-        " has since left the database transport. To send them to one consumer, use outbox_replay --consumer"
-        " NAME. To lift the discards of one that has left, use outbox_consumers --remove NAME --delete-deliveries.",
+        "%d message that must not reach a consumer, because it was discarded, stopped or expired"
+        " there. To send it to one consumer all the same, use outbox_replay --consumer NAME.",
+        "%d messages that must not reach a consumer, because they were discarded, stopped or expired"
+        " there. To send them to one consumer all the same, use outbox_replay --consumer NAME.",
         number,
     )
     return text % number
@@ -215,10 +212,11 @@ def forgotten_among(rows: OutboxMessageQuerySet, consumer: Consumer | None) -> s
 
 
 def skipped_by_requeue(rows: OutboxMessageQuerySet, include: Include = Include.NONE) -> Skipped:
-    """Find the dead messages in one chunk of the outbox that another service may have forgotten."""
+    """Find the dead and discarded messages in one chunk of the outbox that another service may have forgotten."""
     if include is not Include.NONE or not external_publishers():
         return Skipped()
-    old = rows.dead().filter(_is_old(), _MAY_HAVE_LEFT).values_list("message_id", "topic")
+    ended = rows.filter(status__in=(Status.DEAD, Status.DISCARDED))
+    old = ended.filter(_is_old(), _MAY_HAVE_LEFT).values_list("message_id", "topic")
     outward = cache(outward_publishers)
     return Skipped(forgotten={message_id for message_id, topic in old if outward(topic)})
 

@@ -359,6 +359,23 @@ class Selection:
         ]
         return ", ".join(parts) or _("all messages")
 
+    def as_options(self) -> list[str]:
+        """Return the options with which a command applies these filters, apart from the status."""
+        aggregate = self.aggregate_type
+        if self.aggregate_id:
+            aggregate += f":{self.aggregate_id}"
+        options = [
+            *(("--topic", each) for each in self.topics),
+            *(("--task", each) for each in (self.task, *self.tasks)),
+            ("--error", self.error),
+            ("--since", self.since and as_utc(self.since).isoformat()),
+            ("--until", self.until and as_utc(self.until).isoformat()),
+            ("--aggregate", aggregate),
+            ("--correlation-id", self.correlation_id),
+            *(("--id", str(each)) for each in self.message_ids),
+        ]
+        return [word for name, value in options if value for word in (name, value)] or ["--all"]
+
     def as_json(self) -> dict[str, Any]:
         """Return the active filters as JSON values, from which ``from_json()`` restores them."""
         values = {each.name: getattr(self, each.name) for each in fields(self)}

@@ -174,7 +174,7 @@ def blocked_by(message: OutboxMessage, messages: OutboxMessageQuerySet) -> Outbo
 
 
 def count_overtaken(messages: OutboxMessageQuerySet) -> int:
-    """Count the dead ``messages`` of whose aggregate a later one has been published.
+    """Count the dead and discarded ``messages`` of whose aggregate a later one has been published.
 
     On MongoDB the result is 0, because each message would need a query of its own.
     """
@@ -183,8 +183,8 @@ def count_overtaken(messages: OutboxMessageQuerySet) -> int:
     same = {name: OuterRef(name) for name in ("aggregate_type", "aggregate_id")}
     # Excluding empty ids is the condition of the partial index.
     later = OutboxMessage.objects.published().filter(**same, id__gt=OuterRef("id"))
-    dead = messages.dead().exclude(aggregate_id="")
-    return dead.filter(Exists(later.exclude(aggregate_id=""))).count()
+    ended = messages.filter(status__in=(Status.DEAD, Status.DISCARDED)).exclude(aggregate_id="")
+    return ended.filter(Exists(later.exclude(aggregate_id=""))).count()
 
 
 def blocking_the_oldest(messages: OutboxMessageQuerySet) -> OutboxMessage | None:

@@ -26,11 +26,11 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message as Sent
 from django_outbox.models import Delivery, Destination, Outage, OutboxMessage, Quota, Status
 from django_outbox.operations.messages import changes
-from django_outbox.operations.messages.deliveries import SelectedDeliveries
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.pauses import pause, resume
 from django_outbox.operations.prune import prune
+from django_outbox.operations.selected.deliveries import SelectedDeliveries
 from django_outbox.operations.stopping import stop
 from django_outbox.webhooks.outgoing.flow import flow_row
 from tests.contract.model import loops
@@ -286,8 +286,9 @@ class Outbox:
             return
         statuses = frozenset([Status.DEAD, Status.PENDING])
         selection = Selection(statuses=statuses, message_ids=(self.ids[number],))
-        selected = SelectedDeliveries(action, selection, Destination.objects.filter(name=place))
-        selected.apply("test", lambda changed: None)
+        destinations = Destination.objects.filter(name=place)
+        selected = SelectedDeliveries.matching(action, selection, destinations)
+        selected.apply("test", lambda seen, changed: None)
 
     def change(self, name, place, number):
         """Call a method of ``Lifecycle`` itself. The front ends would filter the deliveries first."""

@@ -14,7 +14,6 @@ from django.core.management import call_command
 from django.db import connection, connections
 from django.utils import timezone
 
-from django_outbox.admin.actions import ACTIONS, Chosen, preview
 from django_outbox.consumers.registry import consumer, isolated_registry
 from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, Status
@@ -339,17 +338,19 @@ def test_what_no_longer_matches_when_its_turn_comes_is_left_alone(browse, monkey
     assert statuses(*dead) == [Status.DISCARDED, Status.PENDING]
 
 
-def test_a_message_that_is_claimed_during_the_preview_is_counted_once(database):
-    chosen, messages = Chosen((make(Status.PENDING).pk,)), OutboxMessage.objects.all()
+def test_a_message_that_is_claimed_during_the_preview_is_counted_once(browse):
+    client, row, messages = browse("view", "discard"), make(Status.PENDING), OutboxMessage.objects
     statements = []
 
     def claim_before_the_second(execute, sql, *arguments):
-        statements.append(sql)
-        if len(statements) == 2:
-            later = timezone.now() + hours(1)
-            messages.update(attempts=1, lease_token=uuid.uuid4(), lease_expires_at=later)
+        if "django_outbox_outboxmessage" in sql:
+            statements.append(sql)
+            if len(statements) == 2:
+                later = timezone.now() + hours(1)
+                messages.update(attempts=1, lease_token=uuid.uuid4(), lease_expires_at=later)
         return execute(sql, *arguments)
 
     with connection.execute_wrapper(claim_before_the_second):
-        seen = preview(ACTIONS["discard"], chosen, messages)
-    assert (seen.number, seen.in_flight, seen.others) == (1, 0, 0)
+        page = client.post(f"{LIST}act/discard/", {"_selected_action": [row.pk]})
+    assert messages.in_flight().count() == 1
+    assert page.context["preview"].counts == Changed(1)

@@ -38,7 +38,7 @@ def test_a_queue_that_is_too_long_to_list_is_confirmed_with_its_length(
     client, address = browse("view", "discard"), f"{PAGE}?queue={plant.dead_letter_queue}"
     assert "whole_queue" not in client.get(f"{address}&topic=%23").text
     form = hidden(client.get(address)) | {"whole_queue": "on", "action": "discard"}
-    assert "2 dead letters will be discarded." in client.post(address, form).text
+    assert "2 messages will be changed." in client.post(address, form).text
     assert client.post(f"{address}&topic=%23", form).status_code == 400
 
 
@@ -86,12 +86,12 @@ def test_one_is_requeued_and_the_rest_discarded_each_with_a_reason_in_the_log(
     one = {"_selected_action": letters[0], "action": "requeue"}
     assert 'name="reason"' not in client.get(PAGE, {"queue": plant.dead_letter_queue}).text
     asked = client.post(PAGE, {**one, "reason": "typed into a page of the last release"})
-    assert "1 dead letter will be requeued." in asked.text
+    assert "1 message will be changed." in asked.text
     told = client.post(PAGE, hidden(asked) | {"reason": "mended"}, follow=True).content.decode()
     assert "1 message requeued." in told
     assert [str(each) for each in plant.broker.ids(plant.queue)] == letters[:1]
     rest = {"everything": "on", "shown": letters[1], "action": "discard", "reason": "OPS-118"}
-    assert "1 dead letter will be discarded." in client.post(PAGE, rest).text
+    assert "1 message will be changed." in client.post(PAGE, rest).text
     assert "1 message discarded." in client.post(PAGE, rest | {"confirmed": "1"}, follow=True).text
     assert plant.broker.count(plant.dead_letter_queue) == 0
     entries = [(e.object_repr, e.change_message) for e in LogEntry.objects.order_by("pk")]
@@ -254,7 +254,7 @@ def test_all_matching_leaves_letters_that_were_moved_after_the_count(
     move(failed_again, late)
     form = dict(re.findall(r'type="hidden" name="(\w+)" value="(.*?)"', page))
     asked = client.post(PAGE, form | {"everything": "on", "action": "discard", "reason": "merged"})
-    assert "2 dead letters will be discarded." in asked.text
+    assert "2 messages will be changed." in asked.text
     client.post(PAGE, hidden(asked) | {"reason": "merged"})
     left = StoredDeadLetter.objects.filter(status="dead").values_list("message_id", flat=True)
     assert set(left) == {failed_again.id, late.id}
@@ -278,3 +278,16 @@ def test_resolving_a_call_requeues_its_dead_letter_for_those_who_may(
         client.post(address, {"_selected_action": call.pk, **answer})
     assert plant.broker.count(plant.queue) == 1
     assert plant.broker.channel.basic_get(plant.queue, auto_ack=True)[1].message_id == letters[1]
+
+
+@pytest.mark.slow
+def test_the_search_finds_a_stored_dead_letter_without_an_outbox_row(
+    browse, plant, outbox_settings
+):
+    outbox_settings(TOPOLOGY=plant.settings, CONSUMERS={"DEAD_LETTERS_IN": "table"})
+    message, client = make_message(), browse("view")
+    give_up(plant, message)
+    call_command("outbox_dead_letters", "--move", stdout=StringIO())
+    for text in (str(message.id), str(message.id)[-8:]):
+        page = client.post(f"{LIST}search/", {"text": text}, follow=True)
+        assert [each.id for each in page.context["found"].letters] == [message.id]

@@ -239,6 +239,17 @@ def test_messages_are_found_by_aggregate_and_correlation_id(status, browse):
 
 
 @on_every_database
+def test_an_aggregate_is_found_as_lists_show_it(browse):
+    make(aggregate_type="order", aggregate_id="20007")
+    assert search(browse("view"), "order 20007")["Location"] == f"{LIST}?aggregate=order%3A20007"
+
+
+def test_a_time_that_would_be_misread_shows_nothing(browse):
+    page = browse("view").get(LIST, {"since": "2026-12-01 08.30"})
+    assert list(page.context["cl"].form.errors) == ["since"]
+
+
+@on_every_database
 def test_what_is_not_found_is_not_repeated_in_an_address(browse):
     make()
     client = browse("view")

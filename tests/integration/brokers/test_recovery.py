@@ -229,7 +229,7 @@ def test_a_dry_run_says_that_it_has_read_only_the_start_of_a_queue(plant, settin
     give_up(plant, order(), make_message(topic="order.paid"))
     for topic in ("order.placed", "order.paid"):
         said = run("dead_letters", "--discard", "--dry-run", "--topic", topic)
-        assert "Only the first 1 of 2 " in said
+        assert "has not read 1 message" in said
         assert "No dead letters" not in said
 
 
@@ -311,7 +311,7 @@ def test_the_admin_requeues_an_old_dead_letter_only_if_asked(plant, forgotten, b
     form = {"action": "requeue", "everything": "1", "shown": client.get(url).context["shown"]}
     for number, ticked in ((1, {}), (2, {"include_forgotten": "1"})):
         page = client.post(url, form)
-        assert page.context["matching"] == 2 - number
+        assert page.context["preview"].number == 2 - number
         assert 'name="include_forgotten"' in page.text
         done = client.post(url, {**hidden(page), "reason": "fixed", **ticked}, follow=True)
         assert ("Skipped: 1 " in done.text) == (not ticked)
@@ -449,7 +449,7 @@ def test_discarding_a_forced_replay_keeps_the_first_success(plant, broken, is_mo
 def test_no_command_overlooks_the_table(plant, outbox_settings):
     dead_letter(plant, order())
     move(plant)
-    assert "from a broker that also match: 1." in run("requeue", "--topic", "order.*")
+    assert "not included: 1 message among the dead letters" in run("requeue", "--topic", "order.*")
     outbox_settings(CONSUMERS={})
     assert "Requeued 1 " in requeue()
 

@@ -288,9 +288,8 @@ def test_a_finished_call_is_no_dead_letter_if_its_inbox_id_is_taken(database, du
 
 
 def test_the_commands_lead_from_a_task_id_to_its_dead_letter(durable, failing):
-    hint = run("outbox_dead_letters", "--id", failing[0].id)
-    assert "outbox_requeue --consumer celery-tasks --correlation-id TASK_ID" in hint
-    run("outbox_requeue", "--consumer", "celery-tasks", "--correlation-id", failing[0].id)
+    assert "consumer:celery-tasks" in run("outbox_dead_letters", "--id", failing[0].id)
+    run("outbox_requeue", "--id", failing[0].id)
     assert [status for status, _ in outcomes()] == ["pending", "dead", "dead", "dead"]
 
 

@@ -159,18 +159,13 @@ def test_a_consumers_discard_leaves_the_calls_in_the_outbox_and_counts_them(oper
     in_outbox(number=2, available_at=timezone.now() + HOUR)
     in_outbox(is_paused=True)
     said = run("outbox_discard", "--consumer=celery-tasks", "--status=pending", which)
-    assert "also match: 3." in said
+    assert "not included: 3 messages in the outbox" in said
     assert "Discarded 1 delivery" in said
     assert list(listed(operator, "state=discarded")) == due
     run("outbox_discard", "--task=shop.mail", "--status=pending")
     assert " 4 calls" in run(
         "outbox_requeue", "--consumer=celery-tasks", "--status=discarded", which
     )
-
-
-def test_the_command_says_why_it_does_not_restore_an_event():
-    make("discarded")
-    assert "is final" in run("outbox_requeue", "--all", "--status=discarded")
 
 
 def test_one_discard_is_undone_and_no_call_runs_twice(durable):

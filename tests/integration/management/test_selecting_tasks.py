@@ -77,7 +77,7 @@ def test_task_and_topic_add_up_and_the_dry_run_says_so(failed):
     filters, words = "--task shop.pay --topic sale.*", "task shop.pay or topic sale.*"
     said = run(f"outbox_discard {filters} --dry-run")
     assert f"Would discard 2 messages (dead, {words})" in said
-    assert "also match: books (1), shop.ship (1)." in said
+    assert "not included: 2 messages among the dead letters" in said
     said = run(f"outbox_dead_letters --requeue {filters} --dry-run")
     assert words in said
     assert said.count("Would requeue 1 message") == 3

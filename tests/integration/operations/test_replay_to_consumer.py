@@ -95,17 +95,15 @@ def test_a_dry_run_promises_what_the_replay_then_sends(database, plant, outbox_s
         stored(Status.PUBLISHED, topic=topic)
 
     def replay(*arguments):
-        out, err = StringIO(), StringIO()
-        options = ["--all", "--new-consumer", "ledger", *arguments]
-        call_command("outbox_replay", *options, stdout=out, stderr=err)
-        return out.getvalue().splitlines()[0], err.getvalue()
+        out = StringIO()
+        call_command("outbox_replay", "--all", "--new-consumer", "ledger", *arguments, stdout=out)
+        first, *_, last = out.getvalue().splitlines()
+        return first, last
 
-    said, others = replay("--dry-run")
-    assert said == "Would replay 2 messages (published)."
-    assert others.startswith("Skipped 1 ")
-    assert "'ledger'" in others
+    others = "1 with topics that 'ledger' does not handle."
+    assert replay("--dry-run") == ("Would replay 2 messages (published).", f"Would skip {others}")
     assert plant.broker.count(plant.queue) == 0
-    assert replay() == ("Replayed 2 messages (published).", others)
+    assert replay() == ("Replayed 2 messages (published).", f"Skipped {others}")
     received(plant, 2)
 
 
@@ -281,6 +279,14 @@ def test_a_consumer_that_nobody_knows_is_refused_with_the_queues_that_are_known(
         call_command("outbox_replay", "--all", "--new-consumer", "leger", stdout=StringIO())
     with pytest.raises(CommandError, match=r"--queue .* --new-consumer"):
         call_command("outbox_replay", "--all", "--queue", "ledger", stdout=StringIO())
+
+
+def test_a_misspelt_task_is_refused_with_the_tasks_that_get_events(database, outbox_settings):
+    queues = {"ledger": {"invoice.*": "ledger.book"}}
+    outbox_settings(CELERY={"APP": f"{__name__}:no_app", "SEND_TO": queues})
+    stored(Status.PUBLISHED)
+    with pytest.raises(CommandError, match=r"no consumer 'ledger\.bok'.* ledger\.book"):
+        call_command("outbox_replay", "--all", "--consumer", "ledger.bok", stdout=StringIO())
 
 
 def test_plain_events_are_not_replayed_to_celery_workers(database, plant, celery_publisher):

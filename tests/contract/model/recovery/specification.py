@@ -288,12 +288,6 @@ class Delivered(Work):
         super().discard(report)
         self.is_in_inbox |= self.state == DONE  # Nobody asks for a repeat any more.
 
-    def restore(self, report):
-        if self.has_left_outbox:
-            super().restore(report)
-        else:  # The discard of an event that was never published is final.
-            counted(report, must=False)
-
     def replay(self, report, *, by_id=False):
         """The message is published again, which reaches the consumer unless an operator has kept it away."""
         is_discarded = self.state == DISCARDED and self.has_run

@@ -1,0 +1,165 @@
+"""Selected deliveries of the database transport."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from django.db.models import Count, Exists, OuterRef, Q, QuerySet
+from django.db.models.functions import Substr
+
+from django_outbox.databases import outbox_alias
+from django_outbox.deliveries.lifecycle import State
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.models import Delivery, DeliveryStatus, Destination, Status
+from django_outbox.operations.audit_trail import note_changes
+from django_outbox.operations.messages.changes import DISCARD, RESTORE, Action, Changed, id_chunks
+from django_outbox.operations.messages.deliveries import applies_to, recall_successes
+from django_outbox.operations.messages.forgotten import Include, forgotten_deliveries
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.selected.base import Consent, Group, OnProgress, Preview
+from django_outbox.recovery.marks import note_for
+
+#: The number of leading characters of an error by which a preview groups deliveries.
+_HEAD: Final = 100
+#: The statuses of deliveries that each status of a selection stands for.
+_STATUSES: Final = {
+    Status.PENDING: (DeliveryStatus.PENDING, DeliveryStatus.BLOCKED),
+    Status.DEAD: (DeliveryStatus.DEAD,),
+    Status.DISCARDED: (DeliveryStatus.DISCARDED,),
+}
+
+
+@dataclass(frozen=True)
+class SelectedDeliveries:
+    """A requeue, a discard or a restore of the deliveries in ``rows``."""
+
+    action: Action
+    rows: QuerySet[Delivery]
+    consent: Consent
+
+    @classmethod
+    def matching(
+        cls,
+        action: Action,
+        selection: Selection,
+        destinations: QuerySet[Destination] | list[Destination],
+    ) -> SelectedDeliveries:
+        """Select the deliveries to these destinations that match a command's filters.
+
+        The status and the error are those of the delivery, and the other filters apply to its message.
+        """
+        own = Selection(
+            topics=selection.topics,
+            tasks=selection.tasks,
+            error=selection.error,
+            is_for_undo=selection.is_for_undo,
+            message_ids=selection.message_ids,
+        )
+        of_message = replace(
+            selection,
+            statuses=frozenset(),
+            topics=(),
+            tasks=(),
+            error="",
+            is_for_undo=False,
+            message_ids=(),
+        )
+        statuses = [each for status in sorted(selection.statuses) for each in _STATUSES[status]]
+        rows = Delivery.objects.using(outbox_alias()).filter(
+            own.delivery_filter(outbox_alias()), destination__in=destinations, status__in=statuses
+        )
+        if of_message != Selection():
+            messages = of_message.messages().filter(message_id=OuterRef("message_id"))
+            rows = rows.filter(Exists(messages))
+        return cls(action, rows, Consent.implied_by(selection))
+
+    def applicable(self) -> QuerySet[Delivery]:
+        """Return the deliveries that the action would change if the operator accepted every risk."""
+        return self.rows.filter(applies_to(self.action))
+
+    def changeable(self) -> QuerySet[Delivery]:
+        """Return the deliveries that the action changes."""
+        return self._accepted().exclude(self._is_forgotten())
+
+    def forgotten(self) -> QuerySet[Delivery]:
+        """Return the deliveries that are skipped because another service may have forgotten them."""
+        return self._accepted().filter(self._is_forgotten())
+
+    def untouched(self) -> Counter[str]:
+        """Count by topic the messages whose deliveries are all left out, for lack of consent."""
+        is_left_out = self.consent.leaves_out(self.action.verb) | self._is_forgotten()
+        topics = dict(self.applicable().filter(is_left_out).values_list("message_id", "topic"))
+        if topics:
+            for message_id in self.changeable().values_list("message_id", flat=True):
+                topics.pop(message_id, None)
+        return Counter(topics.values())
+
+    def preview(self) -> Preview:
+        """Count what ``apply()`` would change and skip."""
+        groups = Counter[Group]()
+        rows = self.changeable().annotate(head=Substr("last_error", 1, _HEAD)).order_by()
+        counted = rows.values_list("status", "topic", "head").annotate(Count("id"))
+        for status, topic, error, number in counted.iterator():
+            groups[Group(status, topic, error.partition("\n")[0].strip())] += number
+        return Preview(Changed(groups.total()) + self._skipped(), groups)
+
+    def apply(self, reason: str, progress: OnProgress) -> Changed:
+        """Change the deliveries, with one transaction for each chunk."""
+        changed = 0
+        for ids in id_chunks(self.changeable()):
+            changed += self.change(ids, reason).changed
+            progress(changed, changed)
+        return Changed(changed) + self._skipped()
+
+    def change(
+        self,
+        ids: Sequence[int],
+        reason: str,
+        record: Callable[[Changed], object] = lambda done: None,
+    ) -> Changed:
+        """Change those of the deliveries that have these ids, in one transaction.
+
+        A requeue makes waiting deliveries due now. ``record`` gets the result inside the transaction.
+        """
+        chunk = replace(self, rows=self.rows.filter(id__in=ids))
+        rows = chunk.changeable()
+        forgotten = chunk.forgotten().count()
+        store = store_for(rows.db)
+
+        def change() -> Changed:
+            with store.database.transaction():
+                if self.action is not DISCARD:  # Wait for a transaction that is revoking one.
+                    locked = Delivery.objects.using(rows.db).filter(id__in=ids).select_for_update()
+                    list(locked.order_by("id").values_list("id"))
+                note_changes(self.action.name, rows.values_list("message_id", "destination__name"))
+                if self.action is DISCARD:
+                    recall_successes(rows)
+                    note = note_for(reason)
+                    changed = store.discard_replays(rows, note) + store.discard(rows, note)
+                elif self.action is RESTORE:
+                    changed = store.undo_discard(rows)
+                else:
+                    changed = store.retry_now(rows) + store.requeue(rows)
+                done = Changed(changed, forgotten=forgotten)
+                record(done)
+                return done
+
+        done = store.database.retrying(change)
+        store.unblock_after(Delivery.objects.filter(id__in=ids))
+        return done
+
+    def _accepted(self) -> QuerySet[Delivery]:
+        return self.applicable().exclude(self.consent.leaves_out(self.action.verb))
+
+    def _is_forgotten(self) -> Q:
+        if self.action is DISCARD or self.consent.forgotten is not Include.NONE:
+            return Q(pk__in=[])
+        return forgotten_deliveries(self.applicable())
+
+    def _skipped(self) -> Changed:
+        if self.action is DISCARD:
+            return Changed(running=self.rows.filter(State.STARTED.condition).count())
+        return Changed(forgotten=self.forgotten().count())

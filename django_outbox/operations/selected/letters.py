@@ -1,0 +1,124 @@
+"""Selected dead letters, on a broker or in the database."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from shlex import quote
+from uuid import UUID
+
+from django_outbox.exceptions import DeadLettersUnavailable
+from django_outbox.models import Status
+from django_outbox.operations.dead_letters.actions import SearchableStore, shortfall, unsent_of
+from django_outbox.operations.dead_letters.queues import IN_TABLE, ON_BROKER
+from django_outbox.operations.dead_letters.stores import AllDeadLetters
+from django_outbox.operations.messages.changes import DISCARD, Action, Changed
+from django_outbox.operations.messages.forgotten import Include
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.selected.base import Consent, Group, OnProgress, Preview
+from django_outbox.startup.parts import uses_celery
+from django_outbox.transports.dead_letters import Decision, Visit
+
+
+@dataclass(frozen=True)
+class SelectedLetters:
+    """A requeue or a discard of the matching dead letters of one queue.
+
+    If the queue cannot be read, the result has the reason among its ``problems``.
+    """
+
+    action: Action
+    store: SearchableStore
+    queue: str
+    selection: Selection
+    consent: Consent
+    requeued: set[UUID] = field(default_factory=set)
+    """The messages that were requeued from the table. They can fail again before the broker is read."""
+
+    @classmethod
+    def in_each(
+        cls,
+        action: Action,
+        stores: AllDeadLetters,
+        queues: Sequence[str],
+        selection: Selection,
+        consent: Consent,
+    ) -> list[SelectedLetters]:
+        """Select the dead letters of each queue, in the order in which they must be changed."""
+        requeued = defaultdict[str, set[UUID]](set)
+        found = []
+        for queue in sorted(queues, key=stores.is_on_broker):
+            shared = requeued[queue.removesuffix(ON_BROKER).removesuffix(IN_TABLE)]
+            found.append(cls(action, stores.store_of(queue), queue, selection, consent, shared))
+        return found
+
+    def preview(self) -> Preview:
+        """Count what ``apply()`` would change and skip. A broker's queue is read only in part."""
+        unsent = () if self.action is DISCARD else unsent_of(self.selection, self.consent.forgotten)
+        try:
+            self._refuse_ambiguous_ids()
+            found = self.store.find(self.queue, self.selection, asks_inboxes=bool(unsent))
+        except DeadLettersUnavailable as error:
+            return Preview(Changed(problems=(str(error),)))
+        visit = found.visit
+        if self.consent.forgotten is Include.ALL:
+            visit = replace(visit, forgotten=0)
+        changed = found.matching - visit.forgotten - visit.handled
+        groups = {Group(Status.DEAD, it.topic, it.reason): it.number for it in found.groups}
+        return Preview(self._counts(changed, visit), Counter(groups), visit.total - visit.seen)
+
+    def apply(self, reason: str, progress: OnProgress) -> Changed:
+        """Requeue or discard the dead letters."""
+        try:
+            self._refuse_ambiguous_ids()
+            visit = self.visit(reason, progress)
+        except DeadLettersUnavailable as error:
+            return Changed(problems=(str(error),))
+        return self._counts(visit.requeued + visit.discarded, visit)
+
+    def visit(
+        self,
+        reason: str,
+        progress: OnProgress = lambda seen, changed: None,
+        seconds: float | None = None,
+    ) -> Visit:
+        """Change dead letters for about ``seconds``. The result says where to continue."""
+        visit = self.store.change(
+            self.queue,
+            replace(self.selection, except_ids=frozenset(self.requeued)),
+            Decision.DISCARD if self.action is DISCARD else Decision.REQUEUE,
+            reason=reason,
+            progress=lambda seen: progress(seen, 0),
+            seconds=seconds,
+            include=self.consent.forgotten,
+        )
+        self.requeued.update(visit.requeued_ids)
+        return visit
+
+    def _counts(self, changed: int, visit: Visit) -> Changed:
+        problem = shortfall(self.queue, visit)
+        return Changed(
+            changed,
+            forgotten=visit.forgotten,
+            handled=visit.handled,
+            refused=visit.refused.total(),
+            problems=(problem,) if problem else (),
+        )
+
+    def _refuse_ambiguous_ids(self) -> None:
+        """Refuse a discard if a plain id selects the dead letters of several Celery tasks."""
+        is_named = self.consent.forgotten is Include.UNSEEN  # The admin lets the operator choose.
+        if not (self.action is DISCARD and is_named and uses_celery()):
+            return
+        tasks = defaultdict[UUID, set[str]](set)
+        for letter in self.store.find(self.queue, self.selection, with_bodies=True).letters:
+            if letter.task:
+                tasks[letter.id].add(letter.task)
+        for message_id, names in tasks.items():
+            if len(names) > 1:
+                raise DeadLettersUnavailable(
+                    f"Nothing was discarded from {self.queue!r}, because {message_id} has dead letters"
+                    f" of several tasks: {', '.join(sorted(names))}. Choose one with --task"
+                    f" {quote(min(names))}, or in the admin."
+                )

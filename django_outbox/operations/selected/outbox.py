@@ -1,0 +1,67 @@
+"""Selected rows of the outbox."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from django_outbox.databases.base import chunks
+from django_outbox.models import OutboxMessageQuerySet
+from django_outbox.operations.messages.changes import Action, Changed
+from django_outbox.operations.messages.forgotten import Skipped
+from django_outbox.operations.messages.search import Match, MessageSearch
+from django_outbox.operations.messages.selection import every_message
+from django_outbox.operations.selected.base import Consent, Group, OnProgress, Preview
+
+
+@dataclass(frozen=True)
+class SelectedMessages:
+    """An action on the outbox messages that a search finds."""
+
+    action: Action
+    search: MessageSearch
+    consent: Consent
+
+    def preview(self) -> Preview:
+        """Count what ``apply()`` would change and skip."""
+        parts = (preview_of(each.matches, self.skipped_among) for each in self.search.batches())
+        return sum(parts, Preview())
+
+    def apply(self, reason: str, progress: OnProgress) -> Changed:
+        """Change the messages, with one transaction for each chunk."""
+        return self.action.apply(
+            self.search,
+            reason=reason,
+            progress=lambda seen: progress(seen, seen),
+            include=self.consent.forgotten,
+        )
+
+    def skipped_among(self, rows: OutboxMessageQuerySet) -> Skipped:
+        """Find the messages in one chunk that the action does not send."""
+        return self.action.skips(rows, self.consent.forgotten)
+
+
+def preview_of(
+    matches: Sequence[Match], skipped_among: Callable[[OutboxMessageQuerySet], Skipped]
+) -> Preview:
+    """Return the preview for some matches of a search. ``skipped_among`` is asked about each chunk."""
+    free = {each.id: each for each in matches if not each.is_in_flight}
+    counts = Changed(in_flight=len(matches) - len(free))
+    for ids in chunks(list(free)):
+        rows = every_message().filter(id__in=ids)
+        skipped = skipped_among(rows)
+        counts += Changed(
+            forgotten=len(skipped.forgotten),
+            discarded=len(skipped.discarded),
+            partly=skipped.partly,
+            unhandled=len(skipped.unhandled - skipped.ids),
+        )
+        unsent = rows.filter(message_id__in=skipped.ids | skipped.unhandled)
+        for pk in unsent.values_list("id", flat=True):
+            del free[pk]
+    groups = Counter(
+        Group(each.status, each.topic, each.error.partition("\n")[0].strip())
+        for each in free.values()
+    )
+    return Preview(counts + Changed(len(free)), groups)

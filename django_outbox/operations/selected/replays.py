@@ -1,0 +1,137 @@
+"""Selected messages for a replay, to all of their consumers or to one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from django.db.models import Q
+
+from django_outbox.consumers.registry import is_registered
+from django_outbox.databases import database_for, outbox_alias
+from django_outbox.messages.routing import DURABLE_CONSUMER, Kind
+from django_outbox.models import Delivery, DeliveryStatus, OutboxMessageQuerySet, Status
+from django_outbox.operations.messages.changes import REPLAY, Changed, Messages, id_chunks
+from django_outbox.operations.messages.forgotten import Include, Skipped, ageing_warning, is_ageing
+from django_outbox.operations.messages.replay_to_consumer import (
+    destination_of,
+    kinds_for,
+    replay_to_consumer,
+    replayable_to,
+    skipped_for,
+    taken_among_received,
+)
+from django_outbox.operations.messages.replayed_steps import overlap_among
+from django_outbox.operations.messages.selection import Selection, every_message
+from django_outbox.operations.messages.task_names import is_call
+from django_outbox.operations.selected.base import Consent, OnProgress
+from django_outbox.operations.selected.outbox import SelectedMessages
+from django_outbox.recovery.rules import Rule, Verb, ruled
+from django_outbox.recovery.stages import WAS_INTERRUPTED
+
+
+@dataclass(frozen=True, slots=True)
+class Receiver:
+    """The one consumer that gets a replay. The fields are arguments of ``replay_to_consumer()``."""
+
+    name: str
+    queue: str = ""
+    force: bool = False
+    is_chosen: bool = False
+
+
+@dataclass(frozen=True)
+class SelectedForConsumer(SelectedMessages):
+    """A replay to one consumer, which does not change the outbox rows."""
+
+    receiver: Receiver
+
+    def apply(self, reason: str, progress: OnProgress) -> Changed:
+        """Send the messages to the consumer."""
+        sent = replay_to_consumer(
+            self.search,
+            self.receiver.name,
+            queue=self.receiver.queue,
+            force=self.receiver.force,
+            include=self.consent.forgotten,
+            is_named=self.consent.revoked,
+            is_chosen=self.receiver.is_chosen,
+            progress=lambda seen: progress(seen, seen),
+        )
+        return Changed(
+            sent.sent, forgotten=sent.forgotten, discarded=sent.discarded, unhandled=sent.not_taken
+        )
+
+    def skipped_among(self, rows: OutboxMessageQuerySet) -> Skipped:
+        """Find the messages in one chunk that the consumer does not get."""
+        name = self.receiver.name
+        queue = self.receiver.queue
+        found = list(rows.only("id", "message_id", "topic", "kind"))
+        received = {each.message_id: each.topic for each in found if each.kind == Kind.RECEIVED}
+        taken = taken_among_received(name, received, is_chosen=self.receiver.is_chosen)
+        with destination_of(name, queue) as destination:
+            own = (each for each in found if each.kind != Kind.RECEIVED)
+            taken |= {each.message_id for each in own if destination.takes(each.topic)}
+        wanted = every_message().filter(message_id__in=taken)
+        skipped = skipped_for(name, queue, wanted, self.consent.forgotten)
+        skipped.unhandled = {each.message_id for each in found} - taken
+        return skipped
+
+
+def select_replay(
+    selection: Selection,
+    consent: Consent,
+    receiver: Receiver | None = None,
+    on_scanned: Callable[[int], object] | None = None,
+) -> tuple[SelectedMessages, list[str]]:
+    """Select the messages of a replay. Return them, and what an operator should know beforehand."""
+    takes = REPLAY.takes_from(selection)
+    warnings: list[str] = []
+    if receiver:
+        takes, warnings = _for_receiver(selection, receiver)
+    if consent.forgotten is Include.NONE and not (receiver and is_registered(receiver.name)):
+        ageing = selection.search(takes, is_ageing()).batches()
+        if warning := ageing_warning(it.topic for batch in ageing for it in batch.matches):
+            warnings.append(warning)
+    search = selection.search(takes, on_progress=on_scanned)
+    if receiver:
+        return SelectedForConsumer(REPLAY, search, consent, receiver), warnings
+    return SelectedMessages(REPLAY, search, consent), warnings
+
+
+def _for_receiver(selection: Selection, receiver: Receiver) -> tuple[Q, list[str]]:
+    """Return a filter for the messages that the consumer may get, and warnings about its calls."""
+    name = receiver.name
+    takes = Q(status=Status.PUBLISHED) if name == DURABLE_CONSUMER else REPLAY.takes_from(selection)
+    replayable = replayable_to(name, is_named=selection.names_ids)
+    takes &= replayable & Q(kind__in=kinds_for(name, receiver.queue, force=receiver.force))
+    warnings: list[str] = []
+    if name == DURABLE_CONSUMER and receiver.force:
+        overlap = overlap_among(selection.search(takes))
+        if left_out := overlap.covered + overlap.held:
+            takes &= ~Q(database_for(outbox_alias()).has_pk_in(left_out))
+        warnings += _forced_calls(selection.search(takes))
+        warnings += overlap.warnings()
+    if replayable:
+        calls = selection.search(is_call(name), ~replayable)
+        if number := sum(len(batch.matches) for batch in calls.batches()):
+            warnings.append(
+                "Calls that are left out, because they are unfinished, were revoked or have"
+                f" expired: {number:,}."
+            )
+    return takes, warnings
+
+
+def _forced_calls(calls: Messages) -> Iterator[str]:
+    """Yield a warning for the revoked calls that a forced replay runs, and one for the interrupted calls."""
+    revoked = interrupted = 0
+    for ids in id_chunks(calls):
+        own = every_message().filter(id__in=ids).values_list("message_id", flat=True)
+        rows = Delivery.objects.using(own.db).filter(message_id__in=list(own))
+        revoked += rows.filter(ruled(Verb.RESEND, Delivery, Rule.IF_NAMED)).count()
+        unfinished = rows.exclude(status=DeliveryStatus.DONE)
+        interrupted += unfinished.filter(WAS_INTERRUPTED.where).count()
+    if revoked:
+        yield f"Revoked calls that run all the same, because you have named them: {revoked:,}."
+    if interrupted:
+        yield f"Interrupted calls, which may already have had their effect: {interrupted:,}."

@@ -1,0 +1,151 @@
+"""An id finds its work wherever it is. A filter keeps its scope, and names the command for the rest."""
+
+import shlex
+from datetime import timedelta
+from uuid import UUID, uuid4
+
+import pytest
+from django.core.management import CommandError
+from django.db import transaction
+from django.utils import timezone
+
+from django_outbox import cancel, enqueue
+from django_outbox.exceptions import OutboxError
+from django_outbox.models import Delivery, Destination, OutboxMessage, Status, StoredDeadLetter
+from django_outbox.operations.requeue import requeue
+from tests.support.celery_shop import shop
+from tests.support.databases import on_every_database, on_postgresql_and_mysql
+from tests.support.dead_letters import give_up, move, plant, wait_for
+from tests.support.durable_shop import durable
+from tests.support.publishing import make_message
+from tests.support.stored import stored
+from tests.support.stored_calls import delivered, in_outbox, run
+
+__all__ = ["durable", "plant", "shop"]
+
+
+def at_ledger(status="dead"):
+    event = stored(Status.PUBLISHED, topic="invoice.paid")
+    ledger, _ = Destination.objects.get_or_create(kind="consumer", name="ledger")
+    Delivery.objects.create(
+        destination=ledger, message_id=event.message_id, topic=event.topic, status=status
+    )
+    return event
+
+
+def dead():
+    return OutboxMessage.objects.dead().count() + Delivery.objects.dead().count()
+
+
+def suggested(output):
+    [line] = (each for each in output.splitlines() if "manage.py" in each)
+    return shlex.split(line.partition("manage.py")[2])
+
+
+@on_every_database
+@pytest.mark.parametrize(
+    "command",
+    [["outbox_requeue"], ["outbox_discard"], ["outbox_dead_letters", "--requeue"], None],
+    ids=["requeue", "discard", "dead_letters", "python"],
+)
+def test_full_and_short_ids_of_calls_and_events_can_be_mixed(durable, command):
+    task_id = uuid4()
+    [call], [of_task] = delivered(status="dead"), delivered(status="dead")
+    OutboxMessage.objects.filter(pk=of_task.pk).update(correlation_id=str(task_id))
+    ids = [call.message_id, task_id, stored(Status.DEAD).message_id]
+    ids.append(str(at_ledger().message_id)[-8:])
+    at_ledger()
+    stored(Status.DEAD)
+    if command:
+        run(*command, "--id", *ids)
+    else:
+        assert requeue(ids).requeued == 4
+    assert dead() == 2
+
+
+def test_a_short_id_must_be_known_and_unique(database):
+    for start in "12":
+        row = stored(Status.DEAD)
+        twin = UUID(f"{start}1936b2e-7c1a-7d3e-9f52-3b8a5c0e4d17")
+        OutboxMessage.objects.filter(pk=row.pk).update(message_id=twin)
+    with pytest.raises(CommandError, match="several messages"):
+        run("outbox_discard", "--id", "5c0e4d17")
+    with pytest.raises(OutboxError, match="No message"):
+        requeue("5c0e4d18")
+    assert dead() == 2
+    run("outbox_discard", "--id", "11936b2e")
+    assert dead() == 1
+
+
+@pytest.mark.slow
+@on_postgresql_and_mysql
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_an_id_finds_a_dead_letter_that_has_no_outbox_row(plant, is_moved):
+    first, second = make_message(id=uuid4()), make_message(id=uuid4())
+    give_up(plant, first, second)
+    if is_moved:
+        move(plant)
+    assert "Requeued 1 message from" in run("outbox_requeue", "--id", str(first.id)[-8:])
+    wait_for(plant, plant.queue, 1)
+    assert suggested(run("outbox_discard", "--id", second.id))[-2:] == ["--reason", "REASON"]
+    said = run("outbox_discard", "--id", second.id, "--reason", "OPS-7")
+    assert "Discarded 1 message from" in said
+    assert not StoredDeadLetter.objects.filter(status="dead").exists()
+
+
+@pytest.mark.parametrize("filters", [["--all"], ["--topic", "#"]])
+@pytest.mark.parametrize("name", ["outbox_requeue", "outbox_discard"])
+def test_a_filter_keeps_its_scope_and_one_line_reaches_the_rest(durable, name, filters):
+    stored(Status.DEAD)
+    delivered(status="dead")
+    at_ledger()
+    said = run(name, *filters, "--reason", "OPS 7")
+    assert len(said.splitlines()) == 2
+    assert dead() == 2
+    run(*suggested(said))
+    assert dead() == 0
+
+
+def test_the_dead_letters_command_names_the_command_for_the_outbox(durable):
+    stored(Status.DEAD)
+    at_ledger()
+    said = run("outbox_dead_letters", "--requeue", "--all")
+    assert dead() == 1
+    run(*suggested(said))
+    assert dead() == 0
+
+
+def test_the_line_reaches_waiting_work_too(durable):
+    at_ledger("pending")
+    in_outbox()
+    waiting = ("outbox_discard", "--status", "pending")
+    run(*suggested(run(*waiting, "--consumer", "celery-tasks", "--all")))
+    assert not OutboxMessage.objects.pending().exists()
+    run(*suggested(run(*waiting, "--topic", "invoice.*")))
+    assert Delivery.objects.get().status == "discarded"
+
+
+@on_every_database
+def test_a_restored_event_keeps_its_time_unless_it_was_cancelled_meanwhile(database):
+    later = timezone.now() + timedelta(hours=1)
+    scheduled, failed = stored(available_at=later), stored(Status.DEAD)
+    with transaction.atomic():
+        cancelled = enqueue("invoice.paid", {})
+    run("outbox_discard", "--all", "--status", "pending", "--status", "dead", "--reason", "OPS-7")
+    assert cancel(cancelled)
+    assert "Requeued 2 messages" in run("outbox_requeue", "--all", "--status", "discarded")
+    assert list(OutboxMessage.objects.due()) == [failed]
+    assert list(OutboxMessage.objects.scheduled()) == [scheduled]
+
+
+@pytest.mark.parametrize("time", ["2026-12-01 08.30", "2026-12-01T08,30", "20261201T0830.15"])
+def test_a_time_that_would_be_misread_is_refused(database, time):
+    with pytest.raises(CommandError, match="08:30"):
+        run("outbox_replay", "--since", time)
+
+
+@pytest.mark.parametrize("command", ["outbox_requeue", "outbox_dead_letters --requeue"])
+def test_the_output_names_the_moment_at_which_a_selection_begins(durable, command):
+    stored(Status.DEAD)
+    delivered(status="dead")
+    assert "since 2020-12-01 08:30:00" in run(*command.split(), "--since", "2020-12-01 08:30:00.5")
