@@ -145,7 +145,8 @@ class LetterFlow(Flow[Chosen]):
                 raise BadRequest(
                     "A broker cannot count the matches of a filter. Remove the filter."
                 )
-            counts += Changed(preview.unread)
+            length = chosen.store.count([chosen.queue])[chosen.queue] or preview.unread
+            counts = replace(counts, changed=length - counts.forgotten - counts.handled)
             chosen = replace(chosen, posted=chosen.posted | {"shown_at": [now.isoformat()]})
         seen = Confirmation(chosen, counts, Counter() if is_cut else preview.by_topic())
         seen.has_unread = is_cut and not action.is_dangerous
