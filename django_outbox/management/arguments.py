@@ -24,9 +24,7 @@ from django_outbox.logs.times import moment_or_age
 from django_outbox.messages.routing import fitting_topic, pattern_regex
 from django_outbox.models import AuditEntry, Status
 from django_outbox.operations.messages.changes import Progress
-from django_outbox.operations.messages.pasted import unwrapped
 from django_outbox.operations.messages.selection import YEARS, Selection
-from django_outbox.operations.selected.ids import full_id, short_id_in, with_calls_of_tasks
 
 
 @contextmanager
@@ -222,6 +220,10 @@ def aggregate_name(text: str) -> str:
 
 def message_id(text: str) -> str:
     """Validate a command-line argument as a UUID or a short id, ignoring quotes and punctuation around it."""
+    # The relay and the workers import this module, and must not load the optional parts.
+    from django_outbox.operations.messages.pasted import unwrapped
+    from django_outbox.operations.selected.ids import short_id_in
+
     try:
         return short_id_in(text) or str(UUID(unwrapped(text)))
     except ValueError:
@@ -232,6 +234,8 @@ def message_id(text: str) -> str:
 
 def full_ids(given: Iterable[UUID | str] | None) -> list[UUID]:
     """Return the ids that ``--id`` names. A short id must be unique among all outboxes."""
+    from django_outbox.operations.selected.ids import full_id
+
     try:
         # The keywords of call_command() have not been through argparse.
         return [full_id(message_id(str(each))) for each in given or ()]
@@ -262,6 +266,8 @@ def parse_selection(options: Mapping[str, Any], now: Callable[[], datetime]) -> 
     An age such as ``2h`` is subtracted from ``now()``. Raise ``CommandError`` if a value is invalid, or
     if filters are combined with ``--all``.
     """
+    from django_outbox.operations.selected.ids import with_calls_of_tasks
+
     try:
         # The keywords of call_command() have not been through argparse.
         since, until = (_moment(name, options[name], now) for name in ("since", "until"))

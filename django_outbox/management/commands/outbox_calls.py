@@ -110,8 +110,8 @@ class Command(OutboxCommand):
                 self._requeue(chosen, options, entry)
                 return
         self.stdout.write(
-            f"Resolved: {number:,}. To let their consumers continue, run outbox_requeue --id with"
-            " the ids of the messages."
+            f"Resolved: {number:,}. Replay the messages so that their consumers can continue, or"
+            " requeue their dead letters with outbox_requeue --id."
         )
 
     def _requeue(
