@@ -160,7 +160,8 @@ def test_an_act_that_a_message_cannot_take_is_not_offered(browse):
     }
     assert offered["dead"] == offered["retrying"] == {"requeue", "discard"}
     assert offered["published"] == {"replay"}
-    assert offered["in_flight"] == offered["discarded"] == set()
+    assert offered["discarded"] == {"restore"}
+    assert offered["in_flight"] == set()
     for state in ("ready", "scheduled", "blocked"):
         assert offered[state] == {"discard"}
 
