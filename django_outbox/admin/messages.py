@@ -6,6 +6,7 @@ docs/recovery.md.
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin
@@ -18,12 +19,13 @@ from django.utils.translation import gettext_lazy
 from django_outbox.admin import menu, rows
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.models import OutboxMessage
+from django_outbox.orm.reading_once import reading_once
 from django_outbox.startup.lazy import on_use
 
 if TYPE_CHECKING:
     from django.contrib.admin.views.main import ChangeList
 
-    from django_outbox.admin.actions import MessageAction
+    from django_outbox.admin.confirming import AdminAction
 
 _task_of = on_use("operations.messages.task_names.task_of")
 
@@ -89,15 +91,21 @@ class OutboxMessageAdmin(MessagesAdmin):
             "panel_seconds": dashboard.SECONDS,
             **(extra_context or {}),
         }
-        response = super().changelist_view(request, context)
-        if isinstance(response, TemplateResponse) and response.context_data is not None:
-            from django_outbox.admin.lists import MessageList
-
-            shown = response.context_data.get("cl")
-            if isinstance(shown, MessageList) and (shown.result_count or shown.further):
-                on_everything = self.actions_on(request, shown.selection.shown_state)
-                response.context_data["everything"] = on_everything
+        # A POST runs an action, and that of a subclass can change anything.
+        with reading_once() if request.method == "GET" else nullcontext():
+            response = super().changelist_view(request, context)
+            if isinstance(response, TemplateResponse) and response.context_data is not None:
+                self._complete_list(request, response.context_data)
         return response
+
+    def _complete_list(self, request: HttpRequest, context: dict[str, Any]) -> None:
+        from django_outbox.admin.lists import MessageList
+
+        shown = context.get("cl")
+        if isinstance(shown, MessageList):
+            shown.count_tabs()
+            if shown.result_count or shown.further:
+                context["everything"] = self.actions_on(request, shown.selection.shown_state)
 
     def change_view(
         self,
@@ -114,11 +122,11 @@ class OutboxMessageAdmin(MessagesAdmin):
 
     # Permissions.
 
-    def actions_on(self, request: HttpRequest, state: str | None) -> list[MessageAction]:
+    def actions_on(self, request: HttpRequest, state: str | None) -> list[AdminAction]:
         """Return the actions that the user may apply to messages in this state, or an empty list if
         ``state`` is None.
         """
-        from django_outbox.admin.actions import ACTIONS
+        from django_outbox.admin.confirming import ACTIONS
 
         return [
             action
@@ -135,10 +143,8 @@ class OutboxMessageAdmin(MessagesAdmin):
         return self.may(request, "discard")
 
     def has_restore_permission(self, request: HttpRequest) -> bool:
-        """Return whether the user may undo a discard, and the project has work that allows it."""
-        return (
-            self.may(request, "requeue") and on_use("operations.messages.outcomes.has_outcomes")()
-        )
+        """Return whether the user may undo a discard."""
+        return self.may(request, "requeue")
 
     def has_replay_permission(self, request: HttpRequest) -> bool:
         """Return whether the user may replay messages."""
@@ -214,6 +220,6 @@ class OutboxMessageAdmin(MessagesAdmin):
         return self._confirmation_page(request, "replay")
 
     def _confirmation_page(self, request: HttpRequest, name: str) -> HttpResponse:
-        from django_outbox.admin.actions import ACTIONS, confirmation_page
+        from django_outbox.admin.actions import confirmation_page
 
-        return confirmation_page(self, request, ACTIONS[name])
+        return confirmation_page(self, request, name)
