@@ -95,13 +95,20 @@ class Backlog:
         in_a_row, longest = Counter(), 0
         for series, number, process, _ in starts:
             if series == "ordinary":
-                in_a_row[process] = 0
+                for each in [process, *self._takes_turns_with(process, in_a_row)]:
+                    in_a_row[each] = 0
             elif number != "0" and process != "gevent":
                 in_a_row[process] += 1
                 longest = max(longest, in_a_row[process])
         if longest > _MOST_IN_A_ROW:
             self._report("progress_starved", f"{longest} calls have overtaken in a row")
         return longest
+
+    def _takes_turns_with(self, process, known):
+        """Without prefetching, a slot stays with its series, while the worker's others serve the backlog."""
+        worker = process.partition("/")[0]
+        is_shared = not self._options.prefetches
+        return [each for each in known if is_shared and each.partition("/")[0] == worker]
 
     def _check_removed(self):
         """Return how many envelopes the workers have received for the task that they lack."""

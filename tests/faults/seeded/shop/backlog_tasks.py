@@ -20,7 +20,9 @@ _SECONDS = 0.3
 
 
 def work(series, number):
-    process = "gevent" if IN_GEVENT else threading.get_native_id()
+    is_thread = threading.current_thread() is not threading.main_thread()
+    worker = os.getpid() if is_thread else os.getppid()
+    process = "gevent" if IN_GEVENT else f"{worker}/{threading.get_native_id()}"
     with (_FOLDER / "backlog").open("a") as starts:
         starts.write(f"{series} {number} {process} {time.time():.3f}\n")
     time.sleep(_SECONDS)
