@@ -193,7 +193,7 @@ class Line:
             self.advance()  # The pool may have grown.
 
     def _is_waiting_for_slot(self) -> bool:
-        return bool(self._arrived) and self._unlent() <= 0 and self.slots.is_open()
+        return bool(self._arrived) and self.slots.is_open() and self._unlent() <= 0
 
     def _choose(self) -> Place | None:
         """Return the place that can start now, if there is one."""
@@ -273,4 +273,6 @@ class Line:
 
     def _lendable(self) -> int:
         """Return the number of slots for tickets. The autoscaler adds slots only once their calls are there."""
+        if not self.slots.is_open():  # A pool that has stopped has no size.
+            return 0
         return self._unlent() + self.slots.growth()

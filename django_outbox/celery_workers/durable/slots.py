@@ -61,7 +61,7 @@ class _Watched(Slots):
         return max(int(largest) - compat.pool_size(self._pool), 0)
 
     def is_open(self) -> bool:
-        return not compat.is_stopping()
+        return bool(self._pool.active) and not compat.is_stopping()
 
 
 class _Processes(_Watched):
@@ -123,9 +123,6 @@ class _Jobs(_Watched):
 
     def free(self) -> int:
         return compat.pool_size(self._pool) - len(self._jobs)
-
-    def is_open(self) -> bool:
-        return bool(self._pool.active) and super().is_open()
 
 
 def watch_slots(worker: Any, on_end: _Hook, on_free: _Hook) -> Slots:

@@ -201,7 +201,7 @@ class Taking:
     def _pool_limit(self) -> int:
         """Return the most calls to take at a time, in case the pool's free slots cannot be counted."""
         consumer = self._reception.keeper.consumer
-        if consumer is None:
+        if consumer is None or not self._line.slots.is_open():
             return 0
         # The last ticket finds no slot, and waits for the next one.
         return compat.pool_size(consumer.pool) + self._line.slots.growth() + 1

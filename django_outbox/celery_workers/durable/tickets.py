@@ -109,12 +109,18 @@ class Tickets:
                 self._without_share.append(ticket)
 
     def hand_over(self, get_share: Callable[[], Share | None]) -> None:
-        """Give the slot and the share of a task that has ended to the ticket that has waited longest."""
-        if not self._without_share:
-            return
+        """Give the slot and the share of a task that has ended to the ticket that has waited longest.
+
+        Queues take turns, so a ticket of another queue than that task's comes first.
+        """
         with self._lock:
-            if self._without_share and self.join_with_share(self._without_share[0], get_share):
-                del self._without_share[0]
+            if not self._without_share:
+                return
+            last_queue = self._line.last_queue
+            others = (each for each in self._without_share if each.place.route.queue != last_queue)
+            ticket = next(others, self._without_share[0])
+            if self.join_with_share(ticket, get_share):
+                self._without_share.remove(ticket)
 
     def join_with_share(self, ticket: Ticket, get_share: Callable[[], Share | None]) -> bool:
         """Add a ticket in place of the broker's next message and return True, if that is allowed now."""

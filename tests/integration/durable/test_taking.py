@@ -16,6 +16,7 @@ from tests.support.durable_steps import (
     ORDERED,
     in_seconds,
     paying,
+    script,
     sent,
 )
 from tests.support.lined_worker import LinedWorker, call, call_together, clock, one_wake_up, worker
@@ -323,10 +324,38 @@ def test_a_worker_without_prefetching_lets_its_queues_take_turns(durable, carefu
     assert careful.finish()[:6] == [1, 20, 2, 10, 21, 3]
 
 
+@pytest.mark.parametrize("first_call", [0, 1])
+def test_the_lanes_of_two_busy_queues_do_not_miss_each_others_turns(
+    durable, careful, late, clock, first_call
+):
+    other = careful.read_another_queue()
+    pay = paying(durable, max_concurrency=1, acks_late=True)
+    ship = durable.task("shop.ship", max_concurrency=5, acks_late=True, queue=other)(book)
+    late(*[100] * first_call)
+    call_together(*[1] * 8, task=pay), call_together(*[2] * 8, task=ship)
+    late(*[100] * 30), late(*[100] * 30, queue=other), careful.fetch()
+    for _ in range(50):
+        clock.now += line.SLICE * 0.6
+        careful.step()
+    assert booked().count(1) == 8
+    assert booked().count(2) == 8
+
+
+def test_a_call_can_end_after_its_pool_has_stopped(durable, worker, call):
+    call(1, 2, task=paying(durable), headers=ORDERED), worker.take()
+    ended = worker.calls.pop().run()
+    worker.is_open = lambda: False
+    worker.free = worker.growth = script(AttributeError)
+    ended.report()
+    assert (booked(), worker.calls) == ([1], [])
+
+
 def test_an_old_envelope_is_acknowledged_instead_of_being_handed_on(
-    durable, careful, late, monkeypatch
+    durable, careful, late, clock, monkeypatch
 ):
     monkeypatch.setattr(held, "_OLDEST_SHARE", 0)
     call_together(1, 2, task=paying(durable, max_concurrency=1, acks_late=True))
-    late(10), careful.fetch()
-    assert careful.finish() == [1, 10, 2]
+    late(10, 11), careful.fetch(), careful.step()
+    clock.now += 3
+    careful.run_jobs(within=1)  # The call that is left gets a wake-up.
+    assert careful.finish() == [1, 10, 11, 2]
