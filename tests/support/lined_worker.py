@@ -89,9 +89,9 @@ def one_wake_up():
         agenda.resume()
 
 
-@transaction.atomic
-def call_together(*amounts, task):
-    """Make calls whose first wake-up stands for all of them."""
-    for each in amounts:
-        task.delay(each)
-    transaction.on_commit(flush_wake_ups)
+def call_together(*amounts, task, **options):
+    """Make calls that have one wake-up."""
+    with one_wake_up(), transaction.atomic():
+        for each in amounts:
+            task.apply_async([each], **options)
+    flush_wake_ups()

@@ -296,10 +296,9 @@ def test_a_worker_without_prefetching_passes_a_backlog_without_holding_its_messa
 
 
 def test_a_worker_without_prefetching_leaves_the_choice_to_the_broker_if_nothing_waits(
-    durable, careful, call
+    durable, careful
 ):
-    with transaction.atomic():
-        call(1, 2, task=paying(durable, acks_late=True), headers=ORDERED)
+    call_together(1, 2, task=paying(durable, acks_late=True), headers=ORDERED)
     careful.fetch()
     LinedWorker.step(careful)
     assert careful.calls == []
