@@ -254,7 +254,12 @@ UNPUBLISHED = (Status.DEAD, Status.PENDING)
 #: These values end a lease, even an expired one, so that its relay cannot settle the message. The
 #: due time of a dead or discarded message is the start of its retention period.
 _TAKEN_AWAY = {"available_at": DatabaseNow(), "lease_token": None, "lease_expires_at": None}
-_PENDING_AGAIN = {"status": Status.PENDING, "attempts": 0, "unroutable_since": None}
+_PENDING_AGAIN = {
+    "status": Status.PENDING,
+    "attempts": 0,
+    "unroutable_since": None,
+    "discarded_at": None,
+}
 
 
 def make_due(rows: QuerySet[Any]) -> int:
@@ -298,7 +303,7 @@ def discard(rows: Any, line: str) -> int:
     replays = free.filter(replayed_at__isnull=False).update(
         **_TAKEN_AWAY, status=Status.PUBLISHED, published_at=F("replayed_at"), last_error=error
     )
-    values = {"status": Status.DISCARDED, "last_error": error}
+    values = {"status": Status.DISCARDED, "last_error": error, "discarded_at": DatabaseNow()}
     # A scheduled message keeps its due time, so that it does not run early if it is restored.
     later = free.filter(~is_parked(), attempts=0, available_at__gt=DatabaseNow())
     kept = later.update(**values, lease_token=None, lease_expires_at=None)

@@ -109,6 +109,7 @@ class ChangingCommand(ActionCommand):
         if rows.action is RESTORE:
             return (
                 " Work that was cancelled, revoked or stopped, or has expired, cannot be restored."
+                " Nor can an event that was replaced, or that version 0.8.0 has discarded."
             )
         advice = "" if self.options["status"] else " For work that waits, add --status pending."
         if Status.DEAD in selection.statuses and not (rows.deliveries or selection.message_ids):

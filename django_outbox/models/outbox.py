@@ -205,6 +205,9 @@ class OutboxMessage(models.Model):
     requeued_at = models.DateTimeField(_("requeued at"), null=True, blank=True, editable=False)
     # Set by a replay. Such a message gets no new deliveries to webhook endpoints.
     replayed_at = models.DateTimeField(_("replayed at"), null=True, blank=True, editable=False)
+    # Set while an operator's discard lasts. Version 0.8.0 leaves it NULL, and forgets an event's due time
+    # and later cancellation, so such an event cannot be restored.
+    discarded_at = models.DateTimeField(_("discarded at"), null=True, blank=True, editable=False)
 
     # The next columns are NULL unless the row has an event from another service. Its created_at is when it
     # was received. The first three are CloudEvents attributes. The time is text, because it can be in any year.

@@ -82,6 +82,7 @@ def instance_of(
     message.published_at = None
     message.last_error = message.last_cause = ""
     message.requeued_at = message.replayed_at = None
+    message.discarded_at = None
     message.unroutable_since = None
     message.index_tag = row.index_tag
     message.kind = row.kind

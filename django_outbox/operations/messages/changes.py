@@ -29,6 +29,7 @@ from django_outbox.operations.messages.forgotten import (
 from django_outbox.operations.messages.received_replays import replay_received
 from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import Selection, every_message
+from django_outbox.operations.messages.task_names import is_call
 from django_outbox.recovery.marks import (
     REVOKE_LIFTED,
     REVOKED,
@@ -306,7 +307,8 @@ RESTORE = Action(
     REQUEUE.name,
     Verb.RESTORE,
     _restore,
-    may(Verb.RESTORE, OutboxMessage),
+    # The discard of an event by version 0.8.0 is final.
+    may(Verb.RESTORE, OutboxMessage) & (is_call() | Q(discarded_at__isnull=False)),
     (Status.DISCARDED,),
     skips=skipped_by_requeue,
 )

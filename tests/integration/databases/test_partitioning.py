@@ -117,6 +117,7 @@ def test_a_migration_indexes_each_partition_without_blocking_writes(months):
     assert len(built) == 2 * len(names(months))
     assert counts() == before
     # The run was interrupted before Django had recorded it.
+    call_command("migrate", "django_outbox", "0034", verbosity=0)
     call_command("migrate", "django_outbox", "0033", fake=True, verbosity=0)
     call_command("migrate", "django_outbox", verbosity=0)
     assert counts() == before

@@ -138,6 +138,16 @@ def test_a_restored_event_keeps_its_time_unless_it_was_cancelled_meanwhile(datab
     assert list(OutboxMessage.objects.scheduled()) == [scheduled]
 
 
+def test_an_event_that_an_earlier_release_has_discarded_is_not_restored(database):
+    event = stored(Status.DEAD)
+    run("outbox_discard", "--all")
+    OutboxMessage.objects.update(discarded_at=None)
+    for selection in (["--all"], ["--id", str(event.message_id)]):
+        said = run("outbox_requeue", *selection, "--status", "discarded")
+        assert "version 0.8.0 has discarded" in said
+    assert OutboxMessage.objects.get().status == Status.DISCARDED
+
+
 @pytest.mark.parametrize("time", ["2026-12-01 08.30", "2026-12-01T08,30", "20261201T0830.15"])
 def test_a_time_that_would_be_misread_is_refused(database, time):
     with pytest.raises(CommandError, match="08:30"):
