@@ -27,7 +27,7 @@ from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.store import LaneKey
 
 #: After this many seconds without a slot, the rows are read anyway, because another worker may be idle.
-_PATIENCE: Final = 0.1
+_PATIENCE: Final = 0.5
 #: The seconds after which a ticket loses its slot, even if the database is down.
 _LONGEST_LOAN: Final = 2 * SLICE
 
