@@ -109,6 +109,7 @@ def _in_queues(filters: Selection, context: dict[str, Any]) -> Iterator[FaultGro
     except OutboxError as error:
         context["problem"] = str(error)  # It names queues, hosts and settings, but no message data.
         return
+    in_table = []
     for queue, number in numbers.items():
         if number == 0:
             continue
@@ -118,9 +119,11 @@ def _in_queues(filters: Selection, context: dict[str, Any]) -> Iterator[FaultGro
         elif is_on_broker:
             fault = Fault(_("The errors are on the broker. Open the queue to read them."))
             yield FaultGroup(QUEUE, queue, fault, number)
-        elif stores.table:
-            for reason, count, since, latest in stores.table.reasons(queue, filters):
-                yield FaultGroup(QUEUE, queue, Fault(reason), count, since, latest)
+        else:
+            in_table.append(queue)
+    if stores.table:
+        for queue, reason, count, since, latest in stores.table.reasons(in_table, filters):
+            yield FaultGroup(QUEUE, queue, Fault(reason), count, since, latest)
 
 
 def _row(admin: MessagesAdmin, links: Links, group: FaultGroup, filters: Selection) -> Row:

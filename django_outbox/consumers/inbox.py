@@ -325,6 +325,14 @@ class InboxTable:
         found = rows.filter(consumer=consumer, message_id__in=list(message_ids))
         return list(found.values_list("message_id", flat=True))
 
+    def of_several(self, ids: Mapping[str, Collection[UUID]]) -> list[tuple[str, UUID]]:
+        """Return the pairs of a consumer and one of its message ids that have an inbox row."""
+        every = {each for own in ids.values() for each in own}
+        rows = ProcessedMessage.objects.using(self.alias)
+        found = rows.filter(consumer__in=list(ids), message_id__in=list(every))
+        pairs = found.values_list("consumer", "message_id")
+        return [(name, each) for name, each in pairs if each in ids.get(name, ())]
+
     def add(self, consumer: str, row: Mapping[str, object]) -> None:
         """Insert the inbox row, in the caller's transaction if one is open. Skip it if it exists."""
         database = database_for(self.alias)
@@ -363,6 +371,10 @@ class InboxCache:
         """Return those of the message ids that are in the cache."""
         keys = {self._key(consumer, each): each for each in message_ids}
         return [keys[each] for each in self.cache.get_many(list(keys))]
+
+    def of_several(self, ids: Mapping[str, Collection[UUID]]) -> list[tuple[str, UUID]]:
+        """Return the pairs of a consumer and one of its message ids that are in the cache."""
+        return [(name, each) for name, own in ids.items() for each in self.among(name, own)]
 
     def add(self, consumer: str, row: Mapping[str, object]) -> None:
         """Record in the cache, for the inbox's retention period, that the consumer has processed a

@@ -7,11 +7,12 @@ letter when they succeed, because that would cost every message a query.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import cache, cached_property
+from uuid import UUID
 
 from django.db import Error as DatabaseError
 
@@ -19,7 +20,14 @@ from django_outbox.brokers.celery.events.format import from_task_message, is_tas
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import NO_CONSUMER, failures_of
-from django_outbox.consumers.inbox import remember
+from django_outbox.consumers.inbox import (
+    InboxCache,
+    InboxTable,
+    inbox_alias,
+    inbox_for,
+    inbox_name,
+    remember,
+)
 from django_outbox.consumers.registry import Consumer, consumers_for, is_registered
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import Message
@@ -96,32 +104,17 @@ class Inboxes:
                 if (message.id, consumer.name) in forced:
                     remember(consumer, [message])
 
-    def maybe_handled(self, rows: Sequence[StoredDeadLetter]) -> list[StoredDeadLetter]:
-        """Return the rows that ``recall()`` may find handled, without reading their content."""
-        if (hook := configured()) and hook.is_shared(StoredDeadLetter):
-            return list(rows)  # Only the content says in which tenant's inbox to look.
-        groups = defaultdict[tuple[Consumer, ...], list[StoredDeadLetter]](list)
-        for row in rows:
-            if consumers := self._likely_consumers(row):
-                groups[consumers].append(row)
-        found = []
-        for consumers, group in groups.items():
-            left = group
-            for consumer in consumers:
-                messages = [
-                    Message(id=it.message_id, event_id=str(it.message_id), topic=it.topic, body="")
-                    for it in left
-                ]
-                answers = zip(left, self._ask(consumer, messages), strict=True)
-                left = [row for row, memory in answers if memory is Memory.HANDLED]
-            found += left
-        return found
+    def likely_consumers(self, row: StoredDeadLetter) -> tuple[Consumer, ...]:
+        """Return the consumers that a requeue would probably reach, without reading the content."""
+        # Only the content names the task for certain, but letter_of() repeats it in one of these.
+        names = (row.reason.partition(": ")[0], row.topic)
+        return self._consumers(row.topic, next((it for it in names if it in self._tasks), ""))
 
     def maybe_forgotten(self, rows: Sequence[StoredDeadLetter]) -> list[StoredDeadLetter]:
         """Return the rows that ``recall()`` may find forgotten, without reading their content."""
 
         def is_safe(row: StoredDeadLetter) -> bool:
-            consumers = self._likely_consumers(row)
+            consumers = self.likely_consumers(row)
             return bool(row.protects_inbox and consumers) and all(map(self._follows, consumers))
 
         return [row for row in rows if not is_safe(row)]
@@ -153,11 +146,6 @@ class Inboxes:
         if self._listed:
             return tuple(each for each in consumers_for(topic) if each.name in self._listed)
         return tuple(each for each in consumers_for(topic) if not each.is_celery_task)
-
-    def _likely_consumers(self, row: StoredDeadLetter) -> tuple[Consumer, ...]:
-        # Only the content names the task for certain, but letter_of() repeats it in one of these.
-        names = (row.reason.partition(": ")[0], row.topic)
-        return self._consumers(row.topic, next((it for it in names if it in self._tasks), ""))
 
     def _receivers(self, letter: DeadLetter) -> Sequence[Consumer | None]:
         """Return the consumers that a requeue would reach. None stands for one of another service."""
@@ -198,3 +186,47 @@ class Inboxes:
             return False
         bound = [each.dead_letter_queue in self._names for each in queues_of(message.topic)]
         return all(bound) and bool(bound or failed)
+
+
+class HandledCandidates:
+    """Finds the stored dead letters that ``Inboxes.recall()`` may find handled, without their content.
+
+    The consumers that share an inbox share one query. Create an instance for each action, because
+    it remembers which inboxes were down.
+    """
+
+    def __init__(self) -> None:
+        self._down: set[InboxTable | InboxCache] = set()
+
+    def among(
+        self, consumers: Mapping[StoredDeadLetter, Sequence[Consumer]]
+    ) -> list[StoredDeadLetter]:
+        """Return the rows whose message is in the inbox of each of the row's likely consumers."""
+        if (hook := configured()) and hook.is_shared(StoredDeadLetter):
+            return list(consumers)  # Only the content says in which tenant's inbox to look.
+        wanted = defaultdict[Consumer, set[UUID]](set)
+        for row, own in consumers.items():
+            for consumer in own:
+                wanted[consumer].add(row.message_id)
+        recorded = self._recorded(wanted)
+        return [
+            row
+            for row, own in consumers.items()
+            if own and all((each, row.message_id) in recorded for each in own)
+        ]
+
+    def _recorded(self, wanted: Mapping[Consumer, set[UUID]]) -> set[tuple[Consumer, UUID]]:
+        by_inbox = defaultdict[InboxTable | InboxCache, dict[str, Consumer]](dict)
+        for each in wanted:
+            by_inbox[inbox_for(inbox_alias(each), each.mode)][inbox_name(each)] = each
+        found: set[tuple[Consumer, UUID]] = set()
+        for inbox, named in by_inbox.items():
+            if inbox in self._down:
+                continue
+            try:
+                pairs = inbox.of_several({name: wanted[each] for name, each in named.items()})
+            except Exception:  # Each database driver and cache backend raises its own errors.
+                self._down.add(inbox)
+            else:
+                found.update((named[name], message_id) for name, message_id in pairs)
+        return found

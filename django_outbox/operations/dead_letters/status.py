@@ -10,6 +10,7 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.operations.monitoring.extensions import StatusExtension
 
 if TYPE_CHECKING:
+    from django_outbox.operations.dead_letters.table import DeadLetterTable
     from django_outbox.operations.monitoring.flow import FlowRow
     from django_outbox.operations.monitoring.stats import Stats
 
@@ -33,19 +34,13 @@ class StoredLettersStatus(StatusExtension):
             return stats  # The project has no dead-letter queue.
         from django_outbox.operations.dead_letters.queues import IN_TABLE
         from django_outbox.operations.dead_letters.table import DeadLetterTable
-        from django_outbox.operations.messages.selection import Selection
 
         try:
             table = DeadLetterTable(database)
         except (ImproperlyConfiguredOutbox, ImportError):  # The system checks report it.
             return stats
         numbers, flow = dict(stats.dead_letters), stats.flow
-        for queue in table.queues():
-            rows = table.matching(queue, Selection())
-            number = rows.order_by("id").values("id")[:COUNTED].count()
-            if not number:
-                continue
-            causes = Counter(rows.order_by("-id").values_list("cause", flat=True)[:_SAMPLE])
+        for queue, (number, causes) in _figures(table).items():
             cause = max(causes, key=causes.__getitem__, default="")
             numbers[queue] = (numbers.get(queue) or 0) + number
             if queue not in stats.dead_letters:
@@ -57,6 +52,24 @@ class StoredLettersStatus(StatusExtension):
                 for row in flow
             )
         return replace(stats, dead_letters=numbers, flow=flow)
+
+
+def _figures(table: DeadLetterTable) -> dict[str, tuple[int, Counter[str]]]:
+    """Return the number of dead letters and their latest causes, for each queue that has any."""
+    from django_outbox.databases import database_for
+    from django_outbox.databases.bounded import ScalarQuery
+    from django_outbox.operations.messages.selection import Selection
+
+    database = database_for(table.alias)
+    rows = {queue: table.matching(queue, Selection()) for queue in table.filled_queues()}
+    latest = [each.order_by("-id").values_list("cause", flat=True) for each in rows.values()]
+    causes = dict(zip(rows, database.id_lists(latest, _SAMPLE), strict=True))
+    numbers = {queue: len(sample) for queue, sample in causes.items()}
+    if large := [queue for queue, number in numbers.items() if number == _SAMPLE]:
+        counted = [ScalarQuery(rows[each].order_by("id").values("id")[:COUNTED]) for each in large]
+        _now, *totals = database.scalars(counted)
+        numbers.update(zip(large, totals, strict=True))
+    return {queue: (number, Counter(causes[queue])) for queue, number in numbers.items() if number}
 
 
 def _claiming(row: FlowRow, queue: str) -> FlowRow:

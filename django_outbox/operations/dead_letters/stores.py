@@ -8,9 +8,7 @@ from contextlib import suppress
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.deliveries.destinations import uses_deliveries
-from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
-from django_outbox.models import StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import (
     REACH,
     BrokerQueues,
@@ -23,14 +21,14 @@ from django_outbox.operations.dead_letters.queues import (
     keeps_in_table,
     uses_table,
 )
-from django_outbox.operations.dead_letters.table import DeadLetterTable, stored_queues
+from django_outbox.operations.dead_letters.table import DeadLetterTable, has_dead_letters
 from django_outbox.publishers.registry import all_brokers
 
 
 def _has_rows_left() -> bool:
     """Return whether the table still has dead letters from before ``DEAD_LETTERS_IN`` was changed."""
     with suppress(Exception):  # The database may be down, or the project may have none.
-        return has_table(StoredDeadLetter, outbox_alias()) and any(stored_queues(outbox_alias()))
+        return has_dead_letters(outbox_alias())
     return False
 
 

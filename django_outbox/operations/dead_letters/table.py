@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from math import inf
 from time import monotonic
@@ -19,6 +19,7 @@ from django.db import connections
 from django.db.models import Count, Max, Min, Q, QuerySet
 
 from django_outbox.conf import outbox_settings
+from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, read_clock
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.scanning.locations import has_table
@@ -36,7 +37,7 @@ from django_outbox.operations.dead_letters.actions import (
     unsent_of,
 )
 from django_outbox.operations.dead_letters.content import raw_in
-from django_outbox.operations.dead_letters.inboxes import Inboxes
+from django_outbox.operations.dead_letters.inboxes import HandledCandidates, Inboxes
 from django_outbox.operations.dead_letters.queues import (
     IN_TABLE,
     ON_REDIS,
@@ -60,6 +61,8 @@ from django_outbox.transports.dead_letters import (
 
 #: The number of dead letters that are requeued or discarded in one step.
 STEP: Final = 200
+#: The number of rows of one status that a query reads to find the names of their queues.
+_KEYS: Final = 1_000
 #: The seconds for which a page, a pruner or a consumer process looks for handled dead letters at a time.
 _GLANCE: Final = 0.5
 #: The id after which such a search continues, by database, tenant and queue.
@@ -80,11 +83,15 @@ class DeadLetterTable:
         """Maps each queue name that users see to its value in the column
         ``StoredDeadLetter.queue``.
         """
+        self._filled: set[str] = set()
+        """The values of that column that had dead letters when this object was created."""
         if not has_table(StoredDeadLetter, alias):
             return
-        is_on, filled = keeps_in_table(), set(stored_queues(alias))
+        stored = stored_queues(alias, *DeadLetterStatus)
+        self._filled = filled = stored[DeadLetterStatus.DEAD]
+        is_on = keeps_in_table()
         own = own_stores()
-        known = dead_letter_queues(redis_queues(alias)) if is_on or filled or own else {}
+        known = dead_letter_queues(_on_redis(stored)) if is_on or filled or own else {}
         for name, queue in known.items():
             is_home = is_on or queue.alias in own
             if is_home or queue.key in filled:
@@ -108,7 +115,13 @@ class DeadLetterTable:
 
     def count(self, queues: Sequence[str]) -> dict[str, int | None]:
         """Return the number of dead letters in each queue."""
-        return {queue: self.matching(queue, Selection()).count() for queue in queues}
+        rows = self._in_queues(queues, Selection()).order_by()
+        numbers = dict(rows.values_list("queue").annotate(Count("id")))
+        return {queue: numbers.get(self._keys[queue], 0) for queue in queues}
+
+    def filled_queues(self) -> list[str]:
+        """Return the names of the queues that had dead letters when this object was created."""
+        return [shown for shown, key in self._keys.items() if key in self._filled]
 
     def find(
         self,
@@ -132,9 +145,10 @@ class DeadLetterTable:
         total = causes.total()
         visit = Visit(total, seen=total)
         if asks_inboxes:
-            inboxes = self._inboxes(queue)
+            inboxes, candidates = self._inboxes(queue), HandledCandidates()
             for part in _parts(matching):
-                unsure = {*inboxes.maybe_forgotten(part), *inboxes.maybe_handled(part)}
+                maybe_handled = candidates.among({it: inboxes.likely_consumers(it) for it in part})
+                unsure = {*inboxes.maybe_forgotten(part), *maybe_handled}
                 answers = self._recall(queue, inboxes, self._whole(list(unsure)))
                 visit.handled += len(answers[Memory.HANDLED])
                 visit.forgotten += len(answers[Memory.FORGOTTEN])
@@ -150,12 +164,15 @@ class DeadLetterTable:
         )
 
     def reasons(
-        self, queue: str, selection: Selection
-    ) -> Iterator[tuple[str, int, datetime, datetime]]:
-        """Yield each reason of the matching dead letters, their number, and their first and last time."""
-        rows = self.matching(queue, selection).order_by().values_list("reason")
-        for reason, number, *times in rows.annotate(Count("id"), Min("dead_at"), Max("dead_at")):
-            yield reason, number, as_utc(times[0]), as_utc(times[1])
+        self, queues: Sequence[str], selection: Selection
+    ) -> Iterator[tuple[str, str, int, datetime, datetime]]:
+        """Yield the queue, the reason, the number, and the first and last time of each group of matches."""
+        names = {self._keys[queue]: queue for queue in queues}
+        rows = self._in_queues(queues, selection).order_by().values_list("queue", "reason")
+        for key, reason, number, first, last in rows.annotate(
+            Count("id"), Min("dead_at"), Max("dead_at")
+        ):
+            yield names[key], reason, number, as_utc(first), as_utc(last)
 
     def change(
         self,
@@ -208,16 +225,20 @@ class DeadLetterTable:
         After ``seconds``, only one more chunk of each queue is read. The next call with a time limit
         continues from there.
         """
-        ends = monotonic() + seconds
-        for queue in self._configured:
-            inboxes, key = self._inboxes(queue), (self.alias, current_tenant(), queue)
-            after = _positions.pop(key, 0) if seconds < inf else 0
-            for part in _parts(self.matching(queue, Selection()), after):
-                rows = self._whole(inboxes.maybe_handled(part))
-                self._end(self._recall(queue, inboxes, rows)[Memory.HANDLED])
-                if len(part) == STEP and monotonic() > ends:
-                    _positions[key] = part[-1].id
-                    break
+        ends, tenant = monotonic() + seconds, current_tenant()
+        queues = [each for each in self.filled_queues() if each in self._configured]
+        # The time only decides what counts as forgotten, so the database's clock is not needed.
+        inboxes = {each: Inboxes(self._keys[each], datetime.now(UTC)) for each in queues}
+        candidates, after = HandledCandidates(), dict.fromkeys(queues, 0)
+        if seconds < inf:
+            after = {each: _positions.pop((self.alias, tenant, each), 0) for each in queues}
+        while after:
+            chunks = self._next_chunks(after)
+            self._end_handled_among(chunks, inboxes, candidates)
+            after = {queue: max(ids) for queue, ids in chunks.items() if len(ids) == STEP}
+            if monotonic() > ends:
+                _positions.update({(self.alias, tenant, it): last for it, last in after.items()})
+                return
 
     def matching(self, queue: str, selection: Selection) -> QuerySet[StoredDeadLetter]:
         """Return the queue's stored dead letters that match the selection and have the status
@@ -260,6 +281,33 @@ class DeadLetterTable:
             (names.get(row.queue, row.queue.removeprefix(":")), row)
             for row in rows.defer("content").order_by("id")
         ]
+
+    def _next_chunks(self, after: Mapping[str, int]) -> dict[str, list[int]]:
+        """Return the next ``STEP`` ids of each queue, with one query."""
+        rests = (self.matching(it, Selection()).filter(id__gt=last) for it, last in after.items())
+        ids = [each.order_by("id").values_list("id", flat=True) for each in rests]
+        return dict(zip(after, database_for(self.alias).id_lists(ids, STEP), strict=True))
+
+    def _end_handled_among(
+        self,
+        chunks: Mapping[str, list[int]],
+        inboxes: Mapping[str, Inboxes],
+        candidates: HandledCandidates,
+    ) -> None:
+        queue_of = {pk: queue for queue, ids in chunks.items() for pk in ids}
+        rows = _without_content(self._dead(list(queue_of)))
+        likely = {row: inboxes[queue_of[row.id]].likely_consumers(row) for row in rows}
+        by_queue = defaultdict[str, list[StoredDeadLetter]](list)
+        for row in candidates.among(likely):
+            by_queue[queue_of[row.id]].append(row)
+        for queue, own in by_queue.items():
+            self._end(self._recall(queue, inboxes[queue], self._whole(own))[Memory.HANDLED])
+
+    def _in_queues(self, queues: Sequence[str], selection: Selection) -> QuerySet[StoredDeadLetter]:
+        found = StoredDeadLetter.objects.using(self.alias).none()
+        for queue in queues:
+            found |= self.matching(queue, selection)
+        return found
 
     def _of_tasks(self, queue: str, names: Sequence[str]) -> Q:
         """Return a filter for the queue's dead letters that were sent to these Celery tasks.
@@ -371,16 +419,19 @@ class DeadLetterTable:
 
 
 def end_handled(alias: str, seconds: float = _GLANCE) -> None:
-    """Call ``DeadLetterTable.end_handled()`` if this database has dead letters and allows it."""
+    """Call ``DeadLetterTable.end_handled()`` if this database allows it."""
     # The caller reports an outage or wrong settings itself, and a list must work on a read-only server.
     with suppress(DatabaseError, OutboxError, ImportError):
-        if has_table(StoredDeadLetter, alias) and any(stored_queues(alias)):
-            DeadLetterTable(alias).end_handled(seconds)
+        DeadLetterTable(alias).end_handled(seconds)
 
 
-def _parts(rows: QuerySet[StoredDeadLetter], after: int = 0) -> Iterator[list[StoredDeadLetter]]:
-    """Yield the rows after this id in chunks, without their content."""
-    rows = rows.only("message_id", "topic", "reason", "protects_inbox").order_by("id")
+def _without_content(rows: QuerySet[StoredDeadLetter]) -> QuerySet[StoredDeadLetter]:
+    return rows.only("message_id", "topic", "reason", "protects_inbox")
+
+
+def _parts(rows: QuerySet[StoredDeadLetter]) -> Iterator[list[StoredDeadLetter]]:
+    """Yield the rows in chunks, without their content."""
+    rows, after = _without_content(rows).order_by("id"), 0
     while part := list(rows.filter(id__gt=after)[:STEP]):
         yield part
         after = part[-1].id
@@ -391,19 +442,34 @@ def redis_queues(alias: str) -> set[str]:
 
     Requeued and discarded rows count too, so that a queue does not vanish when it becomes empty.
     """
-    keys = (key for status in DeadLetterStatus for key in stored_queues(alias, status))
-    return {key for key in keys if key.startswith(f"{ON_REDIS}:")}
+    return _on_redis(stored_queues(alias, *DeadLetterStatus))
 
 
-def stored_queues(alias: str, status: DeadLetterStatus = DeadLetterStatus.DEAD) -> Iterator[str]:
-    """Yield the ``alias:name`` of each queue that has rows with this status in the table.
+def _on_redis(stored: Mapping[DeadLetterStatus, set[str]]) -> set[str]:
+    return {key for keys in stored.values() for key in keys if key.startswith(f"{ON_REDIS}:")}
 
-    This needs one index lookup for each queue.
+
+def stored_queues(alias: str, *statuses: DeadLetterStatus) -> dict[DeadLetterStatus, set[str]]:
+    """Return the ``alias:name`` of the queues that have rows in the table, for each status.
+
+    Each query reads ``_KEYS`` index entries of a status, and the next one skips the rest of the last queue.
     """
-    rows = StoredDeadLetter.objects.using(alias).filter(status=status)
-    keys, key = rows.order_by("queue").values_list("queue", flat=True), ""
-    while key := keys.filter(queue__gt=key).first() or "":
-        yield key
+    rows = StoredDeadLetter.objects.using(alias).order_by("queue").values_list("queue", flat=True)
+    found: dict[DeadLetterStatus, set[str]] = {each: set() for each in statuses}
+    after = dict.fromkeys(statuses, "")
+    while after:
+        rests = [rows.filter(status=status, queue__gt=last) for status, last in after.items()]
+        pages = dict(zip(after, database_for(alias).id_lists(rests, _KEYS), strict=True))
+        for status, keys in pages.items():
+            found[status].update(keys)
+        after = {status: keys[-1] for status, keys in pages.items() if len(keys) == _KEYS}
+    return found
+
+
+def has_dead_letters(alias: str) -> bool:
+    """Return whether the table exists and has a dead letter."""
+    rows = StoredDeadLetter.objects.using(alias).filter(status=DeadLetterStatus.DEAD)
+    return has_table(StoredDeadLetter, alias) and rows.exists()
 
 
 def expired(status: DeadLetterStatus, alias: str) -> QuerySet[StoredDeadLetter] | None:
