@@ -8,7 +8,8 @@ from typing import Any
 from urllib.parse import urlencode
 
 from django.contrib import admin
-from django.db.models import QuerySet
+from django.db.models import Count, OuterRef, QuerySet, Subquery
+from django.db.models.functions import Coalesce
 from django.http import HttpRequest
 from django.urls import NoReverseMatch, reverse
 from django.utils.html import format_html
@@ -16,7 +17,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_outbox.admin.base import ReadOnlyAdmin
-from django_outbox.models import Destination, DestinationKind
+from django_outbox.models import Delivery, Destination, DestinationKind
 
 
 class DestinationAdmin(ReadOnlyAdmin[Destination]):
@@ -35,7 +36,9 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
         """Return the consumers and publishers. Other kinds, such as webhooks, have their own pages."""
         from django_outbox.operations.messages.deliveries import operable_destinations
 
-        return operable_destinations()
+        dead = Delivery.objects.dead().filter(destination_id=OuterRef("id")).order_by()
+        number = dead.values("destination_id").annotate(number=Count("id")).values("number")
+        return operable_destinations().annotate(dead_number=Coalesce(Subquery(number), 0))
 
     def get_list_display(self, request: HttpRequest) -> Any:
         """Return the list's columns, without the link to the removal if the user may not remove."""
@@ -61,9 +64,7 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
     @admin.display(description=gettext_lazy("dead letters"))
     def dead_count(self, destination: Destination) -> str:
         """Return the number of dead deliveries."""
-        from django_outbox.operations.stored_consumers import compared
-
-        return f"{compared(destination).deliveries.dead().count():,}"
+        return f"{destination.dead_number:,}"  # type: ignore[attr-defined]  # annotated
 
     @admin.display(description=gettext_lazy("dead letters"))
     def dead_letters(self, destination: Destination) -> str:
