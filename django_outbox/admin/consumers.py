@@ -33,7 +33,7 @@ from django_outbox.admin.steps import (
     problems_first,
     steps_of,
     totals,
-    visible_status,
+    visible_destinations,
 )
 from django_outbox.admin.tabs import Tab
 from django_outbox.consumers.registry import all_consumers
@@ -43,6 +43,7 @@ from django_outbox.messages.routing import TASK_CONSUMERS, overlap
 from django_outbox.models import ProcessedMessage, StoredFailure
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.diagnoses.merging import by_cause
+from django_outbox.operations.messages.counts import count_each
 from django_outbox.operations.messages.delivery_lists import GROUPED
 from django_outbox.operations.messages.faults import Fault
 from django_outbox.operations.messages.selection import Selection
@@ -57,6 +58,7 @@ from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import LABELS, STATES, TASK
 from django_outbox.operations.pauses.status import recent_topics
+from django_outbox.orm.reading_once import reading_once
 from django_outbox.orm.tenancy import confined_tenant
 
 TITLE: Final = gettext_lazy("Consumers and tasks")
@@ -66,9 +68,10 @@ PER_PAGE = 50
 _PROCESSES, _GROUPS, _EXAMPLES = 20, 20, 5
 
 
+@reading_once()
 def list_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     """List the consumers, tasks and queues with their figures, those that need attention first."""
-    links, stats = Links(admin.admin_site, request), visible_status()
+    links, stats = Links(admin.admin_site, request), visible_destinations()
     state, text = request.GET.get("state", ""), request.GET.get("q", "").strip()
     tasks = map(task_of, recent_topics(admin.get_queryset(request)))
     steps = steps_of(stats, diagnose(stats), links, {*tasks, *declared_durable_tasks()})
@@ -131,9 +134,10 @@ def _steps_in(tab: str, steps: list[Step]) -> list[Step]:
     return sorted(found, key=Step.urgency) if len(found) > PER_PAGE else found
 
 
+@reading_once()
 def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
     """Show the problems, figures, failures and messages of one consumer, task, queue or publisher."""
-    links, stats = Links(admin.admin_site, request), visible_status()
+    links, stats = Links(admin.admin_site, request), visible_destinations()
     name = request.GET.get("name", "")
     tasks = [name] if kind == TASK and _may_be_task(admin, request, stats, name) else []
     # A consumer's tabs list its deliveries. Its events in the outbox get a link of their own.
@@ -192,7 +196,7 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
     if kind in (TASK, CONSUMER):
         rows = queue_rows(stats, steps, links)
         context["queues"] = [each for each in rows if (kind, name) in each.members]
-        context["times"] = times_of(kind, name)
+        context["times"] = times_of(kind, name, stats.taken_at)
     if step.has_deliveries:
         context |= deliveries.context(admin, links, step)
     else:
@@ -217,7 +221,7 @@ def _may_be_task(admin: MessagesAdmin, request: HttpRequest, stats: Stats, name:
     declared = getattr(sys.modules.get(module), "__dict__", {}).get(attribute)
     if (TASK, name) in stats.tallies or hasattr(type(declared), "module_path"):
         return True
-    if name in declared_durable_tasks() or times_of(TASK, name):
+    if name in declared_durable_tasks() or times_of(TASK, name, stats.taken_at):
         return True
     found = Selection(topics=tuple(patterns_of_task(name, *TASK_CONSUMERS))).find(
         among=admin.get_queryset(request), newest_first=True, most=1, seconds=SECONDS
@@ -227,15 +231,19 @@ def _may_be_task(admin: MessagesAdmin, request: HttpRequest, stats: Stats, name:
 
 def _in_outbox(admin: MessagesAdmin, links: Links, stats: Stats, task: Step) -> list[Figure]:
     """Count a task's calls in the outbox that its own figures and lists do not include."""
-    found, among = [], admin.get_queryset(links.request)
+    among, selections = admin.get_queryset(links.request), {}
     for state, own in IN_OUTBOX.items():
         is_listed = task.has_deliveries and state in (*deliveries.WITH_OUTBOX, "blocked")
         if stats.counts[own].number and not is_listed:
-            selection = Selection(state=own, task=task.name)
-            if number := selection.messages(among).order_by()[: COUNTED + 1].count():
-                url = links.page("changelist") + query_string(selection)
-                found.append(Figure(state, Count(number, number > COUNTED), url))
-    return found
+            selections[state] = Selection(state=own, task=task.name)
+    lists = [each.messages(among).order_by() for each in selections.values()]
+    numbers = count_each(lists, COUNTED + 1)
+    url = links.page("changelist")
+    return [
+        Figure(state, Count(number, number > COUNTED), url + query_string(selection))
+        for (state, selection), number in zip(selections.items(), numbers, strict=True)
+        if number
+    ]
 
 
 def _related(steps: list[Step], step: Step, reader: tuple[str, str]) -> list[Step]:

@@ -7,6 +7,7 @@ or to the dead messages of the outbox.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -33,6 +34,7 @@ from django_outbox.operations.messages.faults import Fault, FaultGroup, fault_gr
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.flow import QUEUE
+from django_outbox.orm.reading_once import reading_once
 from django_outbox.publishers.registry import all_brokers
 
 #: The number of rows on one page.
@@ -54,6 +56,12 @@ class Row:
 
 def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     """Show the table of all dead letters, or the queue or the dead letter that the URL names."""
+    # A POST runs an action, which must see what it has changed.
+    with reading_once() if request.method == "GET" else nullcontext():
+        return _page(admin, request)
+
+
+def _page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     form, links = LetterForm(request.GET), Links(admin.admin_site, request)
     selection, dead = form.selection(), DeadDeliveries.stored_in(outbox_alias())
     if selection is not None and (url := _of_deliveries(links, dead, form, selection)):

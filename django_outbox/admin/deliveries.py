@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -201,7 +202,7 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
     return {
         "state": state,
         "state_label": STATE_LABELS[state],
-        "tabs": [_tab(admin, links, step, each, is_current=each == state) for each in _OUTCOMES],
+        "tabs": _tabs(admin, links, step, state),
         "meaning": _MEANINGS[state],
         "groups": groups[:_GROUPS],
         "has_more_groups": len(groups) > _GROUPS,
@@ -246,15 +247,35 @@ def _calls_in_outbox(
     return with_state(rows) if is_used else None
 
 
-def _tab(admin: MessagesAdmin, links: Links, step: Step, state: str, *, is_current: bool) -> Tab:
-    count = step.figures[state].count if state in step.figures else Count(0)
-    if state in FINISHED:
-        rows = visible(admin, links.request, DeliveryList(step.kind, step.name, state).in_order())
-        lists = (rows, _calls_in_outbox(admin, links.request, step, state))
-        numbers = (it.values("id")[: counts.CAP + 1].count() for it in lists if it is not None)
-        count = counts.capped(sum(numbers))
-    url = links.consumer(step.kind, step.name, state)
-    return Tab(state, STATE_LABELS[state], url, count, is_current, _MEANINGS[state])
+def _tabs(admin: MessagesAdmin, links: Links, step: Step, current: str) -> list[Tab]:
+    known = {state: figure.count for state, figure in step.figures.items()}
+    known |= _count_finished(admin, links.request, step)
+    return [
+        Tab(
+            state,
+            STATE_LABELS[state],
+            links.consumer(step.kind, step.name, state),
+            known.get(state, Count(0)),
+            state == current,
+            _MEANINGS[state],
+        )
+        for state in _OUTCOMES
+    ]
+
+
+def _count_finished(admin: MessagesAdmin, request: HttpRequest, step: Step) -> dict[str, Count]:
+    """Count the lists for which the statistics have no figure."""
+    lists: list[tuple[str, QuerySet[Any]]] = []
+    for state in FINISHED:
+        rows = DeliveryList(step.kind, step.name, state).in_order()
+        lists.append((state, visible(admin, request, rows)))
+        if (calls := _calls_in_outbox(admin, request, step, state)) is not None:
+            lists.append((state, calls))
+    numbers = counts.count_each([rows for _state, rows in lists], counts.CAP + 1)
+    totals = Counter[str]()
+    for (state, _rows), number in zip(lists, numbers, strict=True):
+        totals[state] += number
+    return {state: counts.capped(total) for state, total in totals.items()}
 
 
 def _lines(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import Final
 
 from django.http import HttpRequest, HttpResponse
@@ -41,10 +42,10 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     return admin.respond(request, "slowest.html", context)
 
 
-def times_of(kind: str, name: str) -> list[tuple[str, str, RunningTimes]]:
+def times_of(kind: str, name: str, now: datetime) -> list[tuple[str, str, RunningTimes]]:
     """Return the rows of the table for one task or consumer: one for each period in which it ran."""
     return [
         (str(label), "", times)
         for period, label in _PERIODS.items()
-        for times in running_times(period, Series(kind, name)).values()
+        for times in running_times(period, Series(kind, name), now).values()
     ]

@@ -36,7 +36,7 @@ from django_outbox.operations.messages.task_names import (
 from django_outbox.operations.monitoring.figures import Count, Subject
 from django_outbox.operations.monitoring.flow import CONSUMER, PUBLISHER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.stats import PauseSeen, Stats
-from django_outbox.operations.monitoring.status import collect_status
+from django_outbox.operations.monitoring.status import collect_status, status_of_destinations
 from django_outbox.operations.monitoring.tallies import (
     LABELS,
     STATES,
@@ -178,6 +178,13 @@ def visible_status() -> Stats:
     sees_all = confined_tenant() is None
     stats = collect_status(with_brokers=sees_all, with_estimates=False)  # Pages say "10,000+".
     return stats if sees_all else replace(stats, vacuum_holders=(), reported=())
+
+
+def visible_destinations() -> Stats:
+    """Return the part of ``visible_status()`` that the pages of consumers, tasks and queues show."""
+    sees_all = confined_tenant() is None
+    stats = status_of_destinations(with_brokers=sees_all)
+    return stats if sees_all else replace(stats, reported=())
 
 
 def steps_of(

@@ -53,6 +53,18 @@ def capped(number: int, *, is_partial: bool = False) -> Count:
     return Count(min(number, CAP), is_partial or number > CAP)
 
 
+def count_each(lists: Sequence[QuerySet[Any]], limit: int) -> list[int]:
+    """Count up to ``limit`` rows of each queryset, with one statement."""
+    # A subclass of the admin may hide all messages, and such a queryset has no SQL.
+    filled = [each for each in lists if not each.query.is_empty()]
+    if not filled:
+        return [0] * len(lists)
+    queries = [ScalarQuery(each.values("id")[:limit]) for each in filled]
+    _now, *numbers = database_for(filled[0].db).scalars(queries)
+    found = dict(zip(filled, numbers, strict=True))
+    return [found.get(each, 0) for each in lists]
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class _Source:
     """Outbox messages, deliveries or stored dead letters, of which the first are candidates."""

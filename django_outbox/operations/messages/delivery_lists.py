@@ -7,15 +7,21 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from datetime import datetime
 from typing import Final
 
+from django.db import connections
 from django.db.models import Exists, OuterRef, Q, QuerySet
 
+from django_outbox.databases import database_for
+from django_outbox.databases.bounded import ScalarQuery
+from django_outbox.databases.clock import as_moment, as_parameter
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.models import Delivery, DeliveryStatus
 from django_outbox.operations.messages.faults import with_fault
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.monitoring.tallies import STATES, deliveries_of
+from django_outbox.orm.reading_once import read_once
 
 #: The lists of finished deliveries, which are not counted, by the names that URLs use.
 FINISHED: Final = {"handled": State.DONE, "discarded": State.DISCARDED}
@@ -69,11 +75,25 @@ class DeliveryList:
         if self.state not in FINISHED:
             return rows.order_by("queue", "niceness", "available_at", "id")
         # No index lists the finished deliveries of one destination.
-        latest = Delivery.objects.using(rows.db).filter(FINISHED[self.state].condition)
-        times = latest.order_by("-finished_at").values_list("finished_at", flat=True)
-        for oldest in times[SEARCHED : SEARCHED + 1]:
+        if oldest := _oldest_searched(rows.db)[self.state]:
             rows = rows.filter(finished_at__gte=oldest)
         return rows.order_by("-finished_at")
+
+
+@read_once
+def _oldest_searched(alias: str) -> dict[str, datetime | None]:
+    """Return where the search ends for each list in ``FINISHED``, or None if it reads all deliveries."""
+    queries = []
+    for state in FINISHED.values():
+        latest = Delivery.objects.using(alias).filter(state.condition).order_by("-finished_at")
+        last = latest.values("finished_at")[SEARCHED : SEARCHED + 1]
+        queries.append(ScalarQuery(last, is_value=True))
+    _now, *times = database_for(alias).scalars(queries)
+    connection = connections[alias]
+    return {
+        name: time and as_parameter(as_moment(time, connection), connection)
+        for name, time in zip(FINISHED, times, strict=True)
+    }
 
 
 def blockers_of(deliveries: Iterable[Delivery]) -> dict[int, Delivery]:

@@ -32,6 +32,7 @@ from django_outbox.operations.monitoring.figures import (
     in_seconds,
     missing_processes,
 )
+from django_outbox.orm.reading_once import read_once
 
 #: The maximum number of consumer processes that are read, most recently seen first.
 _PROCESSES: Final = 500
@@ -156,6 +157,7 @@ def reported_queues(processes: Sequence[ConsumerSeen], now: datetime) -> dict[st
     return found
 
 
+@read_once
 def consumer_processes(alias: str) -> tuple[ConsumerSeen, ...]:
     """Return the consumer processes of the last day, most recently seen first."""
     rows = ConsumerProcess.objects.using(alias).with_is_alive().order_by("-seen_at", "name")

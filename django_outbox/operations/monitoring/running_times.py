@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from datetime import datetime
 
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
@@ -13,15 +14,19 @@ from django_outbox.models import HistoryInterval
 from django_outbox.orm.tenancy import confined_tenant
 
 
-def running_times(period: Period, only: Series | None = None) -> dict[Series, RunningTimes]:
+def running_times(
+    period: Period, only: Series | None = None, now: datetime | None = None
+) -> dict[Series, RunningTimes]:
     """Return the running times of each task and consumer that ran in the period, or of ``only``.
+
+    ``now`` is the database's time, if the caller has already read it.
 
     The result is empty if the history includes the work of tenants other than the active one.
     """
     if confined_tenant(HistoryInterval) is not None:
         return {}
     alias, found = outbox_alias(), defaultdict[Series, RunningTimes](RunningTimes)
-    for figures in stored_figures(alias, period, read_clock(alias), only):
+    for figures in stored_figures(alias, period, now or read_clock(alias), only):
         if figures.times:
             found[Series(*figures.times["of"])] += RunningTimes.from_json(figures.times)
     return dict(found)

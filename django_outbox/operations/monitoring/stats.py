@@ -186,12 +186,15 @@ class FailureGroup:
         return self.key_error or self.error + "…" * (len(self.error) >= HEAD - 1)
 
 
-def failure_groups(messages: OutboxMessageQuerySet) -> tuple[FailureGroup, ...]:
-    """Group the dead and retrying messages by state, topic and error, and return the largest groups.
+def failure_groups(
+    messages: OutboxMessageQuerySet,
+    states: Sequence[MessageState] = (MessageState.DEAD, MessageState.RETRYING),
+) -> tuple[FailureGroup, ...]:
+    """Group the messages in these states by state, topic and error, and return the largest groups.
 
     At most ``GROUPS`` are returned, with the largest first.
     """
-    groups = [*_groups(messages, MessageState.DEAD), *_groups(messages, MessageState.RETRYING)]
+    groups = [group for state in states for group in _groups(messages, state)]
     groups.sort(key=lambda group: -group.count)
     return tuple(groups[:GROUPS])
 
@@ -653,6 +656,20 @@ def collect_stats(
     """
     alias = database or outbox_alias()
     messages = OutboxMessage.objects.using(alias)
+    stats = stats_of_backlog(alias, with_estimates=with_estimates)
+    per_minute, latency = throughput(messages, stats.taken_at)
+    return replace(
+        stats,
+        published_per_minute=per_minute,
+        latency=latency,
+        failures=failure_groups(messages),
+        calls=_open_calls(alias, stats.taken_at) if with_calls else _NO_CALLS,
+    )
+
+
+def stats_of_backlog(alias: str, *, with_estimates: bool) -> Stats:
+    """Return ``collect_stats()`` without the throughput, the failures and the external calls."""
+    messages = OutboxMessage.objects.using(alias)
     pauses = _pauses(alias)
     topics = TopicSelection.only(pattern for each in pauses for pattern in each.topics)
     taken_at, oldest_due_at, counts = count_messages(
@@ -660,7 +677,6 @@ def collect_stats(
     )
     if oldest_due_at is not None and not topics.is_nothing:
         oldest_due_at = _count_as_paused(messages, topics, counts)
-    per_minute, latency = throughput(messages, taken_at)
     oldest_due = None if oldest_due_at is None else max(taken_at - oldest_due_at, timedelta(0))
     may_be_stuck = counts["blocked"].number and (counts["retrying"].number or counts["dead"].number)
     blocking = blocking_the_oldest(messages) if may_be_stuck else None
@@ -672,13 +688,9 @@ def collect_stats(
         oldest_due=oldest_due,
         oldest_blocked_by=None if blocking is None else blocking.pk,
         oldest_blocked_cause="" if blocking is None else blocking.last_cause or "",
-        published_per_minute=per_minute,
-        latency=latency,
-        failures=failure_groups(messages),
         relays=relays,
         consumers=consumer_processes(alias) if misses_ticks else (),
         pauses=pauses,
-        calls=_open_calls(alias, taken_at) if with_calls else _NO_CALLS,
     )
 
 

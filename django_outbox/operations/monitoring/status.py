@@ -13,7 +13,8 @@ from django_outbox.databases.capturing import connector_state
 from django_outbox.databases.vacuum import vacuum_holders
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import DURABLE_CONSUMER, Kind
-from django_outbox.models import PauseKind
+from django_outbox.models import OutboxMessage, PauseKind
+from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.backlog import BrokerReadings, delivery_rows, read_brokers
 from django_outbox.operations.monitoring.extensions import extensions
 from django_outbox.operations.monitoring.flow import (
@@ -41,7 +42,13 @@ from django_outbox.operations.monitoring.recreated_queues import recreated_queue
 from django_outbox.operations.monitoring.renames import likely_renames
 from django_outbox.operations.monitoring.reported import reported_tallies
 from django_outbox.operations.monitoring.retention import unpruned_for
-from django_outbox.operations.monitoring.stats import PauseSeen, Stats, collect_stats
+from django_outbox.operations.monitoring.stats import (
+    PauseSeen,
+    Stats,
+    collect_stats,
+    failure_groups,
+    stats_of_backlog,
+)
 from django_outbox.operations.monitoring.subscriptions import with_subscriptions
 from django_outbox.operations.monitoring.tallies import count_deliveries
 from django_outbox.operations.monitoring.waiting_calls import with_calls_in_outbox
@@ -65,6 +72,26 @@ def collect_status(
     """
     alias = database or outbox_alias()
     stats = collect_stats(database=alias, with_estimates=with_estimates)
+    return replace(
+        _with_destinations(stats, alias, with_brokers=with_brokers),
+        unpruned_for=unpruned_for(alias, stats.taken_at),
+        vacuum_holders=tuple(vacuum_holders(alias, outbox_settings().alert_age)),
+    )
+
+
+def status_of_destinations(*, with_brokers: bool) -> Stats:
+    """Return the part of ``collect_status()`` that explains where messages wait, and why.
+
+    It lacks the outbox's throughput, the errors of its dead messages, the external calls, and the
+    state of pruning and vacuuming. No consumer, task or queue has a figure or a problem from those.
+    """
+    alias = outbox_alias()
+    stats = stats_of_backlog(alias, with_estimates=False)
+    retrying = failure_groups(OutboxMessage.objects.using(alias), [MessageState.RETRYING])
+    return _with_destinations(replace(stats, failures=retrying), alias, with_brokers=with_brokers)
+
+
+def _with_destinations(stats: Stats, alias: str, *, with_brokers: bool) -> Stats:
     stats = replace(stats, tallies=count_deliveries(database=alias))
     stats = with_calls_in_outbox(stats, alias)
     processes = tuple(_with_stored_consumers(each, stats) for each in consumer_processes(alias))
@@ -74,8 +101,6 @@ def collect_status(
         unrouted=unrouted_events(stats, alias),
         pauses=tuple(map(_with_queues, stats.pauses)),
         refusing_mailers=refusing_mailers(alias),
-        unpruned_for=unpruned_for(alias, stats.taken_at),
-        vacuum_holders=tuple(vacuum_holders(alias, outbox_settings().alert_age)),
     )
     with suppress(ImproperlyConfiguredOutbox):  # The system checks report it.
         names = [name for kind, name in stats.tallies if kind == CONSUMER]

@@ -25,9 +25,9 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import covers
-from django_outbox.models import Destination
 from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.stats import Stats
+from django_outbox.operations.monitoring.tallies import stored_patterns
 from django_outbox.operations.receivers import broker_queues
 
 logger = get_logger("django_outbox.operations")
@@ -68,10 +68,7 @@ def with_subscriptions(stats: Stats, alias: str) -> tuple[FlowRow, ...]:
         return stats.flow
     stored: dict[tuple[str, str], list[str]] = {}
     if wanted and uses_sql(connections[alias]):
-        rows = Destination.objects.using(alias).filter(kind__in=(CONSUMER, QUEUE))
-        stored = {
-            (kind, name): it for kind, name, it in rows.values_list("kind", "name", "patterns")
-        }
+        stored = {(each.kind, each.name): each.patterns for each in stored_patterns(alias)}
     bound, refused = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
     connecting = set()
     for process in stats.consumers:

@@ -51,7 +51,9 @@ from django_outbox.models import (
 )
 from django_outbox.operations.monitoring import figures
 from django_outbox.operations.monitoring.figures import Count, Subject, in_seconds
+from django_outbox.operations.monitoring.flow import QUEUE
 from django_outbox.operations.monitoring.waits import due_since, in_grace_period
+from django_outbox.orm.reading_once import read_once
 from django_outbox.pauses.state import Paused, read_pauses
 
 #: The states that operators see, by the names that URLs, JSON and metrics use.
@@ -249,6 +251,13 @@ def _states_of(state: str, *, is_paused: bool) -> tuple[State, ...]:
     return (STATES[state], *(waiting if is_paused and state == "paused" else ()))
 
 
+@read_once
+def stored_patterns(alias: str) -> list[Any]:
+    """Return the ``id``, ``kind``, ``name`` and ``patterns`` of each destination other than a webhook."""
+    rows = Destination.objects.using(alias).filter(kind__in=(*DestinationKind.values, QUEUE))
+    return list(rows.values_list("id", "kind", "name", "patterns", named=True))
+
+
 def deliveries_of(kind: str, name: str, state: str | None = None) -> QuerySet[Delivery]:
     """Return the deliveries that a tally counts.
 
@@ -265,8 +274,7 @@ def deliveries_of(kind: str, name: str, state: str | None = None) -> QuerySet[De
         )
         rows = rows.filter(Q(topic=topic) | Q(topic__in=[name, f"{DURABLE_TASKS}.{name}"]))
         kind, names = DestinationKind.CONSUMER, TASK_CONSUMERS
-    stored = Destination.objects.using(alias).filter(kind=kind, name__in=names)
-    ids = dict(stored.values_list("name", "id"))
+    ids = {it.name: it.id for it in stored_patterns(alias) if it.kind == kind and it.name in names}
     rows = rows.filter(destination_id__in=list(ids.values()))
     if state is None:
         return rows

@@ -14,7 +14,7 @@ from django.db import connections
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_moment
-from django_outbox.deliveries.destinations import database_publishers, stored_consumers
+from django_outbox.deliveries.destinations import database_publishers
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.messages.routing import TASK_CONSUMERS, TopicSelection, subscribes
 from django_outbox.models import OutboxMessage
@@ -23,7 +23,7 @@ from django_outbox.operations.messages.task_names import is_call
 from django_outbox.operations.monitoring.figures import COUNTED, Count
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import Stats
-from django_outbox.operations.monitoring.tallies import Cohort, Tallies, Unrouted
+from django_outbox.operations.monitoring.tallies import Cohort, Tallies, Unrouted, stored_patterns
 from django_outbox.operations.monitoring.waits import due_in_outbox
 
 
@@ -37,7 +37,8 @@ def unrouted_events(stats: Stats, alias: str) -> tuple[Unrouted, ...]:
     times = defaultdict[str, list[datetime]](list)
     for topic, since in rows:
         times[topic].append(since)
-    stored = stored_consumers(alias).exclude(name__in=TASK_CONSUMERS)
+    consumers = [each for each in stored_patterns(alias) if each.kind == CONSUMER]
+    stored = [each for each in consumers if each.name not in TASK_CONSUMERS]
     delivered = settings.routes.topics_of(database_publishers())
     paused = TopicSelection.only(topic for each in stats.pauses for topic in each.topics)
 
