@@ -11,7 +11,14 @@ from django.utils import timezone
 
 from django_outbox import cancel, enqueue
 from django_outbox.exceptions import OutboxError
-from django_outbox.models import Delivery, Destination, OutboxMessage, Status, StoredDeadLetter
+from django_outbox.models import (
+    Delivery,
+    Destination,
+    ExternalCall,
+    OutboxMessage,
+    Status,
+    StoredDeadLetter,
+)
 from django_outbox.operations.requeue import requeue
 from tests.support.celery_shop import shop
 from tests.support.databases import on_every_database, on_postgresql_and_mysql
@@ -19,7 +26,7 @@ from tests.support.dead_letters import give_up, move, plant, wait_for
 from tests.support.durable_shop import durable
 from tests.support.publishing import make_message
 from tests.support.stored import stored
-from tests.support.stored_calls import delivered, in_outbox, run
+from tests.support.stored_calls import delivered, in_outbox, run, running
 
 __all__ = ["durable", "plant", "shop"]
 
@@ -75,6 +82,56 @@ def test_a_short_id_must_be_known_and_unique(database):
     assert dead() == 2
     run("outbox_discard", "--id", "11936b2e")
     assert dead() == 1
+
+
+#: Two ids with the same last eight characters.
+TWINS = [UUID(f"{start}1936b2e-7c1a-7d3e-9f52-3b8a5c0e4d17") for start in "12"]
+
+
+def published_twins():
+    for twin in TWINS:
+        row = stored(Status.PUBLISHED)
+        OutboxMessage.objects.filter(pk=row.pk).update(message_id=twin)
+
+
+def test_a_replay_takes_a_short_id_only_if_it_is_unique(database):
+    published_twins()
+    pending = OutboxMessage.objects.pending().values_list("message_id", flat=True)
+    with pytest.raises(CommandError, match="several messages"):
+        run("outbox_replay", "--id", "5c0e4d17")
+    assert not pending.exists()
+    run("outbox_replay", "--id", "21936b2e")
+    assert list(pending) == [TWINS[1]]
+
+
+def test_a_stop_takes_a_short_id_only_if_it_is_unique(database):
+    published_twins()
+    ledger = Destination.objects.create(kind="consumer", name="ledger")
+    for twin in TWINS:
+        Delivery.objects.create(destination=ledger, message_id=twin, **running())
+    asked = Delivery.objects.exclude(stop_requested_at=None).values_list("message_id", flat=True)
+    with pytest.raises(CommandError, match="several messages"):
+        run("outbox_stop", "5c0e4d17", "--timeout", "0")
+    assert not asked.exists()
+    with pytest.raises(CommandError, match=f"Message {TWINS[1]}") as raised:
+        run("outbox_stop", "21936b2e", "--timeout", "0")
+    assert raised.value.returncode == 3  # No worker answers.
+    assert list(asked) == [TWINS[1]]
+
+
+@pytest.mark.parametrize("is_in_outbox", [True, False])
+def test_external_calls_take_a_short_id_only_if_it_is_unique(database, is_in_outbox):
+    if is_in_outbox:
+        published_twins()
+    for twin in TWINS:
+        ExternalCall.objects.create(consumer="payments", message_id=twin, state="unknown")
+    unresolved = ExternalCall.objects.unresolved().values_list("message_id", flat=True)
+    with pytest.raises(CommandError, match="several messages"):
+        run("outbox_calls", "--id", "5c0e4d17", "--no-effect")
+    assert unresolved.count() == 2
+    assert str(TWINS[0]) not in run("outbox_calls", "--id", "21936b2e")
+    run("outbox_calls", "--id", "21936b2e", "--no-effect")
+    assert list(unresolved) == [TWINS[0]]
 
 
 @pytest.mark.slow
