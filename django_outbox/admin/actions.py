@@ -26,8 +26,6 @@ from django_outbox.admin.choosing import (
 )
 from django_outbox.admin.confirming import (
     ACTIONS,
-    EVERY_RISK,
-    WARNED_CHUNKS,
     AdminAction,
     Confirmation,
     Flow,
@@ -83,7 +81,6 @@ from django_outbox.operations.monitoring.tallies import TASK
 from django_outbox.operations.selected.base import Consent, Preview
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
 from django_outbox.operations.selected.outbox import preview_of
-from django_outbox.operations.selected.warnings import warnings_about
 
 #: The most messages that a confirmation page counts without being asked to count all of them.
 MOST = 100_000
@@ -365,13 +362,11 @@ def _add_risks(seen: Confirmation, reach: _Reach, messages: OutboxMessageQuerySe
     if reach.has_deliveries:
         rows = reach.all_deliveries(messages)
     deliveries = SelectedDeliveries(action, rows, Consent())
-    risky = SelectedDeliveries(action, rows, EVERY_RISK)
-    seen.warnings += warnings_about(action, messages, risky, max_chunks=WARNED_CHUNKS)
     forgotten = set(deliveries.forgotten().values_list("message_id", flat=True))
     untouched = deliveries.untouched()
     seen.counts += Changed(-untouched.total(), forgotten=len(forgotten))
     seen.by_topic -= untouched
-    seen.ask_about(deliveries)
+    seen.add_risks(messages, deliveries)
     if action is RESTORE and reach.selection is not None:
         reasons = count_reasons(messages.filter(RESTORE.takes), rows)
         seen.context["discards"] = [

@@ -10,7 +10,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Final, Generic, NamedTuple, Protocol, TypeVar
 from uuid import uuid4
 
@@ -22,7 +22,7 @@ from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.bulk import BulkAction
 from django_outbox.admin.choosing import ReasonForm
-from django_outbox.models import AuditEntry, Delivery
+from django_outbox.models import AuditEntry, Delivery, OutboxMessageQuerySet
 from django_outbox.operations.bulk import Step
 from django_outbox.operations.messages.changes import (
     DISCARD,
@@ -43,6 +43,7 @@ from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.selected.base import Consent
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
+from django_outbox.operations.selected.warnings import warnings_about
 from django_outbox.recovery.rules import Rule, ruled
 
 #: The maximum number of topics that a confirmation page lists.
@@ -51,10 +52,8 @@ _TOPICS: Final = 10
 _QUESTIONS: Final = {"interrupted": Rule.WARNS, "revoked": Rule.IF_NAMED}
 #: The counts that a plan adds up, apart from the two that the audit log's entry has itself.
 _COUNTS: Final = ("in_flight", "forgotten", "discarded", "partly", "handled", "refused")
-#: A confirmation's warnings cover all work that the operator can still include.
-EVERY_RISK: Final = Consent(Include.ALL, interrupted=True, revoked=True)
 #: The number of chunks of calls that a confirmation page decrypts for its warnings.
-WARNED_CHUNKS: Final = 2
+_WARNED_CHUNKS: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,10 +176,13 @@ class Confirmation:
     context: dict[str, Any] = field(default_factory=dict)
     """What only this list adds to the page."""
 
-    def ask_about(self, deliveries: SelectedDeliveries) -> None:
-        """Count the interrupted and the revoked calls, which the other numbers must not include."""
+    def add_risks(self, messages: OutboxMessageQuerySet, deliveries: SelectedDeliveries) -> None:
+        """Add the warnings, and count the interrupted and revoked calls, which the other numbers must not include."""
         if deliveries.action is DISCARD:
             return
+        # The warnings cover all work that the operator can still include.
+        risky = replace(deliveries, consent=Consent(Include.ALL, interrupted=True, revoked=True))
+        self.warnings += warnings_about(risky.action, messages, risky, max_chunks=_WARNED_CHUNKS)
         topics = deliveries.applicable().values_list("topic", flat=True)
         found = {
             name: Counter(topics.filter(ruled(deliveries.action.verb, Delivery, rule)))

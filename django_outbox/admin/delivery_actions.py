@@ -26,8 +26,6 @@ from django_outbox.admin.choosing import (
 )
 from django_outbox.admin.confirming import (
     ACTIONS,
-    EVERY_RISK,
-    WARNED_CHUNKS,
     AdminAction,
     Confirmation,
     Flow,
@@ -60,7 +58,6 @@ from django_outbox.operations.messages.faults import Fault, having_fault, with_f
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.selected.base import Consent
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
-from django_outbox.operations.selected.warnings import warnings_about
 
 _ACTIONS: Final = {
     "requeue": replace(
@@ -209,12 +206,8 @@ class DeliveryFlow(Flow[Chosen]):
         counts = preview.counts + Changed(others=max(len(chosen.ids) - total, 0))
         counted = replace(chosen.remembering(ids), total=total)
         seen = Confirmation(counted, counts, preview.by_topic())
-        risky = replace(selected, consent=EVERY_RISK)
-        seen.warnings += warnings_about(
-            action.action, every_message().none(), risky, max_chunks=WARNED_CHUNKS
-        )
         self._describe(seen, chosen, ids)
-        seen.ask_about(selected)
+        seen.add_risks(every_message().none(), selected)
         return seen
 
     def _describe(self, seen: Confirmation, chosen: Chosen, ids: list[int]) -> None:
