@@ -82,6 +82,16 @@ class Changed:
     def __add__(self, other: Changed) -> Changed:
         return Changed(*map(add, astuple(self), astuple(other)))
 
+    @classmethod
+    def of_skipped(cls, skipped: Skipped) -> Changed:
+        """Count the messages of one chunk that an action does not send."""
+        return cls(
+            forgotten=len(skipped.forgotten),
+            discarded=len(skipped.discarded),
+            partly=skipped.partly,
+            unhandled=len(skipped.unhandled - skipped.ids),
+        )
+
     @property
     def skipped(self) -> int:
         """The number of messages that were selected and had the right state, but were not changed."""
@@ -266,9 +276,7 @@ class Action:
                 # Not count(): django-mongodb-backend 6 counts with a stage that transactions refuse.
                 counts = self.change(rows, reason), len(rows.in_flight().values_list("id"))
                 others = max(len(ids) - sum(counts) - len(skipped.ids), 0)
-                done = Changed(
-                    *counts, others, len(skipped.forgotten), len(skipped.discarded), skipped.partly
-                )
+                done = Changed(*counts, others) + Changed.of_skipped(skipped)
                 if record is not None:
                     record(done)
                 return done
@@ -277,7 +285,6 @@ class Action:
             rows = every_message().filter(id__in=ids)
             skipped = self.skips(rows.filter(self.takes), include)
             total += database.retrying(partial(change, ids, skipped))
-            total += Changed(unhandled=len(skipped.unhandled - skipped.ids))
             skipped.deliver_owed(database.alias)
             seen += len(ids)
             if progress is not None:

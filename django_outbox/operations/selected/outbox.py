@@ -51,12 +51,7 @@ def preview_of(
     for ids in chunks(list(free)):
         rows = every_message().filter(id__in=ids)
         skipped = skipped_among(rows)
-        counts += Changed(
-            forgotten=len(skipped.forgotten),
-            discarded=len(skipped.discarded),
-            partly=skipped.partly,
-            unhandled=len(skipped.unhandled - skipped.ids),
-        )
+        counts += Changed.of_skipped(skipped)
         unsent = rows.filter(message_id__in=skipped.ids | skipped.unhandled)
         for pk in unsent.values_list("id", flat=True):
             del free[pk]
