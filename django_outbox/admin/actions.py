@@ -20,10 +20,7 @@ from django.utils.translation import gettext as _
 
 from django_outbox.admin.audit import audit_rows, audit_selection
 from django_outbox.admin.base import MessagesAdmin
-from django_outbox.admin.choosing import (
-    NAMED,
-    Choice,
-)
+from django_outbox.admin.choosing import NAMED, Choice
 from django_outbox.admin.confirming import (
     ACTIONS,
     AdminAction,
@@ -40,12 +37,7 @@ from django_outbox.databases.base import chunks
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.lifecycle import State, has_none
 from django_outbox.messages.routing import fitting_topic
-from django_outbox.models import (
-    AuditEntry,
-    Delivery,
-    OutboxMessageQuerySet,
-    Status,
-)
+from django_outbox.models import AuditEntry, Delivery, OutboxMessageQuerySet, Status
 from django_outbox.operations.bulk import SELECTION, Step
 from django_outbox.operations.messages.changes import (
     CHUNK,
@@ -57,15 +49,9 @@ from django_outbox.operations.messages.changes import (
     Changed,
     count_reasons,
 )
-from django_outbox.operations.messages.deliveries import (
-    applies_to,
-)
+from django_outbox.operations.messages.deliveries import applies_to
 from django_outbox.operations.messages.failed import failures_among
-from django_outbox.operations.messages.forgotten import (
-    Include,
-    ageing_warning,
-    is_ageing,
-)
+from django_outbox.operations.messages.forgotten import Include, ageing_warning, is_ageing
 from django_outbox.operations.messages.outcomes import (
     MessageOutcome,
     dead_letters,

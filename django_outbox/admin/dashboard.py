@@ -35,11 +35,7 @@ from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.backlog import broker_name
 from django_outbox.operations.monitoring.flow import ConsumerSeen
 from django_outbox.operations.monitoring.outboxes import left_out, left_out_note, unreadable
-from django_outbox.operations.monitoring.stats import (
-    FailureGroup,
-    RelaySeen,
-    Stats,
-)
+from django_outbox.operations.monitoring.stats import FailureGroup, RelaySeen, Stats
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.runtime.visiting import read_each
 

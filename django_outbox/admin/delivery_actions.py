@@ -18,12 +18,7 @@ from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from django_outbox.admin.audit import audit_selection
 from django_outbox.admin.base import MessagesAdmin
-from django_outbox.admin.choosing import (
-    NAMED,
-    REMEMBERED,
-    Choice,
-    row_id,
-)
+from django_outbox.admin.choosing import NAMED, REMEMBERED, Choice, row_id
 from django_outbox.admin.confirming import (
     ACTIONS,
     AdminAction,
@@ -45,14 +40,8 @@ from django_outbox.logs.names import shown_name
 from django_outbox.models import AuditEntry, Delivery
 from django_outbox.operations.audit import described
 from django_outbox.operations.bulk import SELECTION, Step
-from django_outbox.operations.messages.changes import (
-    CHUNK,
-    REQUEUE,
-    Changed,
-)
-from django_outbox.operations.messages.deliveries import (
-    applies_to,
-)
+from django_outbox.operations.messages.changes import CHUNK, REQUEUE, Changed
+from django_outbox.operations.messages.deliveries import applies_to
 from django_outbox.operations.messages.delivery_lists import DeliveryList
 from django_outbox.operations.messages.faults import Fault, having_fault, with_fault
 from django_outbox.operations.messages.selection import Selection, every_message

@@ -28,12 +28,7 @@ from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.logs.safety import get_logger
-from django_outbox.models import (
-    DeadLetterStatus,
-    Delivery,
-    OutboxMessageQuerySet,
-    StoredDeadLetter,
-)
+from django_outbox.models import DeadLetterStatus, Delivery, OutboxMessageQuerySet, StoredDeadLetter
 from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.operations.messages.outcomes import dead_letters, has_outcomes
 from django_outbox.operations.messages.pasted import ids_in, readings, unwrapped

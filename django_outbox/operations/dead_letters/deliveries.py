@@ -13,12 +13,7 @@ from django_outbox.databases.clock import as_utc
 from django_outbox.deliveries.loading import messages_of
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import Message
-from django_outbox.models import (
-    Delivery,
-    Destination,
-    DestinationKind,
-    OutboxMessage,
-)
+from django_outbox.models import Delivery, Destination, DestinationKind, OutboxMessage
 from django_outbox.operations.dead_letters.actions import (
     GROUPS,
     FoundLetters,
@@ -28,9 +23,7 @@ from django_outbox.operations.dead_letters.actions import (
     page_of,
 )
 from django_outbox.operations.messages.changes import CHUNK, DISCARD, REQUEUE
-from django_outbox.operations.messages.deliveries import (
-    operable_destinations,
-)
+from django_outbox.operations.messages.deliveries import operable_destinations
 from django_outbox.operations.messages.delivery_lists import filtered
 from django_outbox.operations.messages.forgotten import Include
 from django_outbox.operations.messages.selection import Selection

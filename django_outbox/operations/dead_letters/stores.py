@@ -16,11 +16,7 @@ from django_outbox.operations.dead_letters.actions import (
     dead_letters,
 )
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
-from django_outbox.operations.dead_letters.queues import (
-    ON_BROKER,
-    keeps_in_table,
-    uses_table,
-)
+from django_outbox.operations.dead_letters.queues import ON_BROKER, keeps_in_table, uses_table
 from django_outbox.operations.dead_letters.table import DeadLetterTable, has_dead_letters
 from django_outbox.publishers.registry import all_brokers
 

@@ -23,12 +23,7 @@ from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Li
 from django_outbox.operations.diagnoses.limits import waits_only_for_limits
 from django_outbox.operations.diagnoses.publishing import KEY_CAUSES, is_routed, last_seen
 from django_outbox.operations.monitoring.figures import Count
-from django_outbox.operations.monitoring.flow import (
-    CONSUMER,
-    PUBLISHER,
-    QUEUE,
-    FlowRow,
-)
+from django_outbox.operations.monitoring.flow import CONSUMER, PUBLISHER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.received import is_in_code
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import TASK, Cohort, Tallies, tasks_of
