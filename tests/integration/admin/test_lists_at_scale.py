@@ -16,7 +16,7 @@ from django.test import Client
 from django_outbox.admin import lists, paginator
 from django_outbox.databases import Database
 from django_outbox.models import OutboxMessage
-from django_outbox.operations.messages import search, states
+from django_outbox.operations.messages import counts, search, states
 from django_outbox.operations.messages.states import MessageState
 from tests.integration.admin.conftest import LIST
 from tests.support.bulk_rows import fill, text
@@ -141,6 +141,8 @@ def test_every_list_reads_a_bounded_number_of_rows_by_index(
     monkeypatch.setattr(lists, "COUNTED", 500)
     monkeypatch.setattr(paginator, "COUNTED", 500)
     monkeypatch.setattr(states, "COUNTED_AMONG", 1_000)
+    monkeypatch.setattr(counts, "CANDIDATES", 500)
+    monkeypatch.setattr(counts, "CAP", 200)
     with connection.cursor() as cursor:
         # Reading a table of this size from end to end would be right: asked is whether it is needed.
         cursor.execute("SET enable_seqscan = off")
