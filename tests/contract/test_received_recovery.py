@@ -386,4 +386,4 @@ def test_the_columns_are_not_dropped_while_an_event_needs_them():
         migrate("django_outbox", "0032")
     finally:
         migrate()
-    assert "Nothing to replay" in run("outbox_replay", "--all")
+    assert "Replayed 0 messages" in run("outbox_replay", "--all")

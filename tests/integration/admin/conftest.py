@@ -65,7 +65,7 @@ def one_in_every_state() -> dict[str, OutboxMessage]:
         "other_kind": make(Status.PENDING, topic="a.other_kind", kind="task"),
         "dead": make(Status.DEAD, topic="a.dead"),
         "published": make(Status.PUBLISHED, topic="a.published"),
-        "discarded": make(Status.DISCARDED, topic="a.discarded"),
+        "discarded": make(Status.DISCARDED, topic="a.discarded", discarded_at=timezone.now()),
     }
 
 
