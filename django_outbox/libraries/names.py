@@ -69,7 +69,7 @@ WORKER_REPORTS: Final = Feature(
 QUEUE_LENGTHS: Final = Feature(
     "queues are not measured, and wake-ups may pile up while no worker runs",
     {
-        _REDIS: "_size _q_for_pri priority_steps client unacked_key unacked_index_key",
+        _REDIS: "_size _q_for_pri _queue_cycle priority_steps client unacked_key unacked_index_key",
         "celery.local:Proxy": "_get_current_object",
     },
 )
@@ -190,7 +190,7 @@ DURABLE_RUNS: Final = Feature(
             "revoked requests reserved_requests active_requests task_ready should_stop should_terminate"
         ),
         "celery.worker.worker:WorkController": "semaphore use_eventloop pool_putlocks",
-        "celery.concurrency.base:BasePool": "on_apply active is_green num_processes _pool",
+        "celery.concurrency.base:BasePool": "apply_async active is_green num_processes _pool",
         "celery.concurrency.thread:ApplyResult": "f",
         "billiard.pool:Pool": "_cache _pool",
         "billiard.pool:ApplyResult": "ready worker_pids",

@@ -224,7 +224,10 @@ def consume(message):
 def make_app(broker, *, is_durable, **conf):
     app = Celery("observed", broker=broker, backend=f"{__name__}:Backend", set_as_current=IS_WORKER)
     app.conf.update(
-        broker_transport_options={"polling_interval": 0.2},
+        broker_transport_options={
+            "polling_interval": 0.2,
+            "queue_order_strategy": os.environ.get("CHILD_ORDER", "round_robin"),
+        },
         task_send_sent_event=True,
         task_track_started=True,
         worker_lost_wait=1,

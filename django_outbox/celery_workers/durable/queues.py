@@ -116,14 +116,28 @@ class Queues:
             return Backlog.URGENT
         if route.priority < self._highest_priority(route.queue):
             return Backlog.MIXED
+        return self._beside_other_queues(route)
+
+    def _beside_other_queues(self, route: Route) -> Backlog:
         backlog = Backlog.OWN
+        order = self._fixed_order()
         for other in set(self.names) - {route.queue}:
             urgent, equal = compat.count_by_priority(self._connection, other, route.priority)
-            if urgent or (equal and not _take_turns()):
+            if urgent:
                 return Backlog.URGENT
-            if equal:
+            if equal and order is None:
                 backlog = Backlog.OTHER_QUEUE
+            elif equal and order and order.index(other) < order.index(route.queue):
+                return Backlog.URGENT
         return backlog
+
+    def _fixed_order(self) -> list[str] | None:
+        """Return the order in which Redis serves the worker's queues, or None if they take turns."""
+        options = project_app().conf.broker_transport_options
+        strategy = options.get("queue_order_strategy", "round_robin")
+        if self.driver != "redis" or strategy == "round_robin":
+            return None
+        return compat.order_of_queues(self._keeper.consumer)
 
     def _highest_priority(self, name: str) -> int:
         """Return the highest priority of a queue of RabbitMQ, or 0 for any other queue."""
@@ -144,9 +158,3 @@ class Queues:
     def _disconnect(self) -> None:
         abandon(self._connection)
         self._connection = None
-
-
-def _take_turns() -> bool:
-    """Return whether the worker's queues take turns, instead of having an order."""
-    options = project_app().conf.broker_transport_options
-    return bool(options.get("queue_order_strategy", "round_robin") == "round_robin")

@@ -41,8 +41,8 @@ class _Watched(Slots):
         self._on_end = on_end
         self._on_free = on_free
         self._pool = worker.pool
-        self._apply = self._pool.on_apply
-        self._pool.on_apply = self._apply_and_watch
+        self._apply = self._pool.apply_async
+        self._pool.apply_async = self._apply_and_watch
 
     def _apply_and_watch(self, *args: Any, callback: Any = None, **options: Any) -> Any:
         __traceback_hide__ = True

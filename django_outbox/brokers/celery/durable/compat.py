@@ -194,6 +194,12 @@ def queues_of(consumer: Any) -> list[str]:
     return [each.name for each in reader.queues] if reader else []
 
 
+def order_of_queues(consumer: Any) -> list[str]:
+    """Return the names of a worker's queues on Redis, in the order in which it asks for their messages."""
+    reader = consumer.task_consumer
+    return list(reader.channel._queue_cycle.consume(len(reader.queues)))
+
+
 def ask_for_messages_only_if(consumer: Any, condition: Callable[[], bool]) -> None:
     """Make a worker on Redis ask for its next message only while the condition holds, until it reconnects."""
     limit = consumer.task_consumer.channel.qos
