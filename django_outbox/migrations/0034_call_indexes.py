@@ -17,7 +17,9 @@ class Migration(migrations.Migration):
             index=VendorIndex(
                 name="django_outbox_call",
                 fields=["correlation_id"],
-                where=models.Q(kind="durable_task"),
+                where=models.Q(
+                    ("kind", "durable_task"), models.Q(("correlation_id", ""), _negated=True)
+                ),
                 mysql_fields=[],
             ),
         ),

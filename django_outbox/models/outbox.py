@@ -301,11 +301,12 @@ class OutboxMessage(models.Model):
                 mysql_fields=["correlation_id", "id"],
             ),
             # Finds a durable call by its task id, even while it is pending. On MySQL and MariaDB,
-            # the previous index does that.
+            # the previous index does that. The second condition hides it from queries that only name
+            # the kind: with old statistics, each claim would read the whole index.
             VendorIndex(
                 name="django_outbox_call",
                 fields=["correlation_id"],
-                where=Q(kind=Kind.DURABLE_TASK.value),
+                where=Q(kind=Kind.DURABLE_TASK.value) & ~Q(correlation_id=""),
                 mysql_fields=[],
             ),
             # Finds the durable calls before a step of a chain, which has no row until it starts.

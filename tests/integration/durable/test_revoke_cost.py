@@ -133,3 +133,10 @@ def test_a_later_step_is_found_behind_any_backlog(durable, pay, caplog):
     first = OutboxMessage.objects.get(correlation_id=last.parent.id)
     assert first.payload[steps.REVOKED_STEPS] == [last.id]
     assert "too many calls" not in caplog.text
+
+
+@on_postgresql
+def test_a_query_that_names_only_the_kind_cannot_read_the_index_of_task_ids(database):
+    with database.reading_by_index():
+        plan = OutboxMessage.objects.filter(kind="durable_task").order_by().explain()
+    assert "django_outbox_call" not in plan

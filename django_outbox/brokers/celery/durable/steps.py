@@ -94,7 +94,8 @@ def stored_calls(using: str) -> QuerySet[OutboxMessage]:
     An index finds them by ``correlation_id``, which is the task id. Do not add a filter on the status,
     because the database may then prefer an index of the whole backlog.
     """
-    return OutboxMessage.objects.using(using).filter(kind=Kind.DURABLE_TASK).order_by()
+    calls = OutboxMessage.objects.using(using).filter(kind=Kind.DURABLE_TASK)
+    return calls.exclude(correlation_id="").order_by()  # This repeats the index's condition.
 
 
 def _look_up(task_ids: set[str], using: str) -> dict[UUID, set[str]]:
