@@ -130,7 +130,7 @@ FAULTS = {
         "worker", "then=False), default=True),", "then=False), default=False),"
     ),
     "requeued-messages-keep-their-attempts": Fault(
-        "relay", 'Status.PENDING, "attempts": 0, "unr', 'Status.PENDING, "unr'
+        "relay", '"attempts": 0,\n    "unroutable_since"', '"unroutable_since"'
     ),
     "running-deliveries-are-discardable": Fault(
         "worker",
@@ -207,7 +207,9 @@ FAULTS = {
     ),
     "dead-letters-outlive-the-inbox": Fault("recovery Broker", "returnable_letters(alias),", ""),
     "handled-messages-stay-dead-letters": Fault(
-        "recovery Broker", "self._end(self._recall(queue, inboxes, rows)[Memory.HANDLED])", "pass"
+        "recovery Broker",
+        "self._end(self._recall(queue, inboxes[queue], self._whole(own))[Memory.HANDLED])",
+        "pass",
     ),
 }
 
