@@ -227,7 +227,8 @@ def test_no_event_retry_or_dead_letter_is_lost_or_repeated(pair):
     billing, ledger = pair.billing, pair.ledger
     queue = ledger.env["QUEUE"]
     worker = f"{WORKER} -Q {queue},{queue}-ledger"
-    old = pair.start(ledger, "old worker", worker)
+    # Celery 5.7's prefork pool may never stop if a task fails just then, as many do here.
+    old = pair.start(ledger, "old worker", f"{worker} --pool=threads")
     old_for_tasks = pair.start(ledger, "old worker for tasks", f"{WORKER} -Q {queue}-ledger")
     pair.start(billing, "relay", "django outbox_relay")
     producer = pair.start(billing, "producer", "producer")
