@@ -331,7 +331,7 @@ REPLAY = Action(
     Verb.REPLAY,
     _replay,
     # A durable task has not agreed to run again, so only a forced replay to its consumer takes it.
-    may(Verb.REPLAY, OutboxMessage) & ~Q(kind=Kind.DURABLE_TASK),
+    may(Verb.REPLAY, OutboxMessage) & Q(status=Status.PUBLISHED) & ~Q(kind=Kind.DURABLE_TASK),
     (Status.PUBLISHED,),
     reruns_tasks=True,
     skips=skipped_among,

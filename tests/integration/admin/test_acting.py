@@ -85,7 +85,9 @@ def test_published_messages_are_replayed_under_the_same_message_id(browse):
     published, dead = make(Status.PUBLISHED), make()
     client = browse("view", "replay")
     message_id = published.message_id
-    confirm(client, "replay", ask(client, "replay", published, dead))
+    page = ask(client, "replay", published, dead)
+    assert page.context["preview"].number == 1
+    confirm(client, "replay", page)
     assert statuses(published, dead) == [Status.PENDING, Status.DEAD]
     assert published.message_id == message_id
 
