@@ -9,6 +9,7 @@ from argparse import ArgumentParser
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final
+from uuid import UUID
 
 from django.core.management.base import CommandError
 
@@ -23,6 +24,7 @@ from django_outbox.management.arguments import (
 )
 from django_outbox.management.outboxes import in_each_outbox
 from django_outbox.management.output import OutboxCommand, lines
+from django_outbox.management.unmatched import unmatched_among, unmatched_lines
 from django_outbox.models import AuditEntry, AuditOutcome
 from django_outbox.operations.audit import audited
 from django_outbox.operations.messages.changes import Action, Changed
@@ -104,13 +106,22 @@ class ActionCommand(OutboxCommand):
             self.progress.end()
             self.stdout.write(text)
 
-    def carry_out(self, parts: Sequence[Part], logged: str) -> bool:
+    def carry_out(self, parts: Sequence[Part], ids: Sequence[UUID], logged: str) -> bool:
         """Preview or apply the action, and print the result. Return whether any work matched.
 
-        ``logged`` describes the selection in the audit log, so it must not contain personal data.
+        ``ids`` are those that the operator has given. ``logged`` describes the selection in the audit
+        log, so it must not contain personal data.
         """
+        unmatched: Sequence[UUID] = ()
+        if len(ids) > 1:  # For one id, the result tells, and a broker need not be read twice.
+            unmatched = unmatched_among(ids, [part.selected for part in parts])
         total = self._preview(parts) if self.options["dry_run"] else self._apply(parts, logged)
-        return total != Changed(others=total.others)
+        has_matched = total != Changed(others=total.others)
+        if not has_matched:
+            unmatched = ids
+        if unmatched:
+            self.say(unmatched_lines(unmatched))
+        return has_matched
 
     def unhandled_text(self, number: int) -> str:
         """Return the number of messages that a replay skips because no consumer would take them."""

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
+from shlex import quote
 from time import monotonic
 from typing import Any
 from uuid import UUID
@@ -258,6 +259,19 @@ def selection_from(options: Mapping[str, Any], statuses: Sequence[Status]) -> Se
         )
     chosen = options.get("status") or [statuses[0]]
     return replace(selection, statuses=frozenset(Status(status) for status in chosen))
+
+
+def aggregate_hint(selection: Selection) -> Iterator[str]:
+    """Yield how ``--aggregate`` without a colon was read, for a selection that matches nothing."""
+    given = selection.aggregate_type
+    if not given or selection.aggregate_id:
+        return
+    # Lists show an aggregate as "order 7".
+    meant = given.replace(" ", ":", 1) if " " in given else f"TYPE:{given}"
+    yield (
+        f"{given!r} was read as the type of an aggregate. For one aggregate, write"
+        f" --aggregate {quote(meant)}."
+    )
 
 
 def parse_selection(options: Mapping[str, Any], now: Callable[[], datetime]) -> Selection:

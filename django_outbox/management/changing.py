@@ -14,7 +14,12 @@ from django.core.management.base import CommandError
 from django_outbox.conf import task_backends
 from django_outbox.logs.names import shown_name
 from django_outbox.management.actions import ActionCommand, Part
-from django_outbox.management.arguments import add_filters, not_empty, selection_from
+from django_outbox.management.arguments import (
+    add_filters,
+    aggregate_hint,
+    not_empty,
+    selection_from,
+)
 from django_outbox.management.elsewhere import Elsewhere
 from django_outbox.messages.routing import fitting_topic
 from django_outbox.models import Destination, Status
@@ -30,6 +35,7 @@ from django_outbox.operations.messages.task_names import (
 )
 from django_outbox.operations.selected.database import SelectedRows, select_rows
 from django_outbox.operations.selected.ids import letters_named
+from django_outbox.operations.selected.letters import SelectedLetters
 
 #: The most reasons that a restore lists.
 _REASONS: Final = 10
@@ -75,13 +81,14 @@ class ChangingCommand(ActionCommand):
             previews = (each.preview() for each in letters_named(action, selection))
             notice = elsewhere.dead_letters_line(sum(each.counts.changed for each in previews))
         else:
-            parts += map(Part.of_letters, letters_named(action, selection))
+            parts += map(Part.of_letters, self._letters_named(rows, selection))
         self.say(rows.warnings())
         if action is RESTORE:
             self._list_reasons(rows, selection)
-        if not self.carry_out(parts, logged):
+        if not self.carry_out(parts, selection.message_ids, logged):
             text = f"Nothing to {action.name}: no {parts[0].one} matches ({selection.describe()})."
             self.say([text if notice else text + self._advice(selection, rows)])
+            self.say(aggregate_hint(selection))
         if notice:
             self.say([notice])
 
@@ -91,6 +98,18 @@ class ChangingCommand(ActionCommand):
         if len(selection.statuses) > 1:
             raise CommandError("--status discarded cannot be combined with another status.")
         return RESTORE
+
+    def _letters_named(self, rows: SelectedRows, selection: Selection) -> Iterator[SelectedLetters]:
+        """Yield the dead letters with the ids. If the database has them all, a broker may be down."""
+        is_all_found = rows.message_ids() >= set(selection.message_ids)
+        for letters in letters_named(rows.action, selection):
+            if not is_all_found or letters.is_reachable():
+                yield letters
+            else:
+                self.stderr.write(
+                    f"The dead-letter queue {shown_name(letters.queue)} cannot be read. If these"
+                    " messages have failed there too, run this command again later."
+                )
 
     def _list_reasons(self, rows: SelectedRows, selection: Selection) -> None:
         """Print the discards that a restore undoes, and refuse if ``--error`` matches several."""
@@ -128,6 +147,8 @@ def _part(rows: SelectedRows, selection: Selection, consumer: Destination | None
         return Part(rows, which, "delivery", "deliveries")
     if _has_only_calls(rows, selection):
         return Part(rows, which, "call", "calls")
+    if selection.message_ids and rows.message_ids() and not rows.in_outbox.message_ids():
+        return Part(rows, which, "delivery", "deliveries")  # One event can have several.
     return Part(rows, which)
 
 

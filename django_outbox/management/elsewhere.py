@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -12,16 +13,19 @@ from django.db.models import Count
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import uses_deliveries
+from django_outbox.exceptions import OutboxError
 from django_outbox.logs import message_count_text
 from django_outbox.logs.names import shown_name
 from django_outbox.models import Destination, Status
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
-from django_outbox.operations.dead_letters.queues import uses_table
+from django_outbox.operations.dead_letters.queues import broker_queues, uses_table
+from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.operations.messages.changes import DISCARD, Action
 from django_outbox.operations.messages.deliveries import operable_destinations, option_value
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import is_call, task_of
+from django_outbox.operations.selected.base import Consent
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
 
 
@@ -50,7 +54,10 @@ class Elsewhere:
         command = [f"outbox_{self._action.name}", "--consumer", first, *self._statuses()]
         place = f"for {shown_name(first)}"
         if rest:
-            place += f", and more for {', '.join(map(shown_name, rest[:10]))}"
+            place += (
+                f", and more for {', '.join(map(shown_name, rest[:10]))}, which each need a run"
+            )
+            place += " with their own --consumer"
         return self._line(found[0][2], place, [*command, *selection.as_options()])
 
     def calls_in_outbox(self, consumer: Destination) -> str:
@@ -70,14 +77,15 @@ class Elsewhere:
         dead = replace(self._selection, statuses=frozenset({Status.DEAD}))
         number = dead.messages().filter(self._action.takes).count()
         command = [f"outbox_{self._action.name}", *self._selection.as_options()]
-        return self._line(number, "in the outbox", command)
+        return self._line(number, "in the outbox" + self._other_times("enqueued"), command)
 
-    def dead_letters_line(self, number: int) -> str:
-        """Describe so many dead letters."""
+    def dead_letters_line(self, number: int, unread: int = 0) -> str:
+        """Describe so many dead letters, and the ``unread`` ones on the brokers, which may match."""
         command = ["outbox_dead_letters", f"--{self._action.name}", *self._selection.as_options()]
         if self._action is DISCARD and not self._options["reason"]:
             command += ["--reason", "REASON"]
-        return self._line(number, "among the dead letters", command)
+        place = "among the dead letters" + self._other_times("dead-lettered")
+        return self._line(number + unread, place, command, is_exact=not unread)
 
     def _dead_letters(self, covered: Sequence[Destination]) -> str:
         selection = self._selection
@@ -86,18 +94,30 @@ class Elsewhere:
         number = 0
         if uses_deliveries(outbox_settings()):
             dead = DeadDeliveries.stored_in(outbox_alias()).everywhere(selection)
-            number += dead.exclude(destination__in=covered).count()
-        if uses_table() and not (selection.aggregate_type or selection.aggregate_id):
+            others = dead.exclude(destination__in=covered)
+            selected = SelectedDeliveries(self._action, others, Consent.implied_by(selection))
+            number += selected.changeable().count()
+        if selection.aggregate_type or selection.aggregate_id:  # Only a delivery has an aggregate.
+            return self.dead_letters_line(number)
+        if uses_table():
             table = DeadLetterTable(outbox_alias())
             number += sum(table.matching(queue, selection).count() for queue in table.queues())
-        return self.dead_letters_line(number)
+        if selection == Selection(statuses=selection.statuses):
+            return self.dead_letters_line(number + _count_on_brokers())
+        return self.dead_letters_line(number, unread=_count_on_brokers())
+
+    def _other_times(self, moment: str) -> str:
+        """Return a warning that the other command compares another time, if that matters."""
+        if not (self._selection.since or self._selection.until):
+            return ""
+        return f", going by the time at which they were {moment}"
 
     def _statuses(self) -> list[str]:
         if self._selection.statuses == {Status.DEAD}:
             return []
         return [word for each in sorted(self._selection.statuses) for word in ("--status", each)]
 
-    def _line(self, number: int, place: str, command: list[str]) -> str:
+    def _line(self, number: int, place: str, command: list[str], *, is_exact: bool = True) -> str:
         if not number:
             return ""
         for name in ("database", "reason"):
@@ -105,7 +125,20 @@ class Elsewhere:
                 command += [f"--{name}", self._options[name]]
         if self._options["dry_run"]:
             command.append("--dry-run")
+        found = f"{message_count_text(number)} {place}"
+        if not is_exact:
+            found = f"up to {found}"
         return (
-            f"Also matching, but not included: {message_count_text(number)} {place}."
+            f"Also matching, but not included: {found}."
             f" To {self._action.name} them, run: manage.py {shlex.join(command)}"
         )
+
+
+def _count_on_brokers() -> int:
+    """Count the dead letters on the brokers that are up. A broker cannot count the matches of a filter."""
+    with suppress(OutboxError):
+        if broker_queues():
+            stores = AllDeadLetters()
+            numbers = stores.count(list(filter(stores.is_on_broker, stores.queues())))
+            return sum(filter(None, numbers.values()))
+    return 0

@@ -22,6 +22,7 @@ from django_outbox.management.actions import ActionCommand, Part, refuse_problem
 from django_outbox.management.arguments import (
     HOW_FILTERS_COMBINE,
     add_shared_filters,
+    aggregate_hint,
     aggregate_name,
     not_empty,
     parse_selection,
@@ -201,7 +202,7 @@ class Command(ActionCommand):
             in_outbox = replace(select_rows(self.action, dead), deliveries=None)
             self.say(in_outbox.warnings())
             parts.append(Part(in_outbox, "in the outbox"))
-        return self.carry_out(parts, logged)
+        return self.carry_out(parts, selection.message_ids, logged)
 
     def _show(self, stores: AllDeadLetters, queues: Sequence[str], selection: Selection) -> bool:
         """List the dead letters, or show those that are named. Return whether any have matched."""
@@ -301,11 +302,7 @@ class Command(ActionCommand):
 
 def _why_none(selection: Selection, *, has_deliveries: bool) -> Iterator[str]:
     """Yield lines that may explain why no dead letter matches."""
-    if selection.aggregate_type and not selection.aggregate_id:
-        yield (
-            f"{selection.aggregate_type!r} was read as the type of an aggregate. If it is an id, write"
-            f" --aggregate TYPE:{selection.aggregate_type}."
-        )
+    yield from aggregate_hint(selection)
     if selection.tasks and broker_queues():
         yield (
             "On a broker, --task finds only Celery's messages. The dead letters of outbox_consume name"

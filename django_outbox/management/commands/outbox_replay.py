@@ -13,7 +13,12 @@ from django_outbox.conf import has_durable_setting, outbox_settings
 from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.logs.names import shown_name
 from django_outbox.management.actions import ActionCommand, Part
-from django_outbox.management.arguments import add_filters, outbox_errors_in_words, selection_from
+from django_outbox.management.arguments import (
+    add_filters,
+    aggregate_hint,
+    outbox_errors_in_words,
+    selection_from,
+)
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.audit import described
 from django_outbox.operations.messages.changes import REPLAY
@@ -105,9 +110,11 @@ class Command(ActionCommand):
             selection, consent, receiver, self.progress.looked_through
         )
         self.say(warnings)
-        if not self.carry_out([Part(selected, f"({selection.describe()})")], logged):
+        part = Part(selected, f"({selection.describe()})")
+        if not self.carry_out([part], selection.message_ids, logged):
             self.say([f"Nothing to replay: no message matches ({selection.describe()})."])
             self.say(self._advice(selection))
+            self.say(aggregate_hint(selection))
 
     def unhandled_text(self, number: int) -> str:
         if self._receiver is None:

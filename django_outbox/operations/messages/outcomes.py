@@ -26,11 +26,12 @@ from django_outbox.models import (
     Delivery,
     DeliveryStatus,
     DestinationKind,
+    OutboxMessage,
     OutboxMessageQuerySet,
     StoredDeadLetter,
 )
 from django_outbox.operations.dead_letters.queues import uses_table
-from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.messages.states import MessageState, state_of, with_state
 from django_outbox.operations.messages.task_names import all_calls_of
 from django_outbox.pauses.state import Paused, of_topics, read_pauses
 
@@ -219,6 +220,18 @@ def worst_first(ids: Collection[UUID], alias: str, paused: Paused) -> QuerySet[A
 def outcome_of(delivery: Any) -> MessageOutcome:
     """Return the outcome of a delivery from ``worst_first()``."""
     return _WORST_FIRST[int(delivery.rank)]
+
+
+def outcomes_of(ids: Collection[UUID]) -> dict[UUID, MessageOutcome]:
+    """Return the outcome of each of these messages that is in the outbox."""
+    rows = OutboxMessage.objects.using(outbox_alias()).filter(message_id__in=ids)
+    if not has_outcomes():
+        return {it.message_id: MessageOutcome(state_of(it).value) for it in with_state(rows)}
+    found = {}
+    for outcome in _WORST_FIRST:
+        for message_id in outcome.messages(rows).values_list("message_id", flat=True):
+            found[message_id] = outcome
+    return found
 
 
 def deciding_deliveries(

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol, TypeAlias
+from uuid import UUID
 
 from django.db.models import Q
 
@@ -84,6 +85,12 @@ class Selected(Protocol):
 
     def preview(self) -> Preview:
         """Count what ``apply()`` would change and skip, without changing anything."""
+
+    def message_ids(self) -> set[UUID]:
+        """Return the ids of the messages that the action changes, or counts as skipped.
+
+        It loads them all, so use it only for a selection by ids.
+        """
 
     def apply(self, reason: str, progress: OnProgress) -> Changed:
         """Change the work in chunks. An interruption does not undo the chunks that are complete.

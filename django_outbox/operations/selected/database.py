@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from uuid import UUID
 
 from django.db.models import Q
 
@@ -55,6 +56,13 @@ class SelectedRows:
         """Count what ``apply()`` would change and skip."""
         preview = self.in_outbox.preview() if self.in_outbox else Preview()
         return preview + self.deliveries.preview() if self.deliveries else preview
+
+    def message_ids(self) -> set[UUID]:
+        """Return the ids of the messages that are selected in either table."""
+        ids = self.in_outbox.message_ids() if self.in_outbox else set()
+        if self.deliveries:
+            ids |= self.deliveries.message_ids()
+        return ids
 
     def apply(self, reason: str, progress: OnProgress) -> Changed:
         """Change the outbox first, so that a message which gets its delivery meanwhile is not missed."""

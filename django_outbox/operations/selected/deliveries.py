@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
+from uuid import UUID
 
 from django.db.models import Count, Exists, OuterRef, Q, QuerySet
 from django.db.models.functions import Substr
@@ -105,6 +106,13 @@ class SelectedDeliveries:
         for status, topic, error, number in counted.iterator():
             groups[Group(status, topic, error.partition("\n")[0].strip())] += number
         return Preview(Changed(groups.total()) + self._skipped(), groups)
+
+    def message_ids(self) -> set[UUID]:
+        """Return the ids of the messages whose deliveries the action changes, or counts as skipped."""
+        rows = self.applicable()
+        if self.action is DISCARD:
+            rows |= self.rows.filter(State.STARTED.condition)
+        return set(rows.values_list("message_id", flat=True))
 
     def apply(self, reason: str, progress: OnProgress) -> Changed:
         """Change the deliveries, with one transaction for each chunk."""

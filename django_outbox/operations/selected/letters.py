@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from shlex import quote
 from uuid import UUID
 
-from django_outbox.exceptions import DeadLettersUnavailable
+from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
 from django_outbox.models import Status
 from django_outbox.operations.dead_letters.actions import SearchableStore, shortfall, unsent_of
 from django_outbox.operations.dead_letters.queues import IN_TABLE, ON_BROKER
@@ -67,6 +67,17 @@ class SelectedLetters:
         changed = found.matching - visit.forgotten - visit.handled
         groups = {Group(Status.DEAD, it.topic, it.reason): it.number for it in found.groups}
         return Preview(self._counts(changed, visit), Counter(groups), visit.total - visit.seen)
+
+    def message_ids(self) -> set[UUID]:
+        """Return the ids of the matching dead letters, or raise ``DeadLettersUnavailable``."""
+        return {letter.id for letter in self.store.find(self.queue, self.selection).letters}
+
+    def is_reachable(self) -> bool:
+        """Return whether the queue can be read now."""
+        try:
+            return self.store.count([self.queue])[self.queue] is not None
+        except OutboxError:
+            return False
 
     def apply(self, reason: str, progress: OnProgress) -> Changed:
         """Requeue or discard the dead letters."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from uuid import UUID
 
 from django_outbox.databases.base import chunks
 from django_outbox.models import OutboxMessageQuerySet
@@ -27,6 +28,10 @@ class SelectedMessages:
         """Count what ``apply()`` would change and skip."""
         parts = (preview_of(each.matches, self.skipped_among) for each in self.search.batches())
         return sum(parts, Preview())
+
+    def message_ids(self) -> set[UUID]:
+        """Return the ids of the messages that the search finds."""
+        return set(self.search.wanted.values_list("message_id", flat=True))
 
     def apply(self, reason: str, progress: OnProgress) -> Changed:
         """Change the messages, with one transaction for each chunk."""

@@ -5,7 +5,7 @@ from datetime import timedelta
 from uuid import UUID, uuid4
 
 import pytest
-from django.core.management import CommandError
+from django.core.management import CommandError, call_command
 from django.db import transaction
 from django.utils import timezone
 
@@ -19,11 +19,18 @@ from django_outbox.models import (
     Status,
     StoredDeadLetter,
 )
+from django_outbox.operations.messages.outcomes import MessageOutcome
 from django_outbox.operations.requeue import requeue
+from django_outbox.recovery.marks import REVOKED
 from tests.support.celery_shop import shop
-from tests.support.databases import on_every_database, on_postgresql_and_mysql
+from tests.support.databases import (
+    on_every_database,
+    on_every_database_and_mongodb,
+    on_postgresql_and_mysql,
+)
 from tests.support.dead_letters import give_up, move, plant, wait_for
 from tests.support.durable_shop import durable
+from tests.support.ports import free_port
 from tests.support.publishing import make_message
 from tests.support.stored import stored
 from tests.support.stored_calls import delivered, in_outbox, run, running
@@ -161,6 +168,86 @@ def test_a_filter_keeps_its_scope_and_one_line_reaches_the_rest(durable, name, f
     assert dead() == 2
     run(*suggested(said))
     assert dead() == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("filters", "counted"), [(["--all"], ": 2 messages"), (["--topic", "#"], ": up to 2 messages")]
+)
+def test_the_line_counts_the_dead_letters_on_a_broker(plant, filters, counted):
+    give_up(plant, make_message(id=uuid4()), make_message(id=uuid4()))
+    said = run("outbox_requeue", *filters)
+    assert counted in said
+    assert "Requeued 2 messages" in run(*suggested(said))
+
+
+def test_the_line_counts_no_call_that_its_command_leaves_out(durable):
+    [revoked], _ = delivered(status="dead"), delivered(status="dead")
+    OutboxMessage.objects.filter(pk=revoked.pk).update(payload={**revoked.payload, REVOKED: 1})
+    said = run("outbox_requeue", "--all")
+    assert "not included: 1 message among" in said
+    assert "Requeued 1 " in run(*suggested(said))
+
+
+def test_the_line_says_which_time_its_command_compares(durable):
+    stored(Status.DEAD)
+    delivered(status="dead")
+    recent = ("--since", "1h", "--dry-run")
+    assert "at which they were dead-lettered" in run("outbox_requeue", *recent)
+    assert "at which they were enqueued" in run("outbox_dead_letters", "--requeue", *recent)
+
+
+@on_every_database
+@pytest.mark.parametrize("dry_run", [[], ["--dry-run"]])
+@pytest.mark.parametrize("command", ["requeue", "discard", "dead_letters --requeue"])
+def test_each_id_that_is_left_unchanged_is_named_with_its_state(durable, command, dry_run):
+    failed, handled, waiting = at_ledger(), at_ledger("done"), stored()
+    unknown = uuid4()
+    ids = [failed.message_id, handled.message_id, waiting.message_id, unknown]
+    said = run(*f"outbox_{command}".split(), "--id", *ids, *dry_run)
+    assert [each for each in said.splitlines() if each.startswith("Left")] == [
+        f"Left unchanged: {handled.message_id}, whose state is handled.",
+        f"Left unchanged: {waiting.message_id}, whose state is {MessageOutcome.READY.label}.",
+        f"Left unchanged: {unknown}, which is not in this outbox.",
+    ]
+
+
+@on_every_database_and_mongodb
+def test_a_single_id_that_matches_nothing_gets_its_state(database):
+    said = run("outbox_requeue", "--id", stored(Status.PUBLISHED).message_id)
+    assert "whose state is published" in said
+
+
+def test_a_replay_names_the_call_that_it_leaves_out(durable):
+    [call] = delivered(status="done")
+    said = run("outbox_replay", "--id", stored(Status.PUBLISHED).message_id, call.message_id)
+    assert "Replayed 1 message" in said
+    assert f"Left unchanged: {call.message_id}" in said
+
+
+def test_the_deliveries_of_one_event_are_not_counted_as_messages(durable):
+    event = at_ledger()
+    mail = Destination.objects.create(kind="consumer", name="mail")
+    Delivery.objects.create(destination=mail, message_id=event.message_id, status="dead")
+    assert "Requeued 2 deliveries" in run("outbox_requeue", "--id", event.message_id)
+
+
+@pytest.mark.slow
+def test_a_stopped_broker_fails_only_the_command_that_needs_it(plant, outbox_settings, capsys):
+    event = at_ledger()
+    stopped = {**plant.settings, "URL": f"amqp://127.0.0.1:{free_port()}/"}
+    outbox_settings(TOPOLOGY=stopped, CONSUMERS={})
+    call_command("outbox_requeue", "--id", event.message_id)
+    assert "cannot be read" in capsys.readouterr().err
+    assert dead() == 0
+    with pytest.raises(CommandError):
+        run("outbox_requeue", "--id", uuid4())
+
+
+@pytest.mark.parametrize("command", ["requeue", "replay", "dead_letters"])
+def test_an_aggregate_as_a_list_shows_it_gets_a_hint(durable, command):
+    at_ledger()
+    assert "write --aggregate order:7." in run(f"outbox_{command}", "--aggregate", "order 7")
 
 
 def test_the_dead_letters_command_names_the_command_for_the_outbox(durable):
