@@ -161,6 +161,7 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
     context: dict[str, Any] = {
         "title": step.label if step.runs_tasks else f"{step.label} {name}",
         "subject": step,
+        "taken_at": stats.taken_at,
         "patterns": patterns,
         "problems": [
             replace(each, links=[link for link in each.links if not link[1].startswith(step.url)])

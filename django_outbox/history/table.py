@@ -18,8 +18,17 @@ from django.db import IntegrityError
 from django.db.models.fields.json import KeyTransform
 
 from django_outbox.databases.clock import EPOCH
-from django_outbox.history.figures import MISSING_CALLS, RELAYS, TOTAL, UNKNOWN, Figures, Series
+from django_outbox.history.figures import (
+    ANY_TASK,
+    MISSING_CALLS,
+    RELAYS,
+    TOTAL,
+    UNKNOWN,
+    Figures,
+    Series,
+)
 from django_outbox.models import HistoryInterval
+from django_outbox.orm.reading_once import read_once
 
 #: The seconds after the end of a minute by which the running processes have stored their counts.
 SETTLING: Final = 15
@@ -162,17 +171,35 @@ class Interval(NamedTuple):
     figures: Mapping[Series, Figures]
 
 
+def with_companion(series: Series) -> tuple[Series, Series]:
+    """Return the series, and the one from the same column that its charts may need as well."""
+    return series, RELAYS if _column(series) == "totals" else ANY_TASK
+
+
+@read_once
+def _stored(alias: str, wanted: tuple[Series, ...]) -> dict[tuple[str, int], dict[Series, Figures]]:
+    """Return the figures of these series in every row, by the row's slot and start."""
+    paths = {each.key: KeyTransform(each.key, _column(each)) for each in wanted}
+    rows = HistoryInterval.objects.using(alias).annotate(**paths)
+    return {
+        (slot, start): dict(zip(wanted, map(_figures, values), strict=True))
+        for slot, start, *values in rows.values_list("slot", "start", *paths)
+    }
+
+
 def stored_figures(
     alias: str, period: Period, now: datetime, only: Series | None = None
 ) -> Iterator[Figures]:
     """Yield the figures that the period has so far for all consumers, tasks and queues, or ``only`` one."""
     first = period.start_of(int(now.timestamp()) // 60) - period.length * period.step
-    rows = HistoryInterval.objects.using(alias).filter(
-        slot__startswith=f"{period.name}-", start__gte=first
-    )
+    prefix = f"{period.name}-"
     if only is not None:
-        yield from map(_figures, rows.values_list(KeyTransform(only.key, _column(only)), flat=True))
+        # This is the query of the charts, so a page that shows both runs it once.
+        for (slot, start), figures in _stored(alias, with_companion(only)).items():
+            if slot.startswith(prefix) and start >= first:
+                yield figures[only]
         return
+    rows = HistoryInterval.objects.using(alias).filter(slot__startswith=prefix, start__gte=first)
     for column in rows.values_list("series", flat=True).iterator(chunk_size=10):
         yield from map(_figures, column.values())
 
@@ -191,12 +218,7 @@ def read(alias: str, wanted: Sequence[Series], now: datetime) -> dict[Period, li
     ``now`` is the database's time. The periods end with the last minute that is complete.
     """
     last = int(now.timestamp() - SETTLING) // 60 - 1
-    paths = {each.key: KeyTransform(each.key, _column(each)) for each in wanted}
-    rows = HistoryInterval.objects.using(alias).annotate(**paths)
-    stored = {
-        (slot, start): dict(zip(wanted, map(_figures, values), strict=True))
-        for slot, start, *values in rows.values_list("slot", "start", *paths)
-    }
+    stored = _stored(alias, tuple(wanted))
     unknown = dict.fromkeys(wanted, UNKNOWN)
     return {
         period: [

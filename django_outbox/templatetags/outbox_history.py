@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from django import template
 
 if TYPE_CHECKING:
-    from datetime import timedelta
+    from datetime import datetime, timedelta
 
     from django_outbox.operations.monitoring.figures import Count
 
@@ -16,11 +16,16 @@ register = template.Library()
 
 @register.inclusion_tag("admin/django_outbox/history.html")
 def outbox_history(
-    kind: str = "total", name: str = "", due: Count | None = None, wait: timedelta | None = None
+    kind: str = "total",
+    name: str = "",
+    due: Count | None = None,
+    wait: timedelta | None = None,
+    at: datetime | None = None,
 ) -> dict[str, Any]:
     """Show the charts of the totals, or those of one ``consumer``, ``task`` or ``queue``.
 
     ``due`` and ``wait`` are the current figures, which nobody records while no process is running.
+    ``at`` is the database's time, if the page has already read it.
     """
     # Django imports this module in every project that renders templates, so keep it light.
     from django_outbox.history.figures import Figures, Series
@@ -29,4 +34,4 @@ def outbox_history(
     now = Figures(wait=round(wait.total_seconds()) if wait else None)
     if due:
         now = now._replace(backlog=due.counted, is_lower_bound=due.is_estimate)
-    return {"periods": history_of(Series(kind, name), now)}
+    return {"periods": history_of(Series(kind, name), now, at)}

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import datetime, timedelta
 from itertools import count, groupby
 from typing import Any, Final, NamedTuple
 
@@ -18,7 +18,7 @@ from django.utils.translation import gettext as _
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
 from django_outbox.history.figures import ANY_TASK, RELAYS, TOTAL, UNKNOWN, Figures, Series
-from django_outbox.history.table import HOUR, Interval, Period, read
+from django_outbox.history.table import HOUR, Interval, Period, read, with_companion
 from django_outbox.logs.times import in_words, local
 from django_outbox.models import HistoryInterval
 from django_outbox.orm.tenancy import confined_tenant
@@ -225,13 +225,17 @@ def _section(
     }
 
 
-def history_of(series: Series, now: Figures = UNKNOWN) -> list[dict[str, Any]]:
-    """Return what the template shows for each period. This takes two queries.
+def history_of(
+    series: Series, now: Figures = UNKNOWN, at: datetime | None = None
+) -> list[dict[str, Any]]:
+    """Return what the template shows for each period.
+
+    ``at`` is the database's time, if the caller has already read it.
 
     The list is empty if the figures include the work of tenants other than the active one.
     """
     if confined_tenant(HistoryInterval) is not None:
         return []
     alias = outbox_alias()
-    periods = read(alias, [series, RELAYS if series == TOTAL else ANY_TASK], read_clock(alias))
+    periods = read(alias, with_companion(series), at or read_clock(alias))
     return [_section(period, series, intervals, now) for period, intervals in periods.items()]

@@ -101,8 +101,11 @@ def test_an_axis_holds_the_highest_value_and_has_a_whole_middle(most):
         assert top % 2 == 0
 
 
-def test_the_dashboard_and_a_consumer_s_page_each_show_their_own_figures(browse):
-    store(NOON, {TOTAL: Figures(backlog=75), Series("consumer", "ledger"): Figures(backlog=42)})
+def test_the_dashboard_and_a_consumer_s_page_each_show_their_own_figures(browse, monkeypatch):
+    now = timezone.now()  # A consumer's page gives its own time to the charts.
+    monkeypatch.setattr(charts, "read_clock", lambda alias: now)
+    figures = {TOTAL: Figures(backlog=75), Series("consumer", "ledger"): Figures(backlog=42)}
+    store(int(now.timestamp()) // 60 - 2, figures)
     client = browse("view")
     assert "Backlog: latest 75" in client.get(f"{LIST}dashboard/").text
     Destination.objects.create(kind="consumer", name="ledger")
