@@ -26,7 +26,7 @@ CHUNK: Final = 1000
 
 
 class Row(NamedTuple):
-    """The columns of a pending message that are needed to decide whether a pause blocks it."""
+    """The columns of a pending message that show whether a pause blocks it, and since when it waits."""
 
     due: datetime
     """The message's real due time, even if a pause has moved the stored one far into the future."""
@@ -35,6 +35,7 @@ class Row(NamedTuple):
     aggregate: tuple[str, str]
     was_tried: bool
     is_parked: bool
+    requeued_at: datetime | None
 
     def waits_for(self, other: Row) -> bool:
         """Return whether this message must be published after ``other``, a message of the same aggregate.
@@ -51,10 +52,13 @@ def rows_of(messages: QuerySet[Any]) -> list[Row]:
     """Load the queryset's messages as ``Row`` tuples, which leave out the payload."""
     connection = connections[messages.db]
     columns = ("available_at", "id", "topic", "aggregate_type", "aggregate_id", "attempts")
+    found = messages.values_list(*columns, "requeued_at")
     rows = []
-    for stored, pk, topic, kind, identifier, attempts in messages.values_list(*columns):
-        due, parked = as_moment(stored, connection), is_parked_time(stored)
-        rows.append(Row(due - SHIFT * parked, pk, topic, (kind, identifier), attempts > 0, parked))
+    for stored, pk, topic, kind, identifier, attempts, requeued in found:
+        parked = is_parked_time(stored)
+        due = as_moment(stored, connection) - SHIFT * parked
+        requeued_at = requeued and as_moment(requeued, connection)
+        rows.append(Row(due, pk, topic, (kind, identifier), attempts > 0, parked, requeued_at))
     return rows
 
 

@@ -89,9 +89,14 @@ def delete_pauses(alias: str, ids: Iterable[int]) -> None:
 
 
 @read_once
+def stored_pauses(alias: str) -> list[Any]:
+    """Return every ``Pause``, oldest first, annotated with ``is_active``."""
+    return list(_all_pauses().using(alias))
+
+
 def read_pauses(alias: str) -> Paused:
     """Return the topics, consumers and queues that are paused now in the database ``alias``."""
-    found = list(_all_pauses().using(alias))
+    found = stored_pauses(alias)
     active = [each for each in found if each.is_active]
     return Paused(
         TopicSelection.only(pattern for each in active for pattern in each.topics.split()),
@@ -103,10 +108,9 @@ def read_pauses(alias: str) -> Paused:
 
 
 @cache
-def _all_pauses() -> QuerySet[Any, Any]:
+def _all_pauses() -> QuerySet[Any]:
     """Return a queryset to copy, because building it takes longer than running it."""
-    rows = Pause.objects.with_is_active().order_by("id")
-    return rows.values_list("id", "kind", "name", "topics", "is_active", named=True)
+    return Pause.objects.with_is_active().order_by("id")
 
 
 @contextmanager

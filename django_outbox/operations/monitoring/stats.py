@@ -34,7 +34,6 @@ from django_outbox.models import (
     IsBlocked,
     OutboxMessage,
     OutboxMessageQuerySet,
-    Pause,
     RelayProcess,
 )
 from django_outbox.models.processes import relay_label
@@ -52,7 +51,7 @@ from django_outbox.operations.monitoring.tallies import Tallies, Unrouted
 from django_outbox.operations.monitoring.task_queues import TaskQueue, task_queues
 from django_outbox.operations.pauses.targets import why_ignored
 from django_outbox.pauses.messages import held_back, rows_of
-from django_outbox.pauses.state import of_topics
+from django_outbox.pauses.state import of_topics, stored_pauses
 
 # How many messages are in which state.
 
@@ -720,7 +719,8 @@ def _pauses(alias: str) -> tuple[PauseSeen, ...]:
             tuple(each.topics.split()),
             problem=why_ignored(each),
         )
-        for each in Pause.objects.using(alias).active().order_by("id")
+        for each in stored_pauses(alias)
+        if each.is_active
     )
 
 
@@ -753,7 +753,8 @@ def _count_as_paused(
             held = held_back(messages.db, rows, topics)
     for state, change in changes.items():
         counts[state] = replace(counts[state], number=max(counts[state].number + change, 0))
-    return _due_since(due.filter(id__in=[row.id for row in rows if row.id not in held]))
+    free = (row for row in rows if row.id not in held)
+    return min((max(row.due, row.requeued_at or row.due) for row in free), default=None)
 
 
 def _open_calls(alias: str, now: datetime) -> OpenCalls:

@@ -252,3 +252,15 @@ def test_a_relay_that_was_killed_is_missed_until_another_takes_its_place(databas
     assert [each.name for each in collect_stats().relays_missing] == ["killed:1", "killed:2"]
     relay("new:1", 3 * minute, none)
     assert [each.name for each in collect_stats().relays_missing] == ["killed:2"]
+
+
+@on_every_database
+@pytest.mark.parametrize("use_tz", [True, False])
+def test_beside_a_pause_a_requeued_message_waits_since_its_requeue(database, settings, use_tz):
+    settings.USE_TZ = use_tz
+    pause(topic="report.#", by="ada", reason="upgrade")
+    stored(topic="report.built")
+    requeued = OutboxMessage.objects.filter(pk=stored(topic="order.placed").pk)
+    OutboxMessage.objects.update(available_at=DatabaseNow() - 5 * AN_HOUR)
+    requeued.update(requeued_at=DatabaseNow() - AN_HOUR)
+    assert round(collect_stats().oldest_due / AN_HOUR) == 1
