@@ -28,6 +28,7 @@ from django_outbox.admin.steps import (
     KINDS,
     Figure,
     Step,
+    add_activity,
     events_in_outbox,
     pauses_of,
     problems_first,
@@ -95,6 +96,7 @@ def list_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     state = state if state in lists else ""
     page = Paginator(lists[state], PER_PAGE).get_page(request.GET.get("page"))
     offer_pauses(page, stats)
+    add_activity(page, stats)
     context = {
         "title": TITLE,
         "page": page,
@@ -158,6 +160,8 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
         if each not in own and any(overlap(held, it) for held in each.topics for it in patterns)
     ]
     related = _related(steps, step, reader)
+    # A step with deliveries has tabs in place of its own row.
+    add_activity(related if step.has_deliveries else [step, *related], stats)
     context: dict[str, Any] = {
         "title": step.label if step.runs_tasks else f"{step.label} {name}",
         "subject": step,

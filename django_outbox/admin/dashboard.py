@@ -20,7 +20,14 @@ from django_outbox.admin.lists import query_string
 from django_outbox.admin.menu import other_pages
 from django_outbox.admin.problems import problems
 from django_outbox.admin.queues import QUEUE_KINDS, longest_wait, queue_rows
-from django_outbox.admin.steps import Step, problems_first, steps_of, totals, visible_status
+from django_outbox.admin.steps import (
+    Step,
+    add_activity,
+    problems_first,
+    steps_of,
+    totals,
+    visible_status,
+)
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.deliveries.destinations import database_publishers
@@ -77,6 +84,7 @@ def _figures(admin: MessagesAdmin, request: HttpRequest) -> dict[str, Any]:
     found = across_outboxes(diagnoses, _other_outboxes())
     level, sentence = verdict(found)
     every = steps_of(stats, diagnoses, links)
+    add_activity(every, stats)
     tiles = totals(every, links)
     # The queues already sum up the stored calls of all tasks.
     steps = [

@@ -194,9 +194,14 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
     found = list(rows.annotate(clock=DatabaseNow())[part])
     calls = None if key else _calls_in_outbox(admin, request, step, state)
     rest = []
-    if calls is not None and len(found) <= PER_PAGE:  # They follow the deliveries.
+    if calls is not None:  # They follow the deliveries.
         start = 0 if found or not part.start else max(part.start - rows.count(), 0)
-        rest = list(calls[start : start + PER_PAGE + 1 - len(found)])
+        # Even a full page reads one call, to learn whether the list has any.
+        room = max(PER_PAGE - len(found), 0)
+        rest = list(calls[start : start + room + 1])
+    # A list with rows of both tables is changed through its messages. Only the action on messages
+    # can restore the calls of one discard.
+    uses_messages = calls is not None and (rest or (state == "discarded" and has_outcomes()))
     has_next, found = len(found) + len(rest) > PER_PAGE, found[:PER_PAGE]
     matching = [it for it in groups if key in ("", it.fault.key)]
     return {
@@ -217,8 +222,7 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
         "time_heading": TIMES[_OUTCOMES[state]][0],
         "is_timed": state == "handled" and step.kind != DestinationKind.PUBLISHER,
         "lines": _lines(admin, links, step, state, found, rest[: PER_PAGE - len(found)]),
-        # A list with rows of both tables is changed through its messages.
-        "message_filters": "" if calls is None else _filters(step, WITH_OUTBOX[state].value),
+        "message_filters": _filters(step, WITH_OUTBOX[state].value) if uses_messages else "",
         "backlog_filters": _filters(step, MessageOutcome.WAITING)
         if _has_backlog(step) and admin.may(request, "discard")
         else "",
@@ -232,7 +236,7 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
 def _calls_in_outbox(
     admin: MessagesAdmin, request: HttpRequest, step: Step, state: str
 ) -> QuerySet[Any] | None:
-    """Return a task's calls in this list that have no delivery, or None to use only deliveries."""
+    """Return a task's calls in this list that have no delivery, or None if it cannot have any."""
     if not _has_calls(step) or state not in WITH_OUTBOX:
         return None
     selection = replace(_calls_of(step), state=WITH_OUTBOX[state])
@@ -242,9 +246,7 @@ def _calls_in_outbox(
     )
     if state == "discarded":  # A cancelled call may have a delivery, which is already listed.
         rows = rows.filter(~has_delivery(Q()))
-    # Only the action on messages can restore the calls of one discard.
-    is_used = (state == "discarded" and has_outcomes()) or rows.first()
-    return with_state(rows) if is_used else None
+    return with_state(rows)
 
 
 def _tabs(admin: MessagesAdmin, links: Links, step: Step, current: str) -> list[Tab]:

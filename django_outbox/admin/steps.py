@@ -206,7 +206,6 @@ def steps_of(
         if step.kind == CONSUMER:
             steps += [_of_task(name, step, stats, links) for name in by_runner.pop(step.name, ())]
     steps += _unclaimed_letters(stats, links)
-    _add_activity([each for each in steps if each.kind == TASK], stats)
     about = _by_step(diagnoses)
     for step in steps:
         if step.kind in KINDS:
@@ -220,8 +219,12 @@ def steps_of(
     return steps
 
 
-def _add_activity(tasks: Sequence[Step], stats: Stats) -> None:
-    """Give each task the number of its workers, and its attempts in the last complete minute."""
+def add_activity(steps: Iterable[Step], stats: Stats) -> None:
+    """Give each task the number of its workers, and its attempts in the last complete minute.
+
+    This takes a query, so pass only the steps whose rows the page shows.
+    """
+    tasks = [each for each in steps if each.kind == TASK]
     history = {}
     if tasks and confined_tenant(HistoryInterval) is None:
         wanted = [ANY_TASK, *(Series(TASK, each.name) for each in tasks)]

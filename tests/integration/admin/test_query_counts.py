@@ -144,14 +144,14 @@ def test_a_list_needs_at_most_30_queries(above):
 
 
 @on_every_database
-def test_the_page_of_a_consumer_or_task_needs_at_most_45_queries(above):
-    assert above(45, lists_of_deliveries()) == {}
+def test_the_page_of_a_consumer_or_task_needs_at_most_37_queries(above):
+    assert above(37, lists_of_deliveries()) == {}
 
 
 @pytest.mark.parametrize("consumers", [30])
 def test_more_consumers_need_no_more_queries(above):
     assert above(30, lists()) == {}
-    assert above(45, lists_of_deliveries()) == {}
+    assert above(37, lists_of_deliveries()) == {}
 
 
 def test_the_pages_of_consumers_lose_nothing_of_the_whole_status(project, rf, admin_user):
