@@ -10,7 +10,9 @@ from dataclasses import replace
 
 from django.utils.translation import gettext as _
 
-from django_outbox.operations.diagnoses.base import Diagnosis, Level
+from django_outbox.messages.routing import CELERY_TASKS
+from django_outbox.operations.diagnoses.absence import fate
+from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level
 from django_outbox.operations.diagnoses.publishing import (
     BROKER_OUTAGES,
     has_broker,
@@ -38,6 +40,38 @@ def broker_outage(diagnoses: Sequence[Diagnosis], stats: Stats) -> Diagnosis | N
     if first.code == "broker_down":
         summary = _("The broker is not accepting messages.")
     return replace(first, subject="", summary=summary, details="; ".join(errors))
+
+
+def celery_outage(
+    diagnoses: Sequence[Diagnosis], stats: Stats, outage: Diagnosis | None
+) -> Diagnosis | None:
+    """Return the outage of the broker that Celery's workers need, or None if nothing points to one.
+
+    ``outage`` is the result of ``broker_outage()``. That broker is not checked in a project whose
+    workers only get wake-ups through it, so the workers' own connections are the evidence there.
+    """
+    if any(each.subject == CELERY_TASKS for each in _outages(diagnoses)):
+        return outage
+    workers = [
+        each
+        for each in stats.consumers
+        if each.is_alive and any(report.celery_queue for report in each.reports)
+    ]
+    is_cut_off = bool(workers) and not any(each.is_connected for each in workers)
+    if not is_cut_off or CELERY_TASKS in stats.broker_problems:
+        return None
+    return outage or Diagnosis(
+        "broker_unreachable",
+        Level.INFO,  # Its symptoms decide how urgent it is.
+        "",
+        _("Celery's broker seems to be unreachable, because no running worker is connected to it."),
+        _(
+            "Check the broker and your credentials. The workers' logs have the error, and the workers"
+            " reconnect by themselves. No messages are lost."
+        ),
+        Button(_("View the processes"), "django_outbox.consumerprocess"),
+        fate(workers[0]),
+    )
 
 
 def symptoms_of_outages(

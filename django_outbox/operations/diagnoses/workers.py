@@ -20,7 +20,7 @@ from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.operations.diagnoses import celery
 from django_outbox.operations.diagnoses.absence import fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level
-from django_outbox.operations.diagnoses.brokers import broker_outage, symptoms_of_outages
+from django_outbox.operations.diagnoses.brokers import broker_outage, celery_outage, symptoms_of_outages
 from django_outbox.operations.diagnoses.merging import LATE_SCHEDULES
 from django_outbox.operations.diagnoses.publishing import BROKER_OUTAGES, waits_for_relay
 from django_outbox.operations.monitoring.backlog import broker_name
@@ -44,6 +44,9 @@ def with_causes(diagnoses: list[Diagnosis], stats: Stats) -> list[Diagnosis]:
         diagnoses = _with_since(_with_queues(diagnoses, stats), stats)
     outage = broker_outage(diagnoses, stats)
     of_outages = symptoms_of_outages(diagnoses, stats, outage)
+    if of_celery := celery_outage(diagnoses, stats, outage):
+        # Without the broker, starting, restarting or adding workers does not help.
+        of_outages |= {id(each): of_celery for each in diagnoses if _needs_celery(each, stats)}
     unexplained = [each for each in diagnoses if id(each) not in of_outages]
     causes = {
         **_of_slow_queues(unexplained),
@@ -118,6 +121,21 @@ def _has_workers(stats: Stats) -> bool:
     return is_read or any(each.state == "running" for each in stats.consumers)
 
 
+def _needs_celery(diagnosis: Diagnosis, stats: Stats) -> bool:
+    """Return whether the diagnosis is about work that waits for Celery's workers."""
+    if waits_for_relay(diagnosis, stats):
+        return _are_workers_the_relay(stats)
+    if diagnosis.code in OF_WORKERS:
+        is_woken = celery.wakes_workers() and diagnosis.consumer
+        return bool(diagnosis.queues or is_woken) and _needs_only_a_worker(diagnosis, stats)
+    return diagnosis.code in _ALSO_BY_CELERY and celery.wakes_workers()
+
+
+def _are_workers_the_relay(stats: Stats) -> bool:
+    """Return whether no other relay runs. Workers count as one for a minute after their last tick."""
+    return celery.wakes_workers() and all(each.is_task for each in stats.relays_alive)
+
+
 def _of_slow_queues(diagnoses: Sequence[Diagnosis]) -> dict[int, Diagnosis]:
     """Map the calls, the events and the broker's backlog of one slow queue to one diagnosis."""
     slow = [each for each in diagnoses if each.code == "consumer_behind" and each.queues]
@@ -140,8 +158,7 @@ def _of_missing_workers(
     states = {each.state for each in stats.consumers}
     if has_workers := _has_workers(stats):
         found = [each for each in found if each.queues]
-    elif celery.wakes_workers() and all(each.is_task for each in stats.relays_alive):
-        # The workers were the only relay. It counts as running for a minute after their last tick.
+    elif _are_workers_the_relay(stats):
         found += [each for each in diagnoses if waits_for_relay(each, stats)]
     if outage and "disconnected" in states and not has_workers:
         return dict.fromkeys(map(id, found), outage)

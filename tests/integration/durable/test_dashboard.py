@@ -69,7 +69,8 @@ def test_unread_queues_are_one_problem_and_a_slow_one_is_another(backlog):
 def test_workers_without_a_connection_are_not_called_stopped(backlog):
     worker("celery@one", *QUEUES)
     ConsumerProcess.objects.update(is_connected=False)
-    assert causes() == ["No worker is connected."]
+    [cause] = causes()
+    assert "no running worker is connected" in cause
 
 
 def test_a_consumer_that_no_worker_would_run_is_a_problem_of_its_own(backlog):

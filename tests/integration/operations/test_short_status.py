@@ -109,6 +109,37 @@ def test_an_outage_does_not_explain_another_publisher_or_a_stopped_worker():
     }
 
 
+@pytest.mark.parametrize("row", [{"is_connected": False}, {"stopped_at": ago(9)}, {}])
+def test_celerys_broker_is_the_one_problem_whatever_its_workers_report(row):
+    process(row=row, celery_queue="celery")
+    wait_for(*QUEUES)
+    stored(available_at=ago(9))
+    [cause] = causes(status(brokers={"celery-task": REFUSED}))
+    assert cause.summary == "The broker of the Celery queues is unreachable."
+
+
+@pytest.mark.parametrize("has_just_ticked", [False, True])
+def test_workers_without_a_connection_point_to_a_broker_that_is_not_checked(has_just_ticked):
+    if has_just_ticked:
+        relay(BEAT_RELAY)
+    process(row={"is_connected": False}, celery_queue="celery")
+    stored(available_at=ago(9))
+    deliver(status="done")
+    diagnoses = diagnose(status())
+    [problem] = by_cause(diagnoses)
+    assert problem.first.summary.startswith("Celery's broker seems to be unreachable")
+    assert problem.level == "error"
+    assert "broker_unreachable" not in [each.code for each in diagnoses]
+
+
+def test_a_broker_that_answers_is_not_blamed_for_workers_without_a_connection():
+    process(row={"is_connected": False}, celery_queue="celery")
+    stored(available_at=ago(9))
+    assert "broker_unreachable" not in [
+        each.code for each in causes(status(brokers={"celery-task": ""}))
+    ]
+
+
 def test_a_receiver_without_its_broker_has_one_problem():
     process(row={"is_connected": False})
     [cause] = causes(status(brokers={"TOPOLOGY": REFUSED, "celery-task": REFUSED}))
