@@ -25,9 +25,9 @@ from django_outbox.databases import outbox_alias
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.deliveries.destinations import database_publishers
 from django_outbox.logs.times import in_one_unit
-from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import Diagnosis, diagnose
 from django_outbox.operations.diagnoses.merging import across_outboxes, verdict
+from django_outbox.operations.diagnoses.publishing import advice_in_outbox
 from django_outbox.operations.messages.changes import REQUEUE
 from django_outbox.operations.messages.outcomes import has_outcomes
 from django_outbox.operations.messages.selection import Selection
@@ -171,6 +171,6 @@ def _failure(stats: Stats, group: FailureGroup) -> dict[str, Any]:
         "group": group,
         "state": group.state,
         "age": in_one_unit(stats.taken_at - group.oldest),
-        "explanation": advice_for(group.cause),
+        "explanation": advice_in_outbox(group.cause),
         "link": query_string(selection),
     }

@@ -24,9 +24,9 @@ from django_outbox.logs.text import printable
 from django_outbox.logs.times import duration, in_words, with_zone
 from django_outbox.management.arguments import database_errors_in_words
 from django_outbox.management.output import OutboxCommand, Verbatim, lines
-from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import diagnose, headline, overdue
 from django_outbox.operations.diagnoses.merging import Problem, by_cause
+from django_outbox.operations.diagnoses.publishing import advice_in_outbox
 from django_outbox.operations.diagnoses.workers import affected_by
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.backlog import delivery_row
@@ -319,7 +319,7 @@ def _failures(stats: Stats, problems: Sequence[Problem]) -> Iterator[str]:
     explained = {each.first.advice for each in problems}
     for group in stats.failures:
         yield from _failure(group)
-        what_to_do = advice_for(group.cause)
+        what_to_do = advice_in_outbox(group.cause)
         if not any(what_to_do in each for each in explained):
             explained.add(what_to_do)
             yield from _wrapped(what_to_do, 18)

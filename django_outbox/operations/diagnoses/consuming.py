@@ -22,6 +22,7 @@ from django_outbox.operations.diagnoses.absence import Absence, fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.limits import waits_only_for_limits
 from django_outbox.operations.diagnoses.publishing import KEY_CAUSES, is_routed, last_seen
+from django_outbox.operations.diagnoses.routes import former_publisher
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import CONSUMER, PUBLISHER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.received import is_in_code
@@ -461,32 +462,12 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 "Check that this publisher is up and that relays run. If so, start more relays."
             )
             button = Button(_("View the relays"), "django_outbox.relayprocess")
+        waited = max(oldest, stuck_for)
+        level = Level.ERROR if waited > limits.age else Level.WARNING
         if row.kind == PUBLISHER and not is_routed(row.name):
-            summary, advice = _of_former_publisher(row.name, max(oldest, stuck_for))
-            query = {"name": row.name}
-            button = Button(_("View the messages"), view="consumer", args=(PUBLISHER,), query=query)
-        is_late = max(oldest, stuck_for) > limits.age
-        level = Level.ERROR if is_late else Level.WARNING
-        yield Diagnosis("consumer_behind", level, row.name, summary, advice, button, **place)
-
-
-def _of_former_publisher(name: str, waited: timedelta) -> tuple[str, str]:
-    """Return the summary and the advice for the messages of a publisher that no route names."""
-    summary = _(
-        "Messages for '%(name)s' have waited for %(time)s, because the settings no longer send"
-        " anything there."
-    )
-    advice = _(
-        "To send them, put '%(name)s' back into %(setting)s, and restart the relays and workers. If"
-        " nobody needs them, run manage.py outbox_consumers --remove publisher:%(name)s"
-        " --delete-deliveries."
-    )
-    settings = outbox_settings()
-    setting = "OUTBOX['ROUTES']"
-    if settings.celery.app and name not in settings.publishers:
-        setting = "OUTBOX['CELERY']['SEND_TO']"
-    words = {"name": name, "time": in_words(waited), "setting": setting}
-    return summary % words, advice % words
+            yield former_publisher("consumer_behind", level, row.name, waited)
+        else:
+            yield Diagnosis("consumer_behind", level, row.name, summary, advice, button, **place)
 
 
 def queue_unknown(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:

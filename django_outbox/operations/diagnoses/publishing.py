@@ -35,6 +35,8 @@ BROKER_OUTAGES = ("broker_down", "broker_unreachable")
 #: The causes with which a message can wait for a day although somebody needs it. A topic that nobody
 #: reads is not among them, because that is often intended.
 _WAITING_CAUSES = (*STALL_CAUSES, Cause.NO_DESTINATION, Cause.ACCESS_REFUSED)
+#: The causes which mean that nothing receives a topic.
+UNROUTABLE_CAUSES = (Cause.UNHANDLED, Cause.RETURNED, Cause.NO_ROUTE)
 #: The maximum number of topics that a summary names.
 _TOPICS_NAMED = 3
 
@@ -250,6 +252,9 @@ def dead(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             "%s dead message needs attention.", "%s dead messages need attention.", count.number
         )
         advice = _("Fix the cause, then requeue or discard the messages.")
+        causes = {each.cause for each in stats.failures if each.state is MessageState.DEAD}
+        if len(causes) == 1 and causes.issubset(UNROUTABLE_CAUSES):
+            advice = advice_in_outbox(causes.pop())
         button = _of_state(MessageState.DEAD, _("Requeue or discard"))
         problem = Diagnosis("dead", Level.ERROR, "", summary % count, advice, button)
         yield _with_unroutable_topics(problem, stats, MessageState.DEAD)
@@ -376,19 +381,26 @@ def _with_unroutable_topics(problem: Diagnosis, stats: Stats, state: MessageStat
     if len(topics) > _TOPICS_NAMED:
         named = _("%s and other topics") % named
     summary = f"{sentences[cause] % named} {problem.summary}"
-    advice = advice_for(cause)
-    if cause == Cause.UNHANDLED:  # Its usual advice is for the dead letters of a queue.
-        advice = _(
-            "Add the topic to a consumer and run migrate, and the messages are then delivered. If nobody"
-            " needs them, set the publisher's option WITHOUT_CONSUMER to 'confirm'."
+    return replace(problem, summary=summary, advice=problem.advice or advice_in_outbox(cause))
+
+
+def advice_in_outbox(cause: str) -> str:
+    """Return the advice for messages that have failed in the outbox, and not at a consumer."""
+    if cause != Cause.UNHANDLED:
+        return advice_for(cause)
+    advice = _(
+        "Add the topic to a consumer and run migrate. If nobody needs the messages, set the publisher's"
+        " option WITHOUT_CONSUMER to 'confirm'. Pending messages then continue automatically. Dead"
+        " messages must be requeued."
+    )
+    # The last queue may have left SEND_TO.
+    if outbox_settings().celery.send_to or celery.wakes_workers():
+        first = _(
+            "If the topic is meant for another service, list it under that service's queue in"
+            " OUTBOX['CELERY']['SEND_TO'], and restart the relays and workers. Otherwise: %s"
         )
-        if outbox_settings().celery.send_to:
-            first = _(
-                "If the topic is meant for a queue, correct its pattern in OUTBOX['CELERY']['SEND_TO'],"
-                " and restart the relays and workers. Otherwise: %s"
-            )
-            advice = first % advice
-    return replace(problem, summary=summary, advice=problem.advice or advice)
+        advice = first % advice
+    return advice
 
 
 def blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:

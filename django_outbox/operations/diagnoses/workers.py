@@ -20,9 +20,14 @@ from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.operations.diagnoses import celery
 from django_outbox.operations.diagnoses.absence import fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level
-from django_outbox.operations.diagnoses.brokers import broker_outage, celery_outage, symptoms_of_outages
+from django_outbox.operations.diagnoses.brokers import (
+    broker_outage,
+    celery_outage,
+    symptoms_of_outages,
+)
 from django_outbox.operations.diagnoses.merging import LATE_SCHEDULES
 from django_outbox.operations.diagnoses.publishing import BROKER_OUTAGES, waits_for_relay
+from django_outbox.operations.diagnoses.routes import symptoms_of_missing_routes
 from django_outbox.operations.monitoring.backlog import broker_name
 from django_outbox.operations.monitoring.figures import ProcessSeen
 from django_outbox.operations.monitoring.flow import QUEUE
@@ -53,6 +58,7 @@ def with_causes(diagnoses: list[Diagnosis], stats: Stats) -> list[Diagnosis]:
         **_of_missing_relay(unexplained, stats),
         **_of_missing_workers(unexplained, stats, outage),
         **of_outages,
+        **symptoms_of_missing_routes(diagnoses, stats),
     }
     return [replace(it, cause=causes[id(it)]) if id(it) in causes else it for it in diagnoses]
 
@@ -63,10 +69,13 @@ def affected_by(symptom: Diagnosis) -> str:
         "no_relay": _("the relay"),
         "no_webhook_sender": _("outgoing webhooks"),
         "too_old": _("the outbox"),
+        "blocked": _("later messages of the same aggregates"),
         **dict.fromkeys(LATE_SCHEDULES, _("schedule '%s'") % symptom.subject),
     }
     if symptom.code == "no_relay" and symptom.queues:
         return ", ".join(_("events for queue '%s'") % each for each in symptom.queues)
+    if symptom.subject and symptom.code in ("too_old", "retrying", "dead_letters"):
+        return _("the failed messages for '%s'") % symptom.subject
     if symptom.code in others:
         return others[symptom.code]
     if symptom.code in BROKER_OUTAGES and (broker := broker_name(symptom.subject)):

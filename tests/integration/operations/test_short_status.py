@@ -183,6 +183,36 @@ def test_a_queue_that_has_left_the_settings_needs_no_more_relays():
     assert causes() == []
 
 
+@pytest.mark.parametrize("due_in", [-9, 9])
+def test_a_queue_that_has_left_the_settings_has_one_remedy_for_its_failed_messages(due_in):
+    relay()
+    wait_for("audit")
+    failed = {"attempts": 2, "started_at": ago(9), "last_attempted_at": ago(9)}
+    Delivery.objects.update(available_at=ago(-due_in), last_cause="returned", **failed)
+    destination = Destination.objects.get()
+    Delivery.objects.create(destination=destination, message_id=uuid4(), status="dead", **failed)
+    assert {"retrying", "too_old", "dead_letters"} <= {each.code for each in diagnose(status())}
+    [cause] = causes()
+    assert cause.summary.startswith("Messages for 'audit' have waited for 9 min")
+    run(*cause.advice.partition("manage.py ")[2].removesuffix(".").split())
+    assert causes() == []
+
+
+def test_a_topic_that_has_lost_its_only_queue_has_one_remedy(settings):
+    settings.OUTBOX = {"CELERY": {"APP": f"{__name__}:app"}}
+    relay()
+    failed = {"attempts": 2, "last_cause": "unhandled", "last_error": "no consumer"}
+    stored(aggregate=("invoice", "1"), available_at=ago(-1), **failed)
+    stored(aggregate=("invoice", "1"), available_at=ago(9))
+    stored(Status.DEAD, **failed)
+    assert {each.code for each in diagnose(status())} == {"too_old", "dead", "retrying", "blocked"}
+    [cause] = causes()
+    assert cause.summary.startswith("No consumer handles 'invoice.issued'.")
+    text = " ".join(stats_text(status()).split())
+    assert text.count("SEND_TO") == 1
+    assert "Declare a consumer" not in text
+
+
 @pytest.mark.parametrize("kind", ["consumer", "queue"])
 def test_a_missed_topic_is_not_replayed_as_if_its_consumer_were_new(kind):
     relay()
