@@ -45,6 +45,20 @@ TOO_OLD: Final = 2
 #: The seconds for which the command waits for one of several databases.
 _PATIENCE: Final = 20.0
 _CLEAR: Final = Verbatim("\x1b[H\x1b[2J")
+#: The commands that do what the dashboard's buttons do, by the code of the problem and their purpose.
+_COMMANDS: Final = {
+    "dead": {
+        "List": "outbox_requeue --all --dry-run",
+        "Requeue": "outbox_requeue --all",
+        "Discard": "outbox_discard --all --reason REASON",
+    },
+    "dead_letters": {
+        "List": "outbox_dead_letters",
+        "Requeue": "outbox_dead_letters --requeue --id ID",
+        "Discard": "outbox_dead_letters --discard --id ID --reason REASON",
+    },
+    "handler_hangs": {"Stop": "outbox_stop ID --reason REASON"},
+}
 
 
 class Command(OutboxCommand):
@@ -130,7 +144,9 @@ class Command(OutboxCommand):
                 if name:
                     self.stdout.write(lines(["", f"Database {name}:"]))
                 self.stdout.write(
-                    stats_text(each, options["max_age"], is_detailed=is_detailed)
+                    stats_text(
+                        each, options["max_age"], is_detailed=is_detailed, alias=name or alias
+                    )
                     if isinstance(each, Stats)
                     else unreadable(name, each).summary
                 )
@@ -163,16 +179,23 @@ def _fail_if_too_old(stats: Stats, max_age: timedelta, prefix: str) -> None:
 _WIDTH: Final = 80
 
 
-def stats_text(stats: Stats, max_age: timedelta | None = None, *, is_detailed: bool = False) -> str:
+def stats_text(
+    stats: Stats,
+    max_age: timedelta | None = None,
+    *,
+    is_detailed: bool = False,
+    alias: str | None = None,
+) -> str:
     """Return the statistics as text for a terminal. A wait above ``max_age`` is among its problems.
 
     Unless ``is_detailed`` is true, the length depends only on the problems, not on the project's size.
+    With ``alias``, the suggested commands select only that database.
     """
     limit = max_age and min(max_age, outbox_settings().alert_age)
     problems = by_cause(diagnose(stats, max_age=limit))
     text = [
         *_head(stats, is_detailed=is_detailed),
-        *_problems(problems, is_detailed=is_detailed),
+        *_problems(problems, alias, is_detailed=is_detailed),
         *_failures(stats, problems),
     ]
     details = (_counts, _relays, _flow, _queues, _deliveries, _consumers)
@@ -278,7 +301,9 @@ def _handled(stats: Stats) -> str:
     return f"{handled:,.0f} a minute" if handled else ""
 
 
-def _problems(problems: Sequence[Problem], *, is_detailed: bool) -> Iterator[str]:
+def _problems(
+    problems: Sequence[Problem], alias: str | None, *, is_detailed: bool
+) -> Iterator[str]:
     yield ""
     yield "Problems" if problems else headline([])[1]
     for problem in problems:
@@ -302,6 +327,17 @@ def _problems(problems: Sequence[Problem], *, is_detailed: bool) -> Iterator[str
             for code, own in affected.items()
         ]:
             yield from _wrapped(f"Affects: {', '.join(names)}", 11)
+        yield from _commands(problem, alias)
+
+
+def _commands(problem: Problem, alias: str | None) -> Iterator[str]:
+    """Yield the commands for a problem. They are not wrapped, because people copy them."""
+    option = f" --database {alias}" if alias else ""
+    # The advice of a cause also covers the symptoms that name it.
+    codes = [each.code for each in (problem.first, *problem.others) if not each.cause]
+    for code in dict.fromkeys(codes):
+        for purpose, command in _COMMANDS.get(code, {}).items():
+            yield f"{'':11}{purpose}: manage.py {command}{option}"
 
 
 def _counts(stats: Stats) -> Iterator[str]:
@@ -324,7 +360,7 @@ def _failures(stats: Stats, problems: Sequence[Problem]) -> Iterator[str]:
             explained.add(what_to_do)
             yield from _wrapped(what_to_do, 18)
     if stats.has_more_failures:
-        yield "                … and maybe others: these are the most frequent"
+        yield "                Only the most frequent failures are listed."
 
 
 def _failure(group: FailureGroup) -> Iterator[str]:

@@ -1,5 +1,6 @@
 """People read one message for each cause, and nothing that says nothing."""
 
+import re
 import sys
 from dataclasses import replace
 from uuid import uuid4
@@ -211,6 +212,36 @@ def test_a_topic_that_has_lost_its_only_queue_has_one_remedy(settings):
     text = " ".join(stats_text(status()).split())
     assert text.count("SEND_TO") == 1
     assert "Declare a consumer" not in text
+
+
+def suggested(*options):
+    found = re.findall(r"(\w+): manage.py (.*)", run("outbox_stats", *options))
+    return {purpose: command.split() for purpose, command in found}
+
+
+@pytest.mark.parametrize("purpose", ["Requeue", "Discard"])
+def test_the_commands_for_dead_messages_list_and_clear_them(purpose):
+    relay()
+    stored(Status.DEAD)
+    commands = suggested()
+    assert "invoice.issued" in run(*commands["List"])
+    [cause] = causes()
+    assert "manage.py" not in cause.advice  # The dashboard has a button instead.
+    run(*commands[purpose])
+    assert causes() == []
+
+
+@pytest.mark.parametrize("purpose", ["Requeue", "Discard"])
+def test_the_commands_for_dead_letters_list_and_clear_them(purpose):
+    relay()
+    message_id = stored(Status.PUBLISHED).message_id
+    deliver(status="dead")
+    Delivery.objects.update(message_id=message_id)
+    commands = suggested("--database", "default")
+    assert commands[purpose][-2:] == ["--database", "default"]
+    assert "ledger" in run(*commands["List"])
+    run(*(str(message_id) if each == "ID" else each for each in commands[purpose]))
+    assert not Delivery.objects.filter(status="dead").exists()
 
 
 @pytest.mark.parametrize("kind", ["consumer", "queue"])
