@@ -273,5 +273,5 @@ def test_a_subject_is_added_to_existing_data(tmp_path, database):
             f"$ outbox_erase customer:{UID} --noinput",
             show,
         )
-    assert printed.count("with persons' keys 1") == 3
+    assert printed.count(" 1 with persons' keys") == 3
     assert printed.index("('bob@example.com', True)") < printed.index("(<erased>, <erased>)")

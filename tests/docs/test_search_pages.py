@@ -112,7 +112,7 @@ def test_an_index_is_added_changed_and_removed(vendor, has_subject, tmp_path, dj
         run(old, "create('c', '333-6789'); expect('b', tax_id='2226789')")
         all_three = "expect('a', 'b', 'c', tax_id__last4='6789')"
         told = run(new, all_three, "$ outbox_keys status", REINDEX, CHECK, all_three)
-        assert "not indexed 2" in told
+        assert "2 not indexed" in told
         assert "2 re-encrypted, 0 left" in told
 
         changed = new.replace('part="last:4"', 'part="last:5", unique=True')

@@ -103,7 +103,7 @@ def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_chang
     do(issuing)
     wait_for_rows(terminals, "ledger", f"{DELIVERIES} status = 'pending'", 2)
     keys = run(commands(removing)[-1])
-    assert re.search(r"2026a 2 .*1 waiting or dead, 1 only for a replay", keys), keys
+    assert re.search(r"2 with the key '2026a' .*1 waiting or dead, 1 only for a replay", keys), keys
     do(resuming)
     wait_for_rows(terminals, "ledger", "ledger_entry", 3)
     do(booked + removing)

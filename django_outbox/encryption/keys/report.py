@@ -261,24 +261,28 @@ class KeyReport:
             for using, counted in by_database.items():
                 if is_built_in(source) and not (counted.total or is_detailed):
                     continue
-                parts = [f"{kid} {count:,}" for kid, count in sorted(counted.kids.items())]
-                parts += [f"index {k} {count:,}" for k, count in sorted(counted.index_kids.items())]
-                parts += [f"{k} {count:,}" for k, count in sorted(counted.wrapping_kids.items())]
+                parts = _by_key(counted.kids, "with")
+                parts += _by_key(counted.index_kids, "indexed with")
+                parts += _by_key(counted.wrapping_kids, "with")
                 parts += [
                     _imported_count(counted, topic, kid)
                     for topic, by_kid in sorted(counted.topic_kids.items())
                     for kid in sorted(by_kid)
                 ]
                 if counted.per_subject:
-                    parts.append(f"with persons' keys {counted.per_subject:,}")
+                    parts.append(f"{counted.per_subject:,} with persons' keys")
                 if counted.keyless:
-                    parts.append(f"in plaintext {counted.keyless:,}")
+                    parts.append(f"{counted.keyless:,} in plaintext")
                 if counted.untagged:
-                    parts.append(f"not indexed {counted.untagged:,}")
+                    parts.append(f"{counted.untagged:,} not indexed")
                 counts = f": {', '.join(parts)}" if parts else ""
                 yield f"{source} ({using}): {_values(counted.total)}{counts}"
         yield from map(str, self.pending_erasures)
         yield from not_counted(in_this_project(self.not_counted))
+
+
+def _by_key(counts: Mapping[str, int], relation: str) -> list[str]:
+    return [f"{count:,} {relation} the key {kid!r}" for kid, count in sorted(counts.items())]
 
 
 def _imported_count(counted: Census, topic: str, kid: str) -> str:
@@ -288,7 +292,7 @@ def _imported_count(counted: Census, topic: str, kid: str) -> str:
         about += (
             f": {counted.awaiting(topic, kid):,} waiting or dead, {finished:,} only for a replay"
         )
-    return f"{kid} {counted.topic_kids[topic][kid]:,} ({about})"
+    return f"{counted.topic_kids[topic][kid]:,} with the key {kid!r} ({about})"
 
 
 def _verified(
@@ -327,7 +331,7 @@ def leftovers(inventory: Inventory, rings: Iterable[Keyring]) -> Iterator[str]:
             if kid != ring.primary.kid:
                 yield (
                     f"The key {kid!r} of the keyring {ring.name!r} is still in use: {where}."
-                    " These numbers count values, of which one row can have several."
+                    " These are numbers of values, and one row can have several values."
                     f" {how_to_release(ring.name)}"
                 )
     for (topic, kid), count in sorted(inventory.imported().items()):

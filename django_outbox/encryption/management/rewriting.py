@@ -121,7 +121,9 @@ class RewritingCommand(StrictCommand):
                 left += result.left
         if left and not task.dry_run:
             values = "1 value is" if left == 1 else f"{left:,} values are"
-            problems.append(f"Not done: {values} left. See the rows listed above.")
+            problems.append(
+                f"Not done: {values} left. Fix any rows that are listed above, and run the command again."
+            )
         return problems
 
     def _with_progress(
@@ -169,10 +171,12 @@ class RewritingCommand(StrictCommand):
     def _print(
         self, source: rotation.Source, where: Location, result: rotation.Result, task: rotation.Task
     ) -> None:
-        verb = f"would be {self.verb(source)}" if task.dry_run else self.verb(source)
-        self.stdout.write(
-            f"{source.name} ({where}): {result.changed:,} {verb}, {result.left:,} left"
-        )
+        outcome = f"{result.changed:,} {self.verb(source)}, {result.left:,} left"
+        if task.dry_run:  # It leaves every value, so that number would say nothing.
+            outcome = f"{result.changed:,} would be {self.verb(source)}"
+            if result.failures:
+                outcome += f", {len(result.failures):,} would fail"
+        self.stdout.write(f"{source.name} ({where}): {outcome}")
         for pk, reason in list(result.failures.items())[:_NAMED]:
             self.stderr.write(one_line(f"  pk {pk}: {reason}"))
         if len(result.failures) > _NAMED:

@@ -152,6 +152,11 @@ _QUEUES: Final = (
     " old key until they are handled."
 )
 _SERVICES: Final = "other services that have an exported key%s. Run outbox_keys status there too."
+#: An export without --for leaves no record, so a project cannot know that it has exported nothing.
+_SERVICES_IF_ANY: Final = (
+    "other services, if you have ever given one a key with outbox_keys export. In that case, run"
+    " outbox_keys status there too."
+)
 
 
 def unseen_places(
@@ -178,16 +183,18 @@ messaging = _Messaging()
 
 
 def in_this_project(places: Sequence[str]) -> list[str]:
-    """Leave out the places to which the project's settings send nothing.
+    """Leave out the places to which the settings send nothing, and mark those that may not exist.
 
     Destroying a key cannot be undone, so that names every place: the settings may have changed.
     """
     absent = []
     if not (messaging.uses_broker() or conf.encryption_settings().topic_providers):
         absent.append(_QUEUES)
+    unrecorded = _SERVICES % ""  # A recorded export names its service, and so it stays.
     if not messaging.sends_to_others():
-        absent.append(_SERVICES % "")  # A recorded export names its service, and so it stays.
-    return [each for each in places if each not in absent]
+        absent.append(unrecorded)
+    present = [each for each in places if each not in absent]
+    return [_SERVICES_IF_ANY if each == unrecorded else each for each in present]
 
 
 def is_built_in(source: str) -> bool:

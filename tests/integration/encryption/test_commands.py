@@ -58,9 +58,12 @@ def test_status_counts_values_by_key_and_shows_no_secret(rings: Any):
     Everything.objects.create(text="y")
     put_stored(Customer.objects.create(), "surname", "clear")
     text = call("outbox_keys", "status")
-    assert "encryptionapp.customer.tax_id (default): 1 value: a 1, index i1 1" in text
-    assert "encryptionapp.everything.text (default): 1 value: b 1" in text
-    assert "encryptionapp.customer.surname (default): 1 value: in plaintext 1" in text
+    assert (
+        "encryptionapp.customer.tax_id (default): 1 value: 1 with the key 'a', 1 indexed with the key 'i1'"
+        in text
+    )
+    assert "encryptionapp.everything.text (default): 1 value: 1 with the key 'b'" in text
+    assert "encryptionapp.customer.surname (default): 1 value: 1 in plaintext" in text
     report = json.loads(call("outbox_keys", "status", json=True))
     assert report["keys"]["default"]["a"]["state"] == "retired"
     assert report["keys"]["default"]["b"]["first_used_at"]
@@ -210,7 +213,8 @@ def test_a_dry_run_says_what_would_be_done(rings: Any):
     text = call(
         "outbox_reencrypt", "encryptionapp.Customer.tax_id", dry_run=True, database="default"
     )
-    assert "encryptionapp.customer.tax_id (default): 1 would be re-encrypted, 1 left" in text
+    assert "encryptionapp.customer.tax_id (default): 1 would be re-encrypted\n" in text
+    assert "nothing has changed" in text
 
 
 # dumpdata and loaddata

@@ -138,6 +138,9 @@ def test_only_the_tables_and_places_that_the_project_has_are_named(rings, settin
     assert "brokers' queues" in output
     assert "other services" not in output
 
+    settings.OUTBOX = {"CELERY": {"APP": "shop.celery:app", "SEND_TO": {"ledger": ["invoice.*"]}}}
+    assert "other services, if you have ever given one a key" in run(*line.split())
+
 
 def test_json_and_destroying_a_key_name_every_place(rings, settings, destroys_keys, monkeypatch):
     monkeypatch.setattr(rotation, "NOTICED_AFTER", 0)
@@ -213,7 +216,7 @@ def test_a_disabled_key_is_counted_in_a_dead_letter(rings):
 def test_a_consuming_service_counts_its_dead_letters_against_an_imported_key(settings, keyrings):
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS": keyrings, "TOPIC_KEYS": IMPORTED}
     dead_letter(THEIRS)
-    assert f"a 1 ({TOPIC}" in run("outbox_keys", "status")
+    assert f"1 with the key 'a' ({TOPIC}" in run("outbox_keys", "status")
     assert TOPIC in run("outbox_reencrypt", "django_outbox")
     newer = exported_jwk(Keyring.of("default", [Key.of("c", os.urandom(32))]), TOPIC)
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS": keyrings, "TOPIC_KEYS": {TOPIC: json.dumps(newer)}}

@@ -108,7 +108,9 @@ def test_the_status_tells_waiting_fields_from_those_for_a_replay(rings):
     receive(*events)
     for event, status in zip(events, ("done", "discarded", "dead", "blocked"), strict=False):
         Delivery.objects.filter(message_id=event.id).update(status=status)
-    counted = f"a 5 ({SHARED} of another service: 3 waiting or dead, 2 only for a replay)"
+    counted = (
+        f"5 with the key 'a' ({SHARED} of another service: 3 waiting or dead, 2 only for a replay)"
+    )
     assert counted in run("outbox_keys", "status")
     report = json.loads(run("outbox_keys", "status", "--json"))
     census = report["values"][PayloadSource.name]["default"]

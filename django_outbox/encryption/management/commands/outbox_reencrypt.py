@@ -141,6 +141,8 @@ class Command(RewritingCommand):
             for source, location in tasks:
                 surveyed.found[source.name].append(location)
         inventory = Inventory.take(selected, surveyed)
+        if options["dry_run"]:
+            self.stdout.write("This was a dry run, so nothing has changed.")
         for line in leftovers(inventory, rings):
             self.stdout.write(line, self.style.WARNING)
         unseen = in_this_project(unseen_places(among=among))
