@@ -368,8 +368,9 @@ def unknown_to_workers(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 count.number,
             )
             advice = _(
-                "Start workers with the code that handles them. They use no attempts, and are dead after"
-                " UNROUTABLE_TIMEOUT. If no code will handle them, run manage.py outbox_discard --consumer"
+                "Start workers with the code that handles these messages. The messages use no attempts"
+                " while they wait, but become dead letters after UNROUTABLE_TIMEOUT. If no code will"
+                " handle them, run manage.py outbox_discard --consumer"
                 " %(name)s --status pending with a filter such as --topic. If you have removed a topic"
                 " from the consumer, first run manage.py outbox_consumers --remove %(name)s --pattern"
                 " PATTERN."
@@ -453,9 +454,6 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             summary = f"{summary} {cause}".rstrip()
         place = _waiting_place(row, stats)
         if row.is_django_task:
-            due = {it.name: it["due"].count.number for it in tasks_of(stats.tallies, row.name)}
-            if any(due.values()):
-                summary += " " + _("'%s' has the most due calls.") % max(due, key=due.__getitem__)
             advice += " " + _("Also check that every task queue has a worker.")
         if row.kind == PUBLISHER:
             advice = _(

@@ -270,8 +270,8 @@ def handler_hangs(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         summary %= {"name": tallies.name, "time": in_words(cohort.age)}
         advice = _(
             "If it should not take this long, look for a database lock or a request without a timeout,"
-            " and restart the worker. To give the message up instead, stop it. With a time limit, a"
-            " handler is interrupted automatically. If its worker was killed, the message continues by"
+            " and restart the worker. If the message should not be retried, stop its handler instead."
+            " With a time limit, a handler is interrupted automatically. If its worker was killed, the message continues by"
             " itself shortly after its lease ends."
         )
         level = Level.ERROR if waited > limits.age else Level.WARNING

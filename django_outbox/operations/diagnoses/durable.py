@@ -62,8 +62,8 @@ def queue_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             continue
         task = queue.tasks[0].name
         summary = _(
-            "The queue '%(name)s' is falling behind: its calls wait for %(time)s, and '%(task)s'"
-            " has the most."
+            "The queue '%(name)s' is falling behind: its calls wait for %(time)s. The task"
+            " '%(task)s' has the most due calls."
         ) % {"name": queue.name, "time": in_words(queue.wait), "task": task}
         cause, advice = celery.why_queue_is_behind(stats, queue, limits.lag)
         otherwise = _(
@@ -102,9 +102,10 @@ def task_unknown(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         )
         advice = _(
             "Restart the workers of the queue '%(queue)s' with code that has the task. Its calls wait"
-            " until then, and never become dead letters. If the task is gone, discard them. Without"
-            " --error, this command includes its untried calls in all queues: manage.py"
-            " outbox_discard --status pending --task %(name)s --error UnknownTask --reason REASON."
+            " until then, and never become dead letters. If the task is gone, discard them with the"
+            " following command. To also discard the calls that no worker has tried yet, in every"
+            " queue, leave out --error. Run manage.py outbox_discard --status pending --task %(name)s"
+            " --error UnknownTask --reason REASON."
         )
         words = {"name": tallies.name, "queue": cohort.task_queue}
         is_late = max(cohort.age, cohort.since_first_attempt) > limits.age

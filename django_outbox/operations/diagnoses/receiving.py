@@ -181,8 +181,8 @@ def events_unhandled(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         waiting = each.tally(is_waiting, is_estimate=bool(each.capped - {"dead"}))
         if each.kind == CONSUMER:
             summary = ngettext(
-                "%(number)s received event has waited for %(time)s for the task '%(name)s', which no code has.",
-                "%(number)s received events have waited for up to %(time)s for the task '%(name)s', which no code has.",
+                "%(number)s received event has waited for %(time)s for the task '%(name)s', which the code does not define.",
+                "%(number)s received events have waited for up to %(time)s for the task '%(name)s', which the code does not define.",
                 waiting.count.number,
             )
             advice = _(

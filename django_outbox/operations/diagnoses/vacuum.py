@@ -87,7 +87,9 @@ def _advice(holder: VacuumHolder, stats: Stats) -> str:
 def not_pruned(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report that rows have outlived their retention period by days."""
     if stats.unpruned_for is not None:
-        summary = _("Old messages are not being pruned: the retention of the oldest ended %s ago.")
+        summary = _(
+            "Old messages are not being pruned: the oldest should have been deleted %s ago."
+        )
         advice = _(
             "The tables grow and keep personal data until then. With Celery, check that celery.py"
             " calls add_periodic_tasks(app), that beat runs if OUTBOX['CELERY'] has no APP, and"
