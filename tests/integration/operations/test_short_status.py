@@ -1,5 +1,6 @@
 """People read one message for each cause, and nothing that says nothing."""
 
+import re
 import sys
 from dataclasses import replace
 from uuid import uuid4
@@ -109,6 +110,37 @@ def test_an_outage_does_not_explain_another_publisher_or_a_stopped_worker():
     }
 
 
+@pytest.mark.parametrize("row", [{"is_connected": False}, {"stopped_at": ago(9)}, {}])
+def test_celerys_broker_is_the_one_problem_whatever_its_workers_report(row):
+    process(row=row, celery_queue="celery")
+    wait_for(*QUEUES)
+    stored(available_at=ago(9))
+    [cause] = causes(status(brokers={"celery-task": REFUSED}))
+    assert cause.summary == "The broker of the Celery queues is unreachable."
+
+
+@pytest.mark.parametrize("has_just_ticked", [False, True])
+def test_workers_without_a_connection_point_to_a_broker_that_is_not_checked(has_just_ticked):
+    if has_just_ticked:
+        relay(BEAT_RELAY)
+    process(row={"is_connected": False}, celery_queue="celery")
+    stored(available_at=ago(9))
+    deliver(status="done")
+    diagnoses = diagnose(status())
+    [problem] = by_cause(diagnoses)
+    assert problem.first.summary.startswith("Celery's broker seems to be unreachable")
+    assert problem.level == "error"
+    assert "broker_unreachable" not in [each.code for each in diagnoses]
+
+
+def test_a_broker_that_answers_is_not_blamed_for_workers_without_a_connection():
+    process(row={"is_connected": False}, celery_queue="celery")
+    stored(available_at=ago(9))
+    assert "broker_unreachable" not in [
+        each.code for each in causes(status(brokers={"celery-task": ""}))
+    ]
+
+
 def test_a_receiver_without_its_broker_has_one_problem():
     process(row={"is_connected": False})
     [cause] = causes(status(brokers={"TOPOLOGY": REFUSED, "celery-task": REFUSED}))
@@ -150,6 +182,66 @@ def test_a_queue_that_has_left_the_settings_needs_no_more_relays():
     assert "back into OUTBOX['CELERY']['SEND_TO']" in cause.advice
     run(*cause.advice.partition("manage.py ")[2].removesuffix(".").split())
     assert causes() == []
+
+
+@pytest.mark.parametrize("due_in", [-9, 9])
+def test_a_queue_that_has_left_the_settings_has_one_remedy_for_its_failed_messages(due_in):
+    relay()
+    wait_for("audit")
+    failed = {"attempts": 2, "started_at": ago(9), "last_attempted_at": ago(9)}
+    Delivery.objects.update(available_at=ago(-due_in), last_cause="returned", **failed)
+    destination = Destination.objects.get()
+    Delivery.objects.create(destination=destination, message_id=uuid4(), status="dead", **failed)
+    assert {"retrying", "too_old", "dead_letters"} <= {each.code for each in diagnose(status())}
+    [cause] = causes()
+    assert cause.summary.startswith("Messages for 'audit' have waited for 9 min")
+    run(*cause.advice.partition("manage.py ")[2].removesuffix(".").split())
+    assert causes() == []
+
+
+def test_a_topic_that_has_lost_its_only_queue_has_one_remedy(settings):
+    settings.OUTBOX = {"CELERY": {"APP": f"{__name__}:app"}}
+    relay()
+    failed = {"attempts": 2, "last_cause": "unhandled", "last_error": "no consumer"}
+    stored(aggregate=("invoice", "1"), available_at=ago(-1), **failed)
+    stored(aggregate=("invoice", "1"), available_at=ago(9))
+    stored(Status.DEAD, **failed)
+    assert {each.code for each in diagnose(status())} == {"too_old", "dead", "retrying", "blocked"}
+    [cause] = causes()
+    assert cause.summary.startswith("No consumer handles 'invoice.issued'.")
+    text = " ".join(stats_text(status()).split())
+    assert text.count("SEND_TO") == 1
+    assert "Declare a consumer" not in text
+
+
+def suggested(*options):
+    found = re.findall(r"(\w+): manage.py (.*)", run("outbox_stats", *options))
+    return {purpose: command.split() for purpose, command in found}
+
+
+@pytest.mark.parametrize("purpose", ["Requeue", "Discard"])
+def test_the_commands_for_dead_messages_list_and_clear_them(purpose):
+    relay()
+    stored(Status.DEAD)
+    commands = suggested()
+    assert "invoice.issued" in run(*commands["List"])
+    [cause] = causes()
+    assert "manage.py" not in cause.advice  # The dashboard has a button instead.
+    run(*commands[purpose])
+    assert causes() == []
+
+
+@pytest.mark.parametrize("purpose", ["Requeue", "Discard"])
+def test_the_commands_for_dead_letters_list_and_clear_them(purpose):
+    relay()
+    message_id = stored(Status.PUBLISHED).message_id
+    deliver(status="dead")
+    Delivery.objects.update(message_id=message_id)
+    commands = suggested("--database", "default")
+    assert commands[purpose][-2:] == ["--database", "default"]
+    assert "ledger" in run(*commands["List"])
+    run(*(str(message_id) if each == "ID" else each for each in commands[purpose]))
+    assert not Delivery.objects.filter(status="dead").exists()
 
 
 @pytest.mark.parametrize("kind", ["consumer", "queue"])
