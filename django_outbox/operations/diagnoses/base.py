@@ -71,6 +71,8 @@ class Diagnosis:
     """The tasks that share the problem, such as those whose calls wait in one queue."""
     queues: tuple[str, ...] = field(default=(), kw_only=True)
     """The Celery queues whose workers are missing or slow."""
+    dead_letter_queue: str = field(default="", kw_only=True)
+    """The broker's queue whose dead letters come from this problem, or an empty string."""
     since: str = field(default="", kw_only=True)
     """A short sentence that says how long a process has been missing. People see it after the summary."""
     cause: Diagnosis | None = field(default=None, kw_only=True)

@@ -343,7 +343,11 @@ def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             summary += " " + _("The task '%s' has the most failed calls.") % task
         reported |= {f"queue {row.queue}", row.name} if row.kind == CONSUMER else set()
         state = "retrying" if row.retrying and row.retrying.number else "dead"
-        yield _problem(code, level, row, summary, advice_for(row.cause), state, row.error)
+        problem = _problem(code, level, row, summary, advice_for(row.cause), state, row.error)
+        queue = queues.get(row.queue, row)
+        if queue.dead_cause in ("", row.cause):  # Only the table knows the cause.
+            problem = replace(problem, dead_letter_queue=queue.dead_letter_queue)
+        yield problem
 
 
 def _has_just_failed(cohort: Cohort) -> bool:

@@ -115,6 +115,8 @@ def _worst_first(problem: Problem) -> tuple[int, bool]:
 
 
 def _cause_of(symptom: Diagnosis, diagnoses: Sequence[Diagnosis]) -> Diagnosis:
+    if symptom.code == "dead_letters":
+        return next((it for it in diagnoses if it.dead_letter_queue == symptom.subject), symptom)
     codes = _CAUSES.get(symptom.code, ())
     for each in diagnoses if codes else ():
         is_related = each.code in codes and (

@@ -99,6 +99,27 @@ def test_a_broker_that_is_down_is_one_problem_but_alerts_get_each_symptom():
     }
 
 
+@pytest.mark.parametrize(("dead_cause", "problems"), [("", 1), ("raised", 1), ("malformed", 2)])
+def test_a_failing_consumer_explains_the_dead_letters_of_its_queue(dead_cause, problems):
+    relay()
+    process(
+        transport="rabbitmq", queue="pay", streak=9, recently_failed=9, cause="raised", window=60
+    )
+    stats = status(dead_letters={"pay.dead": 9})
+    [consumer] = (each for each in stats.flow if each.kind == "consumer")
+    queue = FlowRow(
+        kind="queue",
+        name="pay",
+        backlog=Count(0),
+        attached=1,
+        dead_letter_queue="pay.dead",
+        dead_cause=dead_cause,
+    )
+    stats = replace(stats, flow=(consumer, queue))
+    assert len(causes(stats)) == problems
+    assert "manage.py outbox_dead_letters" in stats_text(stats)
+
+
 def test_an_outage_does_not_explain_another_publisher_or_a_stopped_worker():
     relay(down=["invoices"])
     wait_for(*QUEUES)
