@@ -108,8 +108,8 @@ ACTIONS: Final = {
             gettext_lazy(
                 "These messages will not be sent or run, and those that they were blocking will follow."
                 " An event is discarded only for the consumers at which it has the state that the list"
-                " shows. You can restore the messages until they are pruned. The reason is stored with"
-                " each message."
+                " shows. You can restore the messages until they are pruned, except for revoked calls."
+                " The reason is stored with each message."
             ),
             ngettext_lazy("%d message discarded.", "%d messages discarded."),
             frozenset({MessageOutcome.DEAD, MessageOutcome.WAITING, *MessageOutcome.WAITING.parts}),
