@@ -24,12 +24,14 @@ from django_outbox.management.arguments import (
 )
 from django_outbox.management.outboxes import in_each_outbox
 from django_outbox.management.output import OutboxCommand, lines
-from django_outbox.management.unmatched import unmatched_among, unmatched_lines
+from django_outbox.management.unmatched import unmatched_lines
 from django_outbox.models import AuditEntry, AuditOutcome
 from django_outbox.operations.audit import audited
 from django_outbox.operations.messages.changes import Action, Changed
 from django_outbox.operations.messages.forgotten import discarded_text, forgotten_text, partly_text
+from django_outbox.operations.messages.outcomes import MessageOutcome
 from django_outbox.operations.selected.base import Preview, Selected
+from django_outbox.operations.selected.ids import unmatched_among
 from django_outbox.operations.selected.letters import SelectedLetters
 
 #: The maximum number of groups that --dry-run lists.
@@ -120,8 +122,12 @@ class ActionCommand(OutboxCommand):
         if not has_matched:
             unmatched = ids
         if unmatched:
-            self.say(unmatched_lines(unmatched))
+            self.say(unmatched_lines(unmatched, self.hint_for))
         return has_matched
+
+    def hint_for(self, outcome: MessageOutcome) -> str:
+        """Return how to select an id that has this outcome, or "" if no option does."""
+        return ""
 
     def unhandled_text(self, number: int) -> str:
         """Return the number of messages that a replay skips because no consumer would take them."""

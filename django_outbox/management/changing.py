@@ -26,6 +26,7 @@ from django_outbox.models import Destination, Status
 from django_outbox.operations.audit import described
 from django_outbox.operations.messages.changes import DISCARD, RESTORE, Action
 from django_outbox.operations.messages.deliveries import consumer_named, option_value
+from django_outbox.operations.messages.outcomes import MessageOutcome
 from django_outbox.operations.messages.pasted import readings
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.task_names import (
@@ -75,19 +76,17 @@ class ChangingCommand(ActionCommand):
             if consumer.runs_tasks and action is not RESTORE:
                 notice = elsewhere.calls_in_outbox(consumer)
         elif not selection.message_ids:
-            notice = elsewhere.in_consumers(rows.destinations)
+            notice = elsewhere.in_consumers(rows)
         elif action is DISCARD and not self.options["reason"].strip():
-            # A dead letter cannot be restored, so its discard needs a reason.
-            previews = (each.preview() for each in letters_named(action, selection))
-            notice = elsewhere.dead_letters_line(sum(each.counts.changed for each in previews))
+            notice = elsewhere.letters_without_reason(self._letters_named(action, selection))
         else:
-            parts += map(Part.of_letters, self._letters_named(rows, selection))
+            parts += map(Part.of_letters, self._letters_named(action, selection))
         self.say(rows.warnings())
         if action is RESTORE:
             self._list_reasons(rows, selection)
         if not self.carry_out(parts, selection.message_ids, logged):
             text = f"Nothing to {action.name}: no {parts[0].one} matches ({selection.describe()})."
-            self.say([text if notice else text + self._advice(selection, rows)])
+            self.say([text + self._advice(selection, rows, has_notice=bool(notice))])
             self.say(aggregate_hint(selection))
         if notice:
             self.say([notice])
@@ -99,21 +98,33 @@ class ChangingCommand(ActionCommand):
             raise CommandError("--status discarded cannot be combined with another status.")
         return RESTORE
 
-    def _letters_named(self, rows: SelectedRows, selection: Selection) -> Iterator[SelectedLetters]:
-        """Yield the dead letters with the ids. If the database has them all, a broker may be down."""
-        is_all_found = rows.message_ids() >= set(selection.message_ids)
-        for letters in letters_named(rows.action, selection):
-            if not is_all_found or letters.is_reachable():
-                yield letters
+    def hint_for(self, outcome: MessageOutcome) -> str:
+        statuses = self.options["status"] or [Status.DEAD]
+        if outcome in MessageOutcome.WAITING.parts and Status.PENDING not in statuses:
+            return "For work that waits, add --status pending."
+        can_restore = Status.DISCARDED in self.action.statuses
+        if outcome is MessageOutcome.DISCARDED and can_restore and Status.DISCARDED not in statuses:
+            return "To restore it, add --status discarded."
+        return ""
+
+    def _letters_named(self, action: Action, selection: Selection) -> list[SelectedLetters]:
+        """Select the dead letters with the ids. Scripts rely on the exit code while a broker is down."""
+        reachable = []
+        for letters in letters_named(action, selection):
+            if letters.is_reachable():
+                reachable.append(letters)
             else:
                 self.stderr.write(
                     f"The dead-letter queue {shown_name(letters.queue)} cannot be read. If these"
-                    " messages have failed there too, run this command again later."
+                    " messages have failed there, run this command again later."
                 )
+        return reachable
 
     def _list_reasons(self, rows: SelectedRows, selection: Selection) -> None:
         """Print the discards that a restore undoes, and refuse if ``--error`` matches several."""
         reasons = rows.reasons()
+        if reasons:
+            self.say(["The selection has these earlier discards to undo:"])
         for line, number in reasons.most_common(_REASONS):
             self.say([f"{number:,} {line or 'discarded without a reason'}"])
         named = [each for each in reasons if selection.error.casefold() in each.casefold()]
@@ -123,15 +134,18 @@ class ChangingCommand(ActionCommand):
                 f" one, give its whole line, as in --error {quote(min(named, key=len))}."
             )
 
-    def _advice(self, selection: Selection, rows: SelectedRows) -> str:
+    def _advice(self, selection: Selection, rows: SelectedRows, *, has_notice: bool) -> str:
         """Return what to try after nothing has matched."""
         if rows.action is RESTORE:
             return (
                 " Work that was cancelled, revoked or stopped, or has expired, cannot be restored."
-                " Nor can an event that was replaced, or that version 0.8.0 has discarded."
+                " Nor can a dead letter from a broker, or an event that was replaced or that version"
+                " 0.8.0 has discarded."
             )
+        if selection.message_ids:  # Each id has got its own hint.
+            return ""
         advice = "" if self.options["status"] else " For work that waits, add --status pending."
-        if Status.DEAD in selection.statuses and not (rows.deliveries or selection.message_ids):
+        if Status.DEAD in selection.statuses and not (rows.deliveries or has_notice):
             advice += " For messages that failed in a consumer, use outbox_dead_letters."
         return advice
 

@@ -19,7 +19,12 @@ from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.selected.base import Selected
 from django_outbox.operations.selected.database import select_rows
-from django_outbox.operations.selected.ids import full_id, letters_named, with_calls_of_tasks
+from django_outbox.operations.selected.ids import (
+    full_id,
+    letters_named,
+    unmatched_among,
+    with_calls_of_tasks,
+)
 
 __all__ = ["requeue"]
 
@@ -34,7 +39,8 @@ class Requeued:
     not_failed: int = 0
     """The number of messages skipped because there is no failure to retry now.
 
-    They are published, discarded or paused, or are still waiting for their first attempt.
+    They are published, discarded or paused, or are still waiting for their first attempt. An id that
+    no message has counts too.
     """
     forgotten: int = 0
     """The number of old messages skipped because another service may have handled and forgotten them."""
@@ -86,6 +92,7 @@ def _requeue_ids(ids: list[UUID], progress: Progress | None) -> Changed:
             selection = Selection(statuses=statuses, message_ids=with_calls_of_tasks(own))
             rows = select_rows(REQUEUE, selection)
             parts: list[Selected] = [rows, *letters_named(REQUEUE, selection)]
+            done += Changed(others=len(unmatched_among(selection.message_ids, parts)))
             for part in parts:
                 done += part.apply("", lambda seen, changed: None)
         if progress:

@@ -173,6 +173,8 @@ class Command(ActionCommand):
         elif options["dry_run"] or selection.since or selection.until:
             self.say([f"Selected: {selection.describe()}."])
         if not (options["decision"] and selection.message_ids) and self._has_in_outbox(selection):
+            if not options["decision"]:  # A list must not suggest a change.
+                options = options | {"dry_run": True}
             self.say(filter(None, [Elsewhere(self.action, selection, options).dead_in_outbox()]))
 
     def _has_in_outbox(self, selection: Selection) -> bool:
@@ -197,6 +199,8 @@ class Command(ActionCommand):
             self.say(warnings_about(self.action, every_message().none(), deliveries))
         letters = SelectedLetters.in_each(self.action, stores, queues, selection, consent)
         parts = [Part.of_letters(each) for each in letters]
+        if self.action is DISCARD and self.options["dry_run"] and len(of_deliveries) < len(queues):
+            self.say(["A dead letter from a broker cannot be restored after its discard."])
         if selection.message_ids and self._has_in_outbox(selection):
             dead = replace(selection, statuses=frozenset({Status.DEAD}))
             in_outbox = replace(select_rows(self.action, dead), deliveries=None)

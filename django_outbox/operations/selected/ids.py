@@ -15,7 +15,7 @@ from django_outbox.conf import has_durable_setting
 from django_outbox.databases import outbox_alias, serving
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.encryption.scanning.locations import has_table
-from django_outbox.exceptions import OutboxError
+from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
 from django_outbox.idempotency.calls import unresolved_calls
 from django_outbox.messages.routing import Kind
 from django_outbox.models import Status, StoredDeadLetter
@@ -25,7 +25,7 @@ from django_outbox.operations.messages.changes import Action
 from django_outbox.operations.messages.pasted import unwrapped
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.task_names import is_call
-from django_outbox.operations.selected.base import Consent
+from django_outbox.operations.selected.base import Consent, Selected
 from django_outbox.operations.selected.letters import SelectedLetters
 
 _SHORT_ID: Final = re.compile(r"(?:-?[0-9a-f]){8,31}-?")
@@ -98,6 +98,20 @@ def with_calls_of_tasks(ids: Iterable[UUID]) -> tuple[UUID, ...]:
                 calls = every_message().filter(id__in=keys).order_by("id")
                 found[unknown] = list(calls.values_list("message_id", flat=True)) or [unknown]
     return tuple(each for own in found.values() for each in own)
+
+
+def unmatched_among(ids: Iterable[UUID], selected: Iterable[Selected]) -> list[UUID]:
+    """Return the ids that are in none of the selections, or none if a broker cannot be read."""
+    missing = list(dict.fromkeys(ids))
+    for each in selected:
+        if not missing:
+            break
+        try:
+            found = each.message_ids()
+        except DeadLettersUnavailable:
+            return []
+        missing = [it for it in missing if it not in found]
+    return missing
 
 
 def letters_named(action: Action, selection: Selection) -> list[SelectedLetters]:

@@ -1,5 +1,6 @@
 """An id finds its work wherever it is. A filter keeps its scope, and names the command for the rest."""
 
+import re
 import shlex
 from datetime import timedelta
 from uuid import UUID, uuid4
@@ -151,7 +152,9 @@ def test_an_id_finds_a_dead_letter_that_has_no_outbox_row(plant, is_moved):
         move(plant)
     assert "Requeued 1 message from" in run("outbox_requeue", "--id", str(first.id)[-8:])
     wait_for(plant, plant.queue, 1)
-    assert suggested(run("outbox_discard", "--id", second.id))[-2:] == ["--reason", "REASON"]
+    command = suggested(run("outbox_discard", "--id", second.id, first.id, "--dry-run"))
+    assert str(first.id) not in command
+    assert "Would discard 1 message" in run(*command)
     said = run("outbox_discard", "--id", second.id, "--reason", "OPS-7")
     assert "Discarded 1 message from" in said
     assert not StoredDeadLetter.objects.filter(status="dead").exists()
@@ -172,7 +175,8 @@ def test_a_filter_keeps_its_scope_and_one_line_reaches_the_rest(durable, name, f
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("filters", "counted"), [(["--all"], ": 2 messages"), (["--topic", "#"], ": up to 2 messages")]
+    ("filters", "counted"),
+    [(["--all"], "not included: 2 messages"), (["--topic", "#"], "Not searched: 2 messages")],
 )
 def test_the_line_counts_the_dead_letters_on_a_broker(plant, filters, counted):
     give_up(plant, make_message(id=uuid4()), make_message(id=uuid4()))
@@ -205,11 +209,43 @@ def test_each_id_that_is_left_unchanged_is_named_with_its_state(durable, command
     unknown = uuid4()
     ids = [failed.message_id, handled.message_id, waiting.message_id, unknown]
     said = run(*f"outbox_{command}".split(), "--id", *ids, *dry_run)
-    assert [each for each in said.splitlines() if each.startswith("Left")] == [
-        f"Left unchanged: {handled.message_id}, whose state is handled.",
-        f"Left unchanged: {waiting.message_id}, whose state is {MessageOutcome.READY.label}.",
-        f"Left unchanged: {unknown}, which is not in this outbox.",
-    ]
+    assert said.count("Not selected") == 3
+    assert f"{handled.message_id}, whose state is handled." in said
+    assert f"{waiting.message_id}, whose state is {MessageOutcome.READY.label}." in said
+    assert f"{unknown}, which is not in this outbox." in said
+
+
+@pytest.mark.parametrize("status", [Status.PENDING, Status.DISCARDED])
+def test_an_id_gets_the_status_that_selects_it(database, status):
+    said = run("outbox_requeue", "--id", stored(status).message_id)
+    assert re.findall(r"--status (\w+)", said) == [status]
+
+
+def test_python_counts_the_ids_that_it_skips(durable):
+    done = requeue([at_ledger().message_id, at_ledger("done").message_id, uuid4()])
+    assert (done.requeued, done.not_failed) == (1, 2)
+
+
+@pytest.mark.parametrize("by_task", [False, True])
+def test_a_list_suggests_only_a_dry_run(durable, by_task):
+    [unsent], [interrupted] = in_outbox(status="dead"), delivered(status="dead")
+    ids = ["--id", unsent.message_id, interrupted.message_id]
+    command = suggested(run("outbox_dead_letters", *(["--task", "shop.mail"] if by_task else ids)))
+    assert str(interrupted.message_id) not in command
+    run(*command)
+    assert dead() == 2
+
+
+@on_every_database
+def test_the_line_counts_the_deliveries_that_only_the_other_time_selects(durable):
+    in_outbox(status="dead")
+    delivered(status="dead")
+    OutboxMessage.objects.update(created_at=timezone.now() - timedelta(days=1))
+    said = run("outbox_requeue", "--task", "shop.mail", "--since", "1h", "--dry-run")
+    assert "not included: 1 message" in said
+    said = run("outbox_dead_letters", "--requeue", "--task", "shop.mail", "--until", "1h")
+    assert "not included: 2 messages" in said
+    assert "Requeued 2 calls" in run(*suggested(said))
 
 
 @on_every_database_and_mongodb
@@ -222,7 +258,7 @@ def test_a_replay_names_the_call_that_it_leaves_out(durable):
     [call] = delivered(status="done")
     said = run("outbox_replay", "--id", stored(Status.PUBLISHED).message_id, call.message_id)
     assert "Replayed 1 message" in said
-    assert f"Left unchanged: {call.message_id}" in said
+    assert f"Not selected: {call.message_id}" in said
 
 
 def test_the_deliveries_of_one_event_are_not_counted_as_messages(durable):
@@ -233,15 +269,14 @@ def test_the_deliveries_of_one_event_are_not_counted_as_messages(durable):
 
 
 @pytest.mark.slow
-def test_a_stopped_broker_fails_only_the_command_that_needs_it(plant, outbox_settings, capsys):
+def test_a_stopped_broker_does_not_fail_a_requeue_by_id(plant, outbox_settings, capsys):
     event = at_ledger()
     stopped = {**plant.settings, "URL": f"amqp://127.0.0.1:{free_port()}/"}
     outbox_settings(TOPOLOGY=stopped, CONSUMERS={})
     call_command("outbox_requeue", "--id", event.message_id)
     assert "cannot be read" in capsys.readouterr().err
     assert dead() == 0
-    with pytest.raises(CommandError):
-        run("outbox_requeue", "--id", uuid4())
+    assert "cannot be read" in run("outbox_requeue", "--id", event.message_id)
 
 
 @pytest.mark.parametrize("command", ["requeue", "replay", "dead_letters"])
