@@ -369,7 +369,7 @@ def test_an_operator_retries_a_waiting_delivery_of_one_consumer():
     failing.clear()
 
     said = run("outbox_requeue", "--status", "pending", "--all")
-    assert "1 message for ledger, and more for mail" in said
+    assert "1 message for ledger (there are more for mail" in said
     assert "Would requeue 1 delivery" in run(*RETRY, "--aggregate", "order:a", "--dry-run")
     assert "Nothing to requeue" in run(*RETRY, "--aggregate", "order:b")
     assert "Nothing to requeue" in run(*RETRY, "--error", "KeyError")
