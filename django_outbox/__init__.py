@@ -3,19 +3,18 @@
 The core is the way of a message (``messages``). ``producer`` stores it in the outbox (``models``,
 ``databases``), and ``relay`` passes it to one of the ``publishers``, which sends it to a broker or
 stores it in ``deliveries``. A worker from ``transports`` receives it, and ``consumers`` handles it
-once. The core relies on ``runtime``, ``pauses``, ``logs``, ``startup``, ``migrating``,
-``orm`` and ``libraries``.
+once. The core relies on ``runtime`` and ``foundation``.
 
 These folders are optional. Each serves a feature that a project may never use:
 
-* ``brokers`` has Celery, including durable tasks, RabbitMQ and Kafka. ``celery_workers`` runs the core in
+* ``brokers`` has Celery, RabbitMQ and Kafka. ``celery_workers`` runs the core in
   Celery's workers.
 * ``encryption`` has the encrypted fields, and also works without the outbox.
-* ``event_types``, ``django_tasks``, ``schedules``, ``mail``, ``webhooks`` and ``idempotency`` add
+* ``event_types``, ``durable``, ``django_tasks``, ``schedules``, ``mail``, ``webhooks`` and ``idempotency`` add
   kinds of messages and requests.
 * ``mongodb`` and ``contrib`` connect other packages, and ``testing`` has helpers for tests.
 
-The remaining folders are for operating all of this: ``operations``, ``history``, ``checks``,
+The remaining folders are for operating all of this: ``operations``, ``checks``,
 ``management``, and ``admin`` with its templates.
 
 The public names are imported on first use (PEP 562), so that Django can load this package as an app
@@ -77,7 +76,7 @@ if not TYPE_CHECKING:  # A type checker would otherwise accept any name.
         if name not in _HOMES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         if name in ("cancel", "enqueue", "enqueue_many"):
-            from django_outbox.startup.lazy import function_with_models
+            from django_outbox.foundation.startup.lazy import function_with_models
 
             return function_with_models(_HOMES[name], name)
         return getattr(import_module(_HOMES[name]), name)

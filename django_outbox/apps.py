@@ -24,14 +24,14 @@ from django_outbox.conf import (
     task_backends,
 )
 from django_outbox.encryption.query_caches import exclude_from_query_caches
-from django_outbox.libraries.secret_settings import mask_secrets
-from django_outbox.logs import safety as log_safety
+from django_outbox.foundation.libraries.secret_settings import mask_secrets
+from django_outbox.foundation.logs import safety as log_safety
+from django_outbox.foundation.migrating.receiver import install as install_migration_rules
+from django_outbox.foundation.startup.lazy import on_use
+from django_outbox.foundation.startup.parts import MAIL_SETTINGS, outbox_mailers
 from django_outbox.messages.policies import PublisherConfig
 from django_outbox.messages.routing import Route
-from django_outbox.migrating.receiver import install as install_migration_rules
 from django_outbox.signals import message_enqueued
-from django_outbox.startup.lazy import on_use
-from django_outbox.startup.parts import MAIL_SETTINGS, outbox_mailers
 
 
 class OutboxConfig(AppConfig):
@@ -101,7 +101,7 @@ def _wake_on_commit(*, setting: str = "OUTBOX", **kwargs: object) -> None:
 
 def _install_durable_tasks(*, setting: str = "OUTBOX", **kwargs: object) -> None:
     if setting == "OUTBOX" and "celery.app.base" in sys.modules and has_durable_setting():
-        on_use("brokers.celery.durable.installing.follow_setting")()
+        on_use("durable.installing.follow_setting")()
 
 
 def _register_task_consumer() -> bool:

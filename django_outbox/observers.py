@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING
 from uuid import UUID
 
 from django_outbox.exceptions import is_interrupt
-from django_outbox.logs.error_details import error_summary
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.error_details import error_summary
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import HeaderValue, Message
 from django_outbox.messages.amqp import headers_problem
 

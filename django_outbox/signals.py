@@ -17,8 +17,8 @@ from django.dispatch import Signal
 
 from django_outbox.causes import Cause
 from django_outbox.exceptions import is_interrupt
-from django_outbox.logs import Traceback, class_name, message_count_text
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs import Traceback, class_name, message_count_text
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.batches import Claimed, Dead, Retry
 from django_outbox.messages.routing import server_of

@@ -57,7 +57,7 @@ def relay(max_seconds: float = 50.0) -> dict[str, Any]:
     :returns: The relay's counts for this run, as a dictionary.
     """
     from django_outbox.conf import celery_app_path
-    from django_outbox.history.recorder import recording
+    from django_outbox.consumers.history.recorder import recording
     from django_outbox.operations.monitoring.measuring import measure
     from django_outbox.relay.settle import Totals
     from django_outbox.relay.threads import RelayWithMail
@@ -134,6 +134,6 @@ def _is_periodic_pruning() -> bool:
 @shared_task(name="django_outbox.tasks.check_chord", base=OwnTask, bind=True)
 def _check_chord(self: Any, group_id: str, body: str, body_id: str | None) -> None:
     """Become a dead letter if the result backend has lost this chord of durable tasks."""
-    from django_outbox.brokers.celery.durable.chords import fail_if_lost
+    from django_outbox.durable.chords import fail_if_lost
 
     fail_if_lost(self.backend, group_id, body, body_id)

@@ -27,8 +27,8 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.context import fitted
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.foundation.orm.tenancy import DjangoTenants, Tenants, UnknownTenant, configured
 from django_outbox.messages import Message
-from django_outbox.orm.tenancy import DjangoTenants, Tenants, UnknownTenant, configured
 
 if TYPE_CHECKING:
     from django.db.models import Model
@@ -210,7 +210,7 @@ def retirement_rows() -> QuerySet[Any] | None:
 
     No tenant may be active.
     """
-    from django_outbox.encryption.scanning.locations import has_table, is_configured
+    from django_outbox.foundation.orm.tables import has_table, is_configured
 
     model = apps.get_model("django_outbox", "RetiredTenant")
     alias = outbox_settings().database or router.db_for_write(model)

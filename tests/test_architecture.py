@@ -28,8 +28,8 @@ DOCS = ROOT / "docs"
 #: Who may import a broker's library; everybody else reaches it through these.
 OWNERS = {
     "pika": {"brokers.rabbitmq"},
-    "celery": {"brokers.celery", "celery_workers", "tasks"},
-    "kombu": {"brokers.celery", "celery_workers"},
+    "celery": {"brokers.celery", "celery_workers", "durable", "tasks"},
+    "kombu": {"brokers.celery", "celery_workers", "durable"},
     "confluent_kafka": {"brokers.kafka"},
     "psycopg": {"databases.postgresql", "databases.compat"},
     "prometheus_client": {"contrib.prometheus"},
@@ -47,8 +47,8 @@ VENDOR_SPECIFIC = {
     "deliveries.vendors",
     # These parts must not import ``databases``.
     "encryption.databases",
-    "migrating.databases",
-    "orm.databases",
+    "foundation.migrating.databases",
+    "foundation.orm.databases",
 }
 
 _CONTRACTS = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"][
@@ -117,12 +117,13 @@ def test_a_databases_vendor_is_read_only_where_the_differences_belong() -> None:
 
 
 def test_encryption_can_be_used_alone() -> None:
+    shared = {f"foundation.{name}" for name in ("orm", "migrating", "libraries", "background")}
     strangers = {
         f"{name} imports {imported}"
         for name, path in modules().items()
         if belongs_to(name, {"encryption"})
         for imported in imported_from_here(path)
-        if not belongs_to(imported, {"encryption", "orm", "migrating", "libraries", "background"})
+        if not belongs_to(imported, {"encryption", *shared})
     }
     assert strangers == set()
 
@@ -205,7 +206,7 @@ def test_every_module_says_what_it_is_for() -> None:
 
 
 def test_every_logger_of_the_package_escapes_its_records() -> None:
-    """``logs/safety.py`` names the loggers of the modules that cannot import it."""
+    """``foundation/logs/safety.py`` names the loggers of the modules that cannot import it."""
     plain = re.compile(r'(?:getLogger|lasting_logger)\((__name__|"django_outbox[^"]*")\)')
     found = {
         f"django_outbox.{name}" if argument == "__name__" else argument.strip('"')

@@ -192,7 +192,7 @@ AT_ONCE = """
 import sys, threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from django_outbox.startup.lazy import on_use
+from django_outbox.foundation.startup.lazy import on_use
 
 paths = [
     "operations.diagnoses.diagnose", "operations.diagnoses.base.Diagnosis",

@@ -17,7 +17,7 @@ from django_outbox.admin.payload import pretty
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member
-from django_outbox.logs import class_name
+from django_outbox.foundation.logs import class_name
 from django_outbox.messages import Message, read_json
 from django_outbox.messages.routing import CALL_PREFIXES, DJANGO_TASKS
 from django_outbox.models import OutboxMessage
@@ -60,7 +60,7 @@ def arguments_of(message: Message) -> Any:
     """Return the decrypted ``args`` and ``kwargs``. Unless they are JSON, each is Celery's text for logs."""
     __traceback_hide__ = True
     if message.topic.startswith(CALL_PREFIXES):
-        from django_outbox.brokers.celery.calls.storing import stored_call
+        from django_outbox.durable.calls.storing import stored_call
 
         return stored_call(message).arguments()
     stored = read_json(message.body)["arguments"]

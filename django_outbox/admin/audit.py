@@ -15,8 +15,8 @@ from django.db import router
 
 from django_outbox.admin.outboxes import as_operator
 from django_outbox.databases import is_secondary, outbox_alias
-from django_outbox.logs.safety import get_logger
-from django_outbox.logs.text import printable
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.logs.text import printable
 from django_outbox.models import ExternalCall, OutboxMessage
 
 if TYPE_CHECKING:

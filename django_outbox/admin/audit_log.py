@@ -11,7 +11,7 @@ from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.admin.base import ReadOnlyAdmin
-from django_outbox.logs.text import shortened
+from django_outbox.foundation.logs.text import shortened
 from django_outbox.models import AuditEntry, AuditOutcome
 
 

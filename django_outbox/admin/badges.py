@@ -20,8 +20,12 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries
+from django_outbox.deliveries.recovery.marks import without_notes
+from django_outbox.deliveries.recovery.stages import is_revoked_call
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.routing import Kind
 from django_outbox.models import DestinationKind, OutboxMessage, Status
+from django_outbox.models.paused import Paused, read_pauses
 from django_outbox.operations.messages.failed import failures_among
 from django_outbox.operations.messages.outcomes import (
     MessageOutcome,
@@ -34,10 +38,6 @@ from django_outbox.operations.messages.states import MessageState, state_of
 from django_outbox.operations.messages.story import Progress
 from django_outbox.operations.messages.task_names import queue_in_topic, task_of
 from django_outbox.operations.monitoring.waits import due_since
-from django_outbox.pauses.state import Paused, read_pauses
-from django_outbox.recovery.marks import without_notes
-from django_outbox.recovery.stages import is_revoked_call
-from django_outbox.startup.lazy import on_use
 
 _SUCCEEDED: Final = (MessageOutcome.HANDLED, MessageOutcome.PUBLISHED)
 #: The endings that have their own badge.

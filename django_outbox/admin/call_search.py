@@ -27,7 +27,7 @@ from django_outbox.admin.deliveries import is_name
 from django_outbox.admin.links import Links
 from django_outbox.admin.rows import age, id_link, short_ids
 from django_outbox.admin.terms import Term
-from django_outbox.logs.text import printable
+from django_outbox.foundation.logs.text import printable
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.messages.pasted import ids_in, unwrapped

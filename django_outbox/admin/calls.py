@@ -16,8 +16,8 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.admin.inbox import ByMessageId
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet
-from django_outbox.startup.lazy import on_use
 
 
 class CallStateFilter(admin.SimpleListFilter):

@@ -22,6 +22,7 @@ from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.bulk import BulkAction
 from django_outbox.admin.choosing import ReasonForm
+from django_outbox.deliveries.recovery.rules import Rule, ruled
 from django_outbox.models import AuditEntry, Delivery, OutboxMessageQuerySet
 from django_outbox.operations.bulk import Step
 from django_outbox.operations.messages.changes import (
@@ -44,7 +45,6 @@ from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.selected.base import Consent
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
 from django_outbox.operations.selected.warnings import warnings_about
-from django_outbox.recovery.rules import Rule, ruled
 
 #: The maximum number of topics that a confirmation page lists.
 _TOPICS: Final = 10

@@ -17,7 +17,8 @@ from django_outbox.admin.pause_pages import PauseTermsForm, ResumeForm, create_p
 from django_outbox.admin.pause_scope import ScopedForm
 from django_outbox.admin.steps import KINDS, Step
 from django_outbox.exceptions import PauseRefused
-from django_outbox.logs.names import shown_name
+from django_outbox.foundation.logs.names import shown_name
+from django_outbox.foundation.orm.tenancy import confined_tenant
 from django_outbox.models import Pause, PauseKind
 from django_outbox.operations.messages.task_names import patterns_of_task, task_of
 from django_outbox.operations.monitoring.stats import PauseSeen, Stats
@@ -25,7 +26,6 @@ from django_outbox.operations.monitoring.tallies import TASK
 from django_outbox.operations.pauses import active_pauses
 from django_outbox.operations.pauses.celery_messages import celery_queue_of
 from django_outbox.operations.pauses.status import pause_warnings
-from django_outbox.orm.tenancy import confined_tenant
 
 #: The maximum number of consumers, tasks and queues that one form pauses or resumes.
 _SELECTED = 100

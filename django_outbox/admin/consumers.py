@@ -39,7 +39,9 @@ from django_outbox.admin.steps import (
 from django_outbox.admin.tabs import Tab
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import alias_for
-from django_outbox.encryption.scanning.locations import has_table
+from django_outbox.foundation.orm.reading_once import reading_once
+from django_outbox.foundation.orm.tables import has_table
+from django_outbox.foundation.orm.tenancy import confined_tenant
 from django_outbox.messages.routing import TASK_CONSUMERS, overlap
 from django_outbox.models import ProcessedMessage, StoredFailure
 from django_outbox.operations.diagnoses import diagnose
@@ -59,8 +61,6 @@ from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import LABELS, STATES, TASK
 from django_outbox.operations.pauses.status import recent_topics
-from django_outbox.orm.reading_once import reading_once
-from django_outbox.orm.tenancy import confined_tenant
 
 TITLE: Final = gettext_lazy("Consumers and tasks")
 #: The number of rows on one page of the list.

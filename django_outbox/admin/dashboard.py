@@ -31,7 +31,7 @@ from django_outbox.admin.steps import (
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.deliveries.destinations import database_publishers
-from django_outbox.logs.times import in_one_unit
+from django_outbox.foundation.logs.times import in_one_unit
 from django_outbox.operations.diagnoses import Diagnosis, diagnose
 from django_outbox.operations.diagnoses.merging import across_outboxes, verdict
 from django_outbox.operations.diagnoses.publishing import advice_in_outbox

@@ -28,13 +28,13 @@ from django_outbox.admin.steps import KINDS, OUTBOX
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import as_utc, read_clock
 from django_outbox.exceptions import OutboxError
+from django_outbox.foundation.orm.reading_once import reading_once
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
 from django_outbox.operations.dead_letters.table import end_handled
 from django_outbox.operations.messages.faults import Fault, FaultGroup, fault_groups, summarised
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.flow import QUEUE
-from django_outbox.orm.reading_once import reading_once
 from django_outbox.publishers.registry import all_brokers
 
 #: The number of rows on one page.

@@ -36,7 +36,7 @@ from django_outbox.admin.steps import KINDS
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import as_parameter, as_utc, read_clock
 from django_outbox.deliveries.destinations import has_deliveries
-from django_outbox.logs.names import shown_name
+from django_outbox.foundation.logs.names import shown_name
 from django_outbox.models import AuditEntry, Delivery
 from django_outbox.operations.audit import described
 from django_outbox.operations.bulk import SELECTION, Step

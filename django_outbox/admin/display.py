@@ -14,8 +14,8 @@ from django.template.response import SimpleTemplateResponse
 from django.utils import timezone
 
 from django_outbox.admin import rows
-from django_outbox.logs.text import printable
-from django_outbox.logs.times import as_element
+from django_outbox.foundation.logs.text import printable
+from django_outbox.foundation.logs.times import as_element
 
 #: The characters that embed, override or isolate a direction of writing.
 _DIRECTIONS: Final = re.compile("[\u202a-\u202e\u2066-\u2069]")

@@ -15,7 +15,7 @@ from django.utils.translation import gettext_lazy as _
 from django_outbox.admin.base import CompactAdmin, ReadOnlyAdmin, Row
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
-from django_outbox.logs.names import shown_name
+from django_outbox.foundation.logs.names import shown_name
 from django_outbox.messages import event_identity
 from django_outbox.models import (
     AggregateCursor,

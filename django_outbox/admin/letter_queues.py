@@ -49,6 +49,7 @@ from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
 from django_outbox.encryption.masking import MASK
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
+from django_outbox.foundation.orm.tenancy import confined_tenant
 from django_outbox.messages import Message
 from django_outbox.models import AuditEntry
 from django_outbox.operations.advice import advice_for
@@ -69,7 +70,6 @@ from django_outbox.operations.messages.forgotten import Include
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.selected.base import Consent
 from django_outbox.operations.selected.letters import SelectedLetters
-from django_outbox.orm.tenancy import confined_tenant
 
 _ACTIONS = {
     "requeue": replace(

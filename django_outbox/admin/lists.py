@@ -23,7 +23,7 @@ from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.features import uses_sql
 from django_outbox.event_types.registry import all_event_types
-from django_outbox.logs.times import TimeField, local
+from django_outbox.foundation.logs.times import TimeField, local
 from django_outbox.messages.routing import form_problem, pattern_regex
 from django_outbox.models import OutboxMessageQuerySet
 from django_outbox.operations.dead_letters.queues import uses_table

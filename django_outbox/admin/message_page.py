@@ -29,9 +29,10 @@ from django_outbox.admin.lists import aggregate_query, query_string
 from django_outbox.admin.messages import OutboxMessageAdmin
 from django_outbox.admin.payload import has_personal, masked_html, pretty, revealed_html
 from django_outbox.admin.story import name_of, story_context
+from django_outbox.deliveries.recovery.stages import Stage, Work, stage_of, was_cancelled
 from django_outbox.encryption.masking import MASK
 from django_outbox.event_types.sealing import hide_arguments
-from django_outbox.logs.times import in_words
+from django_outbox.foundation.logs.times import in_words
 from django_outbox.messages.routing import CALL_KINDS, TASK_CONSUMERS, Kind
 from django_outbox.models import DeadLetterStatus, OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.advice import advice_for
@@ -52,7 +53,6 @@ from django_outbox.operations.messages.states import (
 )
 from django_outbox.operations.messages.story import Progress, Receiver, Story, as_received, story_of
 from django_outbox.operations.messages.task_names import task_of
-from django_outbox.recovery.stages import Stage, Work, stage_of, was_cancelled
 from django_outbox.tenants import bound_to_outbox
 
 if TYPE_CHECKING:

@@ -18,9 +18,9 @@ from django.utils.translation import gettext_lazy
 
 from django_outbox.admin import menu, rows
 from django_outbox.admin.base import MessagesAdmin
+from django_outbox.foundation.orm.reading_once import reading_once
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.models import OutboxMessage
-from django_outbox.orm.reading_once import reading_once
-from django_outbox.startup.lazy import on_use
 
 if TYPE_CHECKING:
     from django.contrib.admin.views.main import ChangeList

@@ -18,7 +18,7 @@ from django_outbox.admin.pause_scope import ScopedForm
 from django_outbox.admin.pauses import PauseAdmin
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.exceptions import PauseRefused
-from django_outbox.logs.names import shown_name
+from django_outbox.foundation.logs.names import shown_name
 from django_outbox.models import Pause, PauseKind
 from django_outbox.operations.audit import Actor
 from django_outbox.operations.messages.task_names import task_of

@@ -12,8 +12,8 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from django_outbox.databases.clock import as_utc
-from django_outbox.logs.text import SHOWN_ERROR_LENGTH, printable, shortened
-from django_outbox.logs.times import in_one_unit, with_zone
+from django_outbox.foundation.logs.text import SHOWN_ERROR_LENGTH, printable, shortened
+from django_outbox.foundation.logs.times import in_one_unit, with_zone
 from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage
 

@@ -11,9 +11,9 @@ from django.utils.translation import gettext_lazy
 
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.links import Links
-from django_outbox.history.figures import Series
-from django_outbox.history.running_times import RunningTimes
-from django_outbox.history.table import DAY, HOUR
+from django_outbox.consumers.history.figures import Series
+from django_outbox.consumers.history.running_times import RunningTimes
+from django_outbox.consumers.history.table import DAY, HOUR
 from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.operations.monitoring.running_times import running_times
 

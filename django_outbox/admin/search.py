@@ -25,9 +25,10 @@ from django_outbox.databases import outbox_alias
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.event_types.registry import all_event_types
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.orm.tables import has_table
+from django_outbox.foundation.startup.parts import outbox_mailers
 from django_outbox.models import DeadLetterStatus, Delivery, OutboxMessageQuerySet, StoredDeadLetter
 from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.operations.messages.outcomes import dead_letters, has_outcomes
@@ -38,7 +39,6 @@ from django_outbox.operations.messages.task_names import declared_durable_tasks
 from django_outbox.operations.personal_data.index_tags import tags_to_search
 from django_outbox.operations.selected.ids import ids_like, short_id_in
 from django_outbox.runtime.visiting import read_each
-from django_outbox.startup.parts import outbox_mailers
 
 logger = get_logger("django_outbox.admin.messages")
 

@@ -16,10 +16,11 @@ from django.utils.translation import gettext_lazy as _
 from django_outbox.admin.links import Links
 from django_outbox.admin.lists import query_string
 from django_outbox.conf import celery_app_path
+from django_outbox.consumers.history.figures import ANY_TASK, IDLE, UNKNOWN, Series
+from django_outbox.consumers.history.table import last_minute
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import outbox_alias
-from django_outbox.history.figures import ANY_TASK, IDLE, UNKNOWN, Series
-from django_outbox.history.table import last_minute
+from django_outbox.foundation.orm.tenancy import confined_tenant
 from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER, overlap
 from django_outbox.models import HistoryInterval, PauseKind
 from django_outbox.operations.dead_letters.queues import IN_TABLE
@@ -45,7 +46,6 @@ from django_outbox.operations.monitoring.tallies import (
     with_all_calls,
 )
 from django_outbox.operations.monitoring.waiting_events import events_for, with_events_in_outbox
-from django_outbox.orm.tenancy import confined_tenant
 
 OUTBOX: Final = "outbox"
 LETTERS: Final = "dead_letters"

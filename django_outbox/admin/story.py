@@ -22,9 +22,11 @@ from django_outbox.admin.steps import KINDS
 from django_outbox.causes import Cause
 from django_outbox.consumers.failures import failures_of, traceback_in
 from django_outbox.consumers.registry import all_consumers
+from django_outbox.deliveries.recovery.rules import allows
+from django_outbox.deliveries.recovery.stages import Work
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.exceptions import MalformedMessage
-from django_outbox.logs.names import shown_name
+from django_outbox.foundation.logs.names import shown_name
 from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredFailure
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.dead_letters.actions import read
@@ -33,8 +35,6 @@ from django_outbox.operations.messages.story import Progress, Receiver, Story
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.monitoring.tallies import TASK
 from django_outbox.operations.stopping import outcome_of
-from django_outbox.recovery.rules import allows
-from django_outbox.recovery.stages import Work
 from django_outbox.tenants import bound_to_outbox
 from django_outbox.transports.dead_letters import DeadLetter
 

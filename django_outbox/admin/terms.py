@@ -13,7 +13,7 @@ from django.core.exceptions import ValidationError
 from django.forms import DateField
 
 from django_outbox.encryption.spelling import fold, fold_to_digraphs
-from django_outbox.logs.times import local
+from django_outbox.foundation.logs.times import local
 from django_outbox.operations.messages.pasted import ids_in, unwrapped
 
 #: Digits with a leading zero are a code, so ``007`` is not 7.

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from celery import bootsteps
 
-from django_outbox.background.agenda import agenda
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.log import logger
+from django_outbox.foundation.background.agenda import agenda
 
 #: The seconds for which the event loop waits for the jobs, and after which it tries again.
 _MOMENT: Final = 0.02

@@ -17,7 +17,6 @@ from django.apps import apps
 from django.core.checks import CheckMessage
 
 from django_outbox.brokers.celery import compat, state
-from django_outbox.brokers.celery.calls.task_classes import uses_outbox
 from django_outbox.brokers.celery.early_calls import watch_calls
 from django_outbox.brokers.celery.events.queues import (
     choose_queues,
@@ -32,10 +31,11 @@ from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.brokers.celery.wakeups.other_apps import warn_of_second_app
 from django_outbox.celery_workers.shutdown import Shutdown, recognise_shutdowns
 from django_outbox.conf import celery_app_path, has_durable_setting, outbox_settings
-from django_outbox.libraries.missing import log_features, require
-from django_outbox.libraries.names import CELERY, DJANGO, DURABLE_CALLS
-from django_outbox.startup.lazy import on_use
-from django_outbox.startup.parts import has_events_in_celery, uses_durable_inbox
+from django_outbox.durable.calls.task_classes import uses_outbox
+from django_outbox.foundation.libraries.missing import log_features, require
+from django_outbox.foundation.libraries.names import CELERY, DJANGO, DURABLE_CALLS
+from django_outbox.foundation.startup.lazy import on_use
+from django_outbox.foundation.startup.parts import has_events_in_celery, uses_durable_inbox
 
 
 def note_command(instance: Any, options: Mapping[str, Any], **kwargs: Any) -> None:
@@ -51,7 +51,7 @@ def install_worker(sender: Any, **kwargs: Any) -> None:
     try:
         if is_durable:
             require(*CELERY, *DURABLE_CALLS, *(each for each in DJANGO if each.is_essential))
-            on_use("brokers.celery.durable.revoking.hear_revokes")()
+            on_use("durable.revoking.hear_revokes")()
         _install(sender)
         _exit_if_misrouted()
     except Exception as error:

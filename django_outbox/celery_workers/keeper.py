@@ -19,16 +19,16 @@ from uuid import UUID
 
 from django.db import Error as DatabaseError
 
-from django_outbox.background.agenda import AgendaJob, Lane, agenda
 from django_outbox.brokers.celery.log import logger
 from django_outbox.celery_workers.series import JobSeries
 from django_outbox.databases.connection_cache import in_background, shared_connection
 from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.leases import Leases
-from django_outbox.logs import class_name
+from django_outbox.foundation.background.agenda import AgendaJob, Lane, agenda
+from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.orm.tenancy import UnknownTenant
 from django_outbox.observers import untraced
-from django_outbox.orm.tenancy import UnknownTenant
 from django_outbox.runtime.ticker import log_failed_job
 
 #: The seconds after which a job is repeated if its database was unavailable.

@@ -19,31 +19,31 @@ from celery import bootsteps
 from django.db import connections
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.durable.compat import pool_name
-from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, MARKER, Envelope
 from django_outbox.brokers.celery.names import PRUNE_INTERVAL, PRUNE_TASK
 from django_outbox.brokers.celery.spawning import inherit
 from django_outbox.brokers.celery.state import periodic_apps
 from django_outbox.brokers.celery.wakeups.jobs import Hints, WakeUp, Work
 from django_outbox.brokers.celery.wakeups.routes import destination_of
 from django_outbox.causes import Cause
-from django_outbox.celery_workers.durable.attempt import PATIENCE
-from django_outbox.celery_workers.durable.missing import log_missing
-from django_outbox.celery_workers.durable.reception import Reception
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.celery_workers.passes.pruning import send_prune_task
 from django_outbox.celery_workers.passes.searching import DueWorkSearch
 from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import has_durable_setting, outbox_settings
+from django_outbox.consumers.history.recorder import Recorder, writing
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import main_alias
 from django_outbox.databases.connection_cache import share_connections, shared_connection
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes, by_database
 from django_outbox.deliveries.leases import KeptLease
-from django_outbox.history.recorder import Recorder, writing
+from django_outbox.durable.compat import pool_name
+from django_outbox.durable.envelopes import ENVELOPE, MARKER, Envelope
+from django_outbox.durable.worker.attempt import PATIENCE
+from django_outbox.durable.worker.missing import log_missing
+from django_outbox.durable.worker.reception import Reception
+from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.monitoring.measuring import measure
-from django_outbox.orm.tenancy import configured
 from django_outbox.tenants import claiming
 
 #: The most connections of the main process to each database: in the prefork pool, and in the others.

@@ -37,8 +37,8 @@ from django_outbox.conf import (
     outbox_settings,
     settings_problems,
 )
-from django_outbox.startup.installation import check_app_is_installed
-from django_outbox.startup.lazy import on_use
+from django_outbox.foundation.startup.installation import check_app_is_installed
+from django_outbox.foundation.startup.lazy import on_use
 
 
 def add_periodic_tasks(app: Celery, *, ticks: bool = True) -> None:
@@ -61,7 +61,7 @@ def add_periodic_tasks(app: Celery, *, ticks: bool = True) -> None:
     if apps.models_ready and has_receive_setting():  # The app's module may have set Django up.
         on_use("brokers.celery.events.queues.add_received_queues")()
     if apps.models_ready and has_durable_setting():
-        on_use("brokers.celery.durable.installing.follow_setting")()
+        on_use("durable.installing.follow_setting")()
     add = partial(_add_entries, app)
     add()
     # The project may still assign beat_schedule. Beat sends this signal before it reads the schedule.

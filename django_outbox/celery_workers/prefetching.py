@@ -11,11 +11,11 @@ from collections import deque
 from dataclasses import replace
 from typing import Final
 
-from django_outbox.background.agenda import CHORES
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
 from django_outbox.brokers.celery.wakeups.jobs import WakeUp
 from django_outbox.brokers.celery.wakeups.sender import wake_for_commit
+from django_outbox.foundation.background.agenda import CHORES
 from django_outbox.runtime.ticker import Ticker
 
 #: The seconds between two looks. A worker is busy if it has started none of its messages in between.

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from django_outbox.background.agenda import AgendaJob
+from django_outbox.foundation.background.agenda import AgendaJob
 
 
 class JobSeries:

@@ -19,7 +19,7 @@ from billiard.connection import Pipe
 from celery import signals
 
 from django_outbox.brokers.celery import compat
-from django_outbox.logs import class_name
+from django_outbox.foundation.logs import class_name
 from django_outbox.runtime.limits import process
 
 #: The pool's timer for a time limit may have started this many seconds before the task.

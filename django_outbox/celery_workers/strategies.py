@@ -14,7 +14,7 @@ from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.names import RELAY_TASK
 from django_outbox.brokers.celery.wakeups.jobs import Work
 from django_outbox.brokers.celery.wakeups.other_apps import warn_of_other_project
-from django_outbox.libraries.guards import skip
+from django_outbox.foundation.libraries.guards import skip
 
 
 def wake_up_strategy(task: Any, app: Any, consumer: Any, **options: Any) -> Callable[..., Any]:

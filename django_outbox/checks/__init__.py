@@ -15,8 +15,8 @@ from django.core import checks
 from django.core.checks import CheckMessage
 
 from django_outbox.conf import celery_app_path, settings_problems
-from django_outbox.startup import parts
-from django_outbox.startup.lazy import on_use
+from django_outbox.foundation.startup import parts
+from django_outbox.foundation.startup.lazy import on_use
 
 __all__ = ["register_checks"]
 
@@ -27,7 +27,7 @@ _ALWAYS: Final = (
     "checks.settings.check_personal_members",
     "checks.settings.check_tasks",
     "checks.tenants.check_hook",
-    "libraries.secret_settings.check_secrets",
+    "foundation.libraries.secret_settings.check_secrets",
 )
 _WITH_VALID_SETTINGS: Final = (
     "checks.settings.check_publishers",
@@ -49,7 +49,7 @@ _WITH_VALID_SETTINGS: Final = (
     "checks.dead_letters.check_own_transports",
     "brokers.celery.checks.check_calls",
     "brokers.celery.wakeups.checks.check_set_up",
-    "brokers.celery.durable.checks.check_tasks",
+    "durable.checks.check_tasks",
     "brokers.celery.checks.check_queues",
     "brokers.celery.events.checks.check_publishers",
     "brokers.celery.events.checks.check_consumers",
@@ -78,7 +78,7 @@ _FOR_DEPLOYMENT: Final = (
     "brokers.celery.events.checks.check_task_options",
     "brokers.celery.events.checks.check_own_tasks",
     "brokers.celery.events.checks.check_brokers",
-    "brokers.celery.durable.checks.check_relay_queue",
+    "durable.checks.check_relay_queue",
     "checks.arguments.check_encryption",
     "checks.mail.check_encryption",
     "checks.sentry.check_app",
@@ -111,7 +111,7 @@ _OF_ONE: Final = (
 _ONLY_IF: Final[Mapping[str, Callable[[], object]]] = {
     "brokers.celery.checks": parts.uses_celery,
     "brokers.celery.wakeups.checks": celery_app_path,
-    "brokers.celery.durable.checks": celery_app_path,
+    "durable.checks": celery_app_path,
     "brokers.celery.events.checks": parts.uses_celery,
     "checks.durable_inbox": parts.uses_durable_inbox,
     "checks.mail": parts.outbox_mailers,

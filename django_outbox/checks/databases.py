@@ -27,11 +27,11 @@ from django_outbox.databases import (
     set_to,
 )
 from django_outbox.databases.base import AUTOCOMMIT_IS_OFF
-from django_outbox.encryption.scanning.locations import database_identity
-from django_outbox.logs.times import in_words
+from django_outbox.foundation.logs.times import in_words
+from django_outbox.foundation.orm.tables import database_identity
+from django_outbox.foundation.orm.tenancy import detected
 from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, RelayProcess
-from django_outbox.orm.tenancy import detected
 
 if TYPE_CHECKING:
     from django_outbox.operations.diagnoses import Diagnosis

@@ -32,6 +32,7 @@ from django_outbox.databases import is_on_mongodb, outbox_alias
 from django_outbox.deliveries.destinations import delivering_publishers
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.foundation.startup.parts import uses_topology
 from django_outbox.messages.policies import PublisherConfig
 from django_outbox.messages.routing import CELERY_TASKS, DJANGO_TASKS, EVENT_KINDS, Kind, covers
 from django_outbox.publishers.base import Publisher
@@ -41,7 +42,6 @@ from django_outbox.publishers.registry import (
     make_publisher,
     publisher_class,
 )
-from django_outbox.startup.parts import uses_topology
 
 # Checks of ``settings.OUTBOX``, including its publishers, routes and archive.
 

@@ -14,8 +14,8 @@ from django.db import Error as DatabaseError
 from django.db import router
 
 from django_outbox.databases import alias_for, outbox_alias
+from django_outbox.foundation.orm.tenancy import configured, operator_tenants
 from django_outbox.models import ProcessedMessage
-from django_outbox.orm.tenancy import configured, operator_tenants
 
 
 def check_hook(**kwargs: Any) -> Iterator[CheckMessage]:

@@ -62,7 +62,7 @@ if not TYPE_CHECKING:  # A type checker would otherwise accept any name.
         if name not in _HOMES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         if name in ("find_call", "handling", "once_outside", "process_once"):
-            from django_outbox.startup.lazy import function_with_models
+            from django_outbox.foundation.startup.lazy import function_with_models
 
             return function_with_models(_HOMES[name], name)
         return getattr(import_module(_HOMES[name]), name)

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 
 from django_outbox.causes import Cause
 from django_outbox.consumers.policy import Postpone, RetryLater
-from django_outbox.logs.text import SHOWN_ERROR_LENGTH, printable, shortened
+from django_outbox.foundation.logs.text import SHOWN_ERROR_LENGTH, printable, shortened
 from django_outbox.messages import Message
 
 #: The number of seconds that the recent counts of handled and failed messages cover.

@@ -21,6 +21,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.commit import BeforeCommit
 from django_outbox.consumers.effect import Effect, apply_once, apply_unless_seen
 from django_outbox.consumers.failures import NO_CONSUMER, store_failure
+from django_outbox.consumers.history.recorder import count_running_time
 from django_outbox.consumers.inbox import failure_of, inbox_alias, refuse_unrecordable
 from django_outbox.consumers.outages import (
     LocalOutage,
@@ -44,9 +45,8 @@ from django_outbox.consumers.policy import (
 from django_outbox.consumers.registry import Consumer, Handler, Mode, consumer_named, is_registered
 from django_outbox.consumers.sessions import end_spoiled_sessions, note_failure
 from django_outbox.exceptions import PostponeMessage, UnknownTask, is_interrupt
-from django_outbox.history.recorder import count_running_time
-from django_outbox.logs import Traceback, class_name, raised_at
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs import Traceback, class_name, raised_at
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
 from django_outbox.observers import Consuming, consuming

@@ -34,7 +34,7 @@ from django_outbox.consumers.sessions import end_spoiled_sessions
 from django_outbox.databases.base import INBOX_LOCK_TIMEOUT
 from django_outbox.event_types.reading import read_message
 from django_outbox.exceptions import HandlerStopped, MessageInProgress, is_interrupt
-from django_outbox.logs import class_name
+from django_outbox.foundation.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.observers import Consuming, consuming
 from django_outbox.runtime.isolation import own_context

@@ -25,8 +25,8 @@ from django_outbox.databases.errors import (
 )
 from django_outbox.databases.joining import Joinable
 from django_outbox.exceptions import is_interrupt
-from django_outbox.logs import Traceback, class_name, raised_at
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs import Traceback, class_name, raised_at
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
 
 logger = get_logger("django_outbox.consumers")

@@ -30,7 +30,7 @@ from django_outbox.databases import database_for, set_to
 from django_outbox.databases.base import INBOX_LOCK_TIMEOUT
 from django_outbox.encryption.exceptions import is_about_erased
 from django_outbox.event_types.reading import read_message
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.tenants import restoring_tenant
 

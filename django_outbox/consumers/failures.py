@@ -30,15 +30,15 @@ from django_outbox.consumers.policy import (
 from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.scanning.locations import has_table
-from django_outbox.logs import class_name, raised_at
-from django_outbox.logs.error_details import full_traceback, shows_details
-from django_outbox.logs.safety import get_logger
-from django_outbox.logs.text import printable, shortened
+from django_outbox.foundation.logs import class_name, raised_at
+from django_outbox.foundation.logs.error_details import full_traceback, shows_details
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.logs.text import printable, shortened
+from django_outbox.foundation.orm.inserting import unless_stored
+from django_outbox.foundation.orm.tables import has_table
 from django_outbox.messages import Message
 from django_outbox.models import FailureOutcome, ProcessedMessage, StoredFailure
 from django_outbox.observers import attempt_failed
-from django_outbox.orm.inserting import unless_stored
 from django_outbox.tenants import UnknownTenant, in_tenant_of, scoped_id, sharing_tenant, tenant_of
 
 logger = get_logger("django_outbox.consumers")

@@ -23,7 +23,6 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils import timezone, translation
 
-from django_outbox.background import register_at_fork
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.options import AttemptOptions
 from django_outbox.consumers.registry import Consumer
@@ -44,6 +43,7 @@ from django_outbox.exceptions import (
     TransactionMisused,
     is_interrupt,
 )
+from django_outbox.foundation.background import register_at_fork
 from django_outbox.messages import Message
 from django_outbox.runtime.limits import Call, process, running_in
 from django_outbox.runtime.stop import is_in_command, log_handlers

@@ -17,14 +17,14 @@ from time import monotonic
 from typing import Any, Final
 
 import django_outbox
-from django_outbox.background.agenda import Lane
 from django_outbox.consumers.activity import SENDER, Activity, ActivityReport
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connection_cache import brief_connection
-from django_outbox.logs import class_name
-from django_outbox.logs.safety import get_logger
-from django_outbox.logs.text import storable_text
+from django_outbox.foundation.background.agenda import Lane
+from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.logs.text import storable_text
 from django_outbox.models import ConsumerProcess
 from django_outbox.runtime.ticker import Ticker
 from django_outbox.tenants import current_tenant

@@ -63,9 +63,9 @@ from django_outbox.exceptions import (
     reason_text,
     refused_because,
 )
-from django_outbox.logs import class_name
-from django_outbox.logs.error_details import error_message
-from django_outbox.logs.text import printable, shortened
+from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.logs.error_details import error_message
+from django_outbox.foundation.logs.text import printable, shortened
 from django_outbox.messages import Message
 from django_outbox.models import AggregateCursor, ProcessedMessage
 from django_outbox.runtime.limits import process

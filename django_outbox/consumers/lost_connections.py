@@ -21,7 +21,6 @@ from uuid import UUID
 from django.db import Error as DatabaseError
 from django.db import OperationalError, connections
 
-from django_outbox.background.agenda import agenda
 from django_outbox.causes import Cause
 from django_outbox.consumers.failures import add_lost_connections
 from django_outbox.databases import alias_for, database_for
@@ -34,9 +33,10 @@ from django_outbox.exceptions import (
     TimeLimitExceeded,
     TransactionMisused,
 )
+from django_outbox.foundation.background.agenda import agenda
+from django_outbox.foundation.orm.tenancy import as_tenant
 from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage
-from django_outbox.orm.tenancy import as_tenant
 from django_outbox.tenants import current_tenant
 
 #: How many times the database connection may be lost for one message before that message is

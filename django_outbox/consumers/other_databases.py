@@ -13,9 +13,9 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.history.recorder import task_in
 from django_outbox.databases import Choice, chosen, compat, outbox_alias, set_to
-from django_outbox.history.recorder import task_in
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
 
 logger = get_logger("django_outbox.consumers")

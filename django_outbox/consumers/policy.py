@@ -16,7 +16,7 @@ from enum import Enum, auto
 from typing import Final, TypeAlias, assert_never
 
 from django_outbox.causes import Cause
-from django_outbox.logs.text import shortened
+from django_outbox.foundation.logs.text import shortened
 from django_outbox.messages.policies import RetryPolicy, retry_delay
 
 _random = random.SystemRandom()

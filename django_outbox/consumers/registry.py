@@ -28,6 +28,7 @@ from django_outbox.event_types.adapters import instance_reader
 from django_outbox.event_types.instances import typed_message
 from django_outbox.event_types.registry import event_types_of
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, UnknownConsumer
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages import Message, TypedMessage
 from django_outbox.messages.received import ReceivedMessage
 from django_outbox.messages.routing import (
@@ -37,7 +38,6 @@ from django_outbox.messages.routing import (
     pattern_regex,
     subscribes,
 )
-from django_outbox.startup.lazy import on_use
 
 #: A function that takes a Message, or a list of them for a batch consumer. Its return value is
 #: ignored.

@@ -23,7 +23,7 @@ from django_outbox.databases import compat
 from django_outbox.databases.connecting import end_session, may_have_ended
 from django_outbox.databases.features import is_in_this_process, uses_sql
 from django_outbox.databases.watchdog import is_watched
-from django_outbox.orm.tenancy import UnknownTenant
+from django_outbox.foundation.orm.tenancy import UnknownTenant
 from django_outbox.runtime.limits import running_in
 from django_outbox.runtime.stop import is_in_command
 from django_outbox.tenants import restoring_tenant

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage
 

@@ -4,12 +4,12 @@ See docs/consumers.md and docs/howto/celery-calls.md.
 """
 
 from django_outbox.brokers.celery.app import OutboxCelery, send_through_outbox
-from django_outbox.brokers.celery.calls.keys import cancel_task, send_with_key
-from django_outbox.brokers.celery.calls.task_classes import OutboxTask
 from django_outbox.brokers.celery.events.queues import add_consumer_queue, use_topology_queues
 from django_outbox.brokers.celery.task import ConsumerMixin, ConsumerTask
 from django_outbox.celery_workers.events.receiver import install
 from django_outbox.celery_workers.periodic import add_periodic_tasks
+from django_outbox.durable.calls.keys import cancel_task, send_with_key
+from django_outbox.durable.calls.task_classes import OutboxTask
 from django_outbox.exceptions import PostponeConsumer, PostponeMessage, RejectMessage, RetryMessage
 
 __all__ = [

@@ -14,7 +14,7 @@ from django.db import DEFAULT_DB_ALIAS, NotSupportedError, connections, router
 from django.db.models import Model
 
 from django_outbox.conf import outbox_settings
-from django_outbox.orm.tenancy import Tenants, configured
+from django_outbox.foundation.orm.tenancy import Tenants, configured
 from django_outbox.tenants import bound_to_outbox
 
 if TYPE_CHECKING:

@@ -48,10 +48,10 @@ from django_outbox.databases.errors import (
 from django_outbox.databases.parking import FIRST_PARKED, PARKED_WORDS
 from django_outbox.databases.watchdog import is_watched, patience
 from django_outbox.exceptions import EffectUndone, ImproperlyConfiguredOutbox, MessageInProgress
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.orm import inserting, transactions
 from django_outbox.messages.batches import Batch, Limits, Settlement
 from django_outbox.messages.routing import Kind, Ordering, TopicSelection
-from django_outbox.orm import inserting, transactions
 
 logger = get_logger("django_outbox.databases.base")
 

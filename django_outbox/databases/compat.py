@@ -25,8 +25,12 @@ from django.db.models import Expression, QuerySet
 from django.db.models.base import ModelState
 from django.db.models.sql import Query
 
-from django_outbox.libraries.guards import needs, skip
-from django_outbox.libraries.names import KEPT_CONNECTIONS, WATCHED_CONNECTIONS, WATCHED_STATEMENTS
+from django_outbox.foundation.libraries.guards import needs, skip
+from django_outbox.foundation.libraries.names import (
+    KEPT_CONNECTIONS,
+    WATCHED_CONNECTIONS,
+    WATCHED_STATEMENTS,
+)
 
 # The state of a connection. None of these functions connects, as the public get_autocommit() would.
 

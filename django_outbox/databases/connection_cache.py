@@ -21,8 +21,6 @@ from django.db import Error as DatabaseError
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from django_outbox.background import register_at_fork
-from django_outbox.background.agenda import agenda
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import compat
 from django_outbox.databases.connecting import (
@@ -35,7 +33,9 @@ from django_outbox.databases.connecting import (
 from django_outbox.databases.event_loops import hiding_event_loop
 from django_outbox.databases.sessions import SESSIONS
 from django_outbox.databases.watchdog import watching
-from django_outbox.orm.tenancy import as_tenant
+from django_outbox.foundation.background import register_at_fork
+from django_outbox.foundation.background.agenda import agenda
+from django_outbox.foundation.orm.tenancy import as_tenant
 
 #: The seconds for which a shared connection may be idle, in a Celery worker and elsewhere.
 #: PostgreSQL waits five seconds for other sessions before it refuses to drop a test database.

@@ -11,7 +11,7 @@ from typing import Final
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_outbox.databases import compat
-from django_outbox.encryption.databases import uses_sql
+from django_outbox.foundation.orm.databases import uses_sql
 
 __all__ = ["has_jsonb", "is_in_this_process", "size_limit", "uses_sql"]
 

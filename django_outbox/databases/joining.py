@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar
 
 from django_outbox.databases import Database
-from django_outbox.orm.tenancy import same_tenant
+from django_outbox.foundation.orm.tenancy import same_tenant
 
 _Write = Callable[[], object]
 

@@ -49,7 +49,7 @@ from django_outbox.causes import CAUSE_LENGTH, Cause
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.columns import Status
 from django_outbox.databases.parking import is_parked, shifted
-from django_outbox.logs.text import storable_text
+from django_outbox.foundation.logs.text import storable_text
 from django_outbox.messages.batches import Dead, Expired, Published, Released, Retry, Settlement
 from django_outbox.messages.routing import Kind
 
@@ -311,7 +311,7 @@ def discard(rows: Any, line: str) -> int:
 
 
 def undo_discard(rows: QuerySet[Any]) -> int:
-    """Make discarded messages pending again. The caller must have asked ``recovery/rules.py``."""
+    """Make discarded messages pending again. The caller must have asked ``deliveries/recovery/rules.py``."""
     discarded = rows.filter(status=Status.DISCARDED)
     is_in_order = Q(~Q(aggregate_id=""), available_at__lte=DatabaseNow())
     due = Case(When(is_in_order, then=F("created_at")), default=F("available_at"))

@@ -25,7 +25,7 @@ from django_outbox.databases.base import WorkListener
 from django_outbox.databases.connecting import leads_to_server, own_connection
 from django_outbox.databases.errors import ReadOnlyServer, is_transient
 from django_outbox.databases.round_trip import run_together
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 
 logger = get_logger("django_outbox.databases.listening")
 

@@ -40,9 +40,9 @@ from django_outbox.databases.columns import exact_collation
 from django_outbox.databases.errors import is_duplicate_key, is_unknown_savepoint
 from django_outbox.databases.mysql_json import json_value
 from django_outbox.exceptions import EffectUndone
+from django_outbox.foundation.orm.inserting import on_conflict
 from django_outbox.messages.batches import Limits
 from django_outbox.messages.routing import EVERY_TOPIC, Kind
-from django_outbox.orm.inserting import on_conflict
 
 if TYPE_CHECKING:
     from django.db.backends.mysql.base import DatabaseWrapper

@@ -23,8 +23,8 @@ from django_outbox.databases import (
     serving,
     set_to,
 )
-from django_outbox.encryption.scanning.locations import is_configured
-from django_outbox.orm.tenancy import Tenants, UnknownTenant, as_tenant, configured
+from django_outbox.foundation.orm.tables import is_configured
+from django_outbox.foundation.orm.tenancy import Tenants, UnknownTenant, as_tenant, configured
 from django_outbox.tenants import current_tenant
 
 

@@ -21,7 +21,7 @@ from django_outbox.databases import compat
 from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.databases.errors import is_lock_timeout
 from django_outbox.databases.migration_operations import WakeSleepingRelays
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 
 logger = get_logger("django_outbox.databases.partitioning")
 

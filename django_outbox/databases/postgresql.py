@@ -52,7 +52,7 @@ from django_outbox.databases.parking import POSTGRESQL_PARKED_WORDS
 from django_outbox.databases.round_trip import PreparedStatements, run_together, sending_first
 from django_outbox.databases.sessions import TRANSACTION
 from django_outbox.databases.watchdog import note_transaction
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages.batches import Limits
 from django_outbox.messages.routing import EVERY_TOPIC, Kind
 

@@ -37,12 +37,12 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from django_outbox.background import register_at_fork
-from django_outbox.background.agenda import Lane, agenda
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import compat
 from django_outbox.databases.sessions import SESSIONS, Session
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.background import register_at_fork
+from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.logs.safety import get_logger
 
 logger = get_logger(__name__)
 

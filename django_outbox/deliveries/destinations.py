@@ -18,8 +18,9 @@ from django_outbox.conf import DATABASE_PUBLISHER, OutboxSettings, outbox_settin
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.features import uses_sql
-from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.foundation.orm.tables import has_table
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.routing import (
     DURABLE_CONSUMER,
     EVENT_KINDS,
@@ -29,7 +30,6 @@ from django_outbox.messages.routing import (
     overlap,
 )
 from django_outbox.models import Delivery, Destination, DestinationKind, OutboxMessage, Status
-from django_outbox.startup.lazy import on_use
 
 
 def database_publishers() -> list[str]:
@@ -157,7 +157,7 @@ def store_consumers(
     chosen = routed_consumers() if consumers is None else consumers
     wanted = {each.name: each.patterns for each in chosen}
     if DURABLE_CONSUMER in wanted:
-        on_use("brokers.celery.durable.matching.store_names")(using or outbox_alias())
+        on_use("durable.matching.store_names")(using or outbox_alias())
     return store_destinations(DestinationKind.CONSUMER, wanted, using=using)
 
 

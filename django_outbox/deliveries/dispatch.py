@@ -23,7 +23,7 @@ from django_outbox.deliveries.limits import Limiter, is_limited, offset_of
 from django_outbox.deliveries.outages import Services
 from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.messages.routing import TASK_CONSUMER as TASK_CONSUMER
-from django_outbox.pauses.state import PauseWatch
+from django_outbox.models.paused import PauseWatch
 
 #: A claim takes as many deliveries as the consumer is expected to handle in this many seconds.
 CLAIM_SECONDS: Final = 0.2

@@ -14,7 +14,7 @@ from typing import Final
 from django_outbox.databases.claims import Lease
 from django_outbox.deliveries.lifecycle import ClaimedDelivery, Moved
 from django_outbox.deliveries.store import DeliveryStore, Lane
-from django_outbox.pauses.state import PauseWatch, locked_pauses
+from django_outbox.models.paused import PauseWatch, locked_pauses
 
 #: Seconds between two searches for deliveries that are still parked although their pause is gone.
 #: Earlier releases left such rows behind.

@@ -17,19 +17,19 @@ from uuid import UUID
 from django.db import Error as DatabaseError
 from django.db.models import Q
 
-from django_outbox.background import register_at_fork
-from django_outbox.background.agenda import Lane, agenda
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.base import chunks
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connection_cache import in_background, shared_connection
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.logs import class_name
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.background import register_at_fork
+from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.orm.tenancy import UnknownTenant
 from django_outbox.models import Delivery
 from django_outbox.observers import untraced
-from django_outbox.orm.tenancy import UnknownTenant
 from django_outbox.runtime.ticker import log_failed_job
 
 logger = get_logger("django_outbox.consumers")

@@ -12,7 +12,7 @@ changes a delivery. It keeps these rules:
 
 - A loop calls ``start()`` before it hands a message to anybody. Only a delivery that has never
   started can be cancelled, or can make ``Unique`` drop a newer message.
-- ``recovery/rules.py`` says which deliveries an application or an operator may change.
+- ``deliveries/recovery/rules.py`` says which deliveries an application or an operator may change.
 - A loop changes a delivery only while it has the lease token. Every change by somebody else
   removes the token, except for a request to stop, which the loop answers with the outcome.
 - After a request to stop, the running attempt may still succeed, but no later claim starts another.
@@ -66,16 +66,16 @@ from django_outbox.databases.base import ROWS_PER_STATEMENT, chunks
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.parking import is_parked, shifted
+from django_outbox.deliveries.recovery.marks import remove_notes
+from django_outbox.deliveries.recovery.rules import Verb, may
+from django_outbox.deliveries.recovery.stages import Stage, in_stage
 from django_outbox.deliveries.table import DeliveryTable, NewDelivery, Statement
-from django_outbox.logs.text import storable_text
+from django_outbox.foundation.logs.text import storable_text
+from django_outbox.foundation.orm.transactions import on_commit
 from django_outbox.messages import Message
 from django_outbox.messages.routing import TopicSelection, pattern_regex
 from django_outbox.models import Delivery, DeliveryStatus, Outage, OutboxMessage, Quota, Status
-from django_outbox.orm.transactions import on_commit
-from django_outbox.pauses.state import is_movable, lock_matching, locked_ids, locked_pauses
-from django_outbox.recovery.marks import remove_notes
-from django_outbox.recovery.rules import Verb, may
-from django_outbox.recovery.stages import Stage, in_stage
+from django_outbox.models.paused import is_movable, lock_matching, locked_ids, locked_pauses
 
 # The states.
 

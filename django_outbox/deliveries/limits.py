@@ -31,9 +31,9 @@ from django_outbox.databases.errors import is_void_plan
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.store import DeliveryStore, Lane
+from django_outbox.foundation.orm.inserting import unless_stored
 from django_outbox.messages import Message
 from django_outbox.models import Delivery, Quota
-from django_outbox.orm.inserting import unless_stored
 
 T = TypeVar("T")
 

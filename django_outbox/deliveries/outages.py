@@ -25,7 +25,7 @@ from django_outbox.databases.clock import as_moment, as_parameter, read_clock
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lifecycle import ClaimedDelivery, concerned_by, may_be_probed
 from django_outbox.deliveries.store import DeliveryStore
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.models import Delivery, DeliveryStatus, Outage
 
 logger = get_logger("django_outbox.consumers")

@@ -25,7 +25,7 @@ from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.limits import is_limited
 from django_outbox.deliveries.store import DeliveryStore, Lane, LaneKey
 from django_outbox.messages.policies import listening_interval
-from django_outbox.pauses.state import INTERVAL
+from django_outbox.models.paused import INTERVAL
 from django_outbox.runtime.liveness import Progress
 
 #: If notifications wake a process but other processes claim the deliveries first, it ignores

@@ -14,6 +14,8 @@ from django.db.models import Q
 from django_outbox.databases import database_for
 from django_outbox.deliveries.fan_out import fan_out
 from django_outbox.deliveries.lifecycle import LAST_SUCCESS
+from django_outbox.deliveries.recovery.rules import Verb, may
+from django_outbox.deliveries.recovery.stages import Stage, in_stage
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
 from django_outbox.messages.routing import DURABLE_TASKS
@@ -25,8 +27,6 @@ from django_outbox.models import (
     DestinationKind,
     OutboxMessage,
 )
-from django_outbox.recovery.rules import Verb, may
-from django_outbox.recovery.stages import Stage, in_stage
 
 _IS_DURABLE = Q(topic__startswith=f"{DURABLE_TASKS}.")
 

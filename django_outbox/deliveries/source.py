@@ -35,8 +35,8 @@ from django_outbox.deliveries.outages import Services
 from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.deliveries.table import Statement
 from django_outbox.exceptions import HandlerStopped, MalformedMessage
-from django_outbox.logs import class_name
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.models import DeliveryStatus, DestinationKind
 from django_outbox.runtime.board import Flag

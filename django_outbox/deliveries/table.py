@@ -17,10 +17,10 @@ from django.db.backends.utils import CursorWrapper
 from django_outbox.databases import Database
 from django_outbox.databases.base import WorkListener
 from django_outbox.databases.claims import MESSAGE_COLUMNS
+from django_outbox.foundation.orm.inserting import on_conflict
 from django_outbox.messages.received import RECEIVED_COLUMNS
 from django_outbox.messages.routing import DURABLE_TASKS
 from django_outbox.models import Delivery, Destination, Pause, Quota
-from django_outbox.orm.inserting import on_conflict
 
 
 class NewDelivery(NamedTuple):

@@ -19,9 +19,9 @@ from django_outbox.django_tasks.compat import (
 from django_outbox.django_tasks.locks import PUBLISHERS_WITH_LOCKS
 from django_outbox.django_tasks.options import marks_of, task_options, with_expiry
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.foundation.startup.installation import check_app_is_installed
 from django_outbox.keys import Key, KeyedResult, KeyOutcome
 from django_outbox.messages.routing import DJANGO_TASKS, Kind, fitting_topic
-from django_outbox.startup.installation import check_app_is_installed
 
 if TYPE_CHECKING:
     from django.tasks.backends.base import BaseTaskBackend

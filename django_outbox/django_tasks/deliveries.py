@@ -22,8 +22,8 @@ from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.table import Statement
 from django_outbox.django_tasks.compat import RUNNING
+from django_outbox.foundation.orm.inserting import on_conflict
 from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, TaskRun
-from django_outbox.orm.inserting import on_conflict
 
 #: The entry in ``TaskRun.worker_ids`` for a worker that died before it could store its id.
 UNKNOWN_WORKER = "unknown"

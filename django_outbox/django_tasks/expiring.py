@@ -13,7 +13,7 @@ from django_outbox.django_tasks.compat import FAILED
 from django_outbox.django_tasks.deliveries import delivery_of
 from django_outbox.django_tasks.results import error_entry, runs_alias
 from django_outbox.exceptions import TaskExpired
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.deadlines import deadline_of
 from django_outbox.models import TaskRun

@@ -72,12 +72,12 @@ from django_outbox.exceptions import (
     UnstorableReturnValue,
     is_interrupt,
 )
-from django_outbox.logs import class_name
-from django_outbox.logs.error_details import error_traceback
+from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.logs.error_details import error_traceback
+from django_outbox.foundation.orm.inserting import unless_stored
 from django_outbox.messages import Message
 from django_outbox.messages.routing import DJANGO_TASKS
 from django_outbox.models import OutboxMessage, TaskRun
-from django_outbox.orm.inserting import unless_stored
 from django_outbox.producer.packed import refuse_unstorable
 from django_outbox.producer.validation import json_text
 from django_outbox.signals import notify

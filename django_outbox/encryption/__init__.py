@@ -6,7 +6,7 @@ it is looked up (``blind_index``, ``guards.statements``), then how keys are rota
 ``subjects``, ``subjects.keys``, ``subjects.fields`` and ``erasure``.
 
 This package is a separate Django app with the label ``django_outbox_encryption``. From the rest of
-django_outbox it imports only ``orm``, ``migrating`` and ``libraries``, so it can be used alone. Users'
+django_outbox it imports only parts of ``foundation``, so it can be used alone. Users'
 migrations import the fields from here, so these import paths must never change. Most names are imported
 on first use (PEP 562), because Django loads this package before models can be imported.
 """

@@ -11,8 +11,8 @@ from django.db.models.signals import post_migrate, pre_migrate, pre_save
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.encryption.query_caches import exclude_from_query_caches
-from django_outbox.libraries.secret_settings import check_secrets, mask_secrets
-from django_outbox.migrating.receiver import install as install_migration_rules
+from django_outbox.foundation.libraries.secret_settings import check_secrets, mask_secrets
+from django_outbox.foundation.migrating.receiver import install as install_migration_rules
 
 
 class EncryptionConfig(AppConfig):

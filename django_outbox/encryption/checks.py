@@ -31,7 +31,6 @@ from django.db.models import (
 
 from django_outbox.encryption import compat, conf, normalisers, rotation
 from django_outbox.encryption.blind_index import BlindIndexField
-from django_outbox.encryption.databases import uses_sql
 from django_outbox.encryption.exceptions import EncryptionError, KeyringError
 from django_outbox.encryption.fields import EncryptedField, encrypted_fields
 from django_outbox.encryption.guards.queries import encrypted_field_at, label_of
@@ -47,6 +46,7 @@ from django_outbox.encryption.search import searched_fields
 from django_outbox.encryption.search_box import index_at
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.rotation import SubjectKeySource
+from django_outbox.foundation.orm.databases import uses_sql
 
 
 def finding(number: str, text: str, hint: str, about: Any = None) -> CheckMessage:

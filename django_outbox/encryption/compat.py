@@ -23,9 +23,9 @@ from django.db.models.options import Options
 from django.db.models.sql import Query
 from django.utils.functional import cached_property
 
-from django_outbox.libraries.guards import needs, patching, skip
-from django_outbox.libraries.import_hooks import after_import
-from django_outbox.libraries.names import (
+from django_outbox.foundation.libraries.guards import needs, patching, skip
+from django_outbox.foundation.libraries.import_hooks import after_import
+from django_outbox.foundation.libraries.names import (
     ENCRYPTION,
     PLAINTEXT_CHECKS,
     UNIQUE_INDEXES,
@@ -34,7 +34,7 @@ from django_outbox.libraries.names import (
 
 def check_private_names(**kwargs: Any) -> list[CheckMessage]:
     """Report the private names that this app needs, but that the installed libraries lack."""
-    from django_outbox.libraries.missing import check_features
+    from django_outbox.foundation.libraries.missing import check_features
 
     return check_features(ENCRYPTION)
 

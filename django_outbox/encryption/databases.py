@@ -26,16 +26,6 @@ _TEXT_AFTER: Final = {
 }
 
 
-def uses_sql(connection: Any) -> bool:
-    """Return whether the database has tables and SQL. MongoDB does not."""
-    return bool(connection.vendor != "mongodb")
-
-
-def has_pg_catalog(connection: Any) -> bool:
-    """Return whether the database has PostgreSQL's catalogue, with schemas and row-level security."""
-    return bool(connection.vendor == "postgresql")
-
-
 def ignores_case(connection: Any) -> bool:
     """Return whether the default collation treats "ali", "ALI" and "ali " as equal."""
     return bool(connection.vendor == "mysql")

@@ -32,7 +32,7 @@ from django.views.debug import SafeExceptionReporterFilter
 
 from django_outbox.encryption.fields import encrypted_fields
 from django_outbox.encryption.masking import MASK
-from django_outbox.orm.databases import uses_mysql_syntax
+from django_outbox.foundation.orm.databases import uses_mysql_syntax
 
 #: A string literal in SQL. In MySQL, a backslash can escape a quotation mark.
 _LITERAL = re.compile(r"'(?:[^']|'')*'")

@@ -14,8 +14,8 @@ from django.db.models.lookups import Regex
 from django_outbox.encryption import crypto
 from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.encryption.masking import Undecryptable, searched_values
-from django_outbox.encryption.scanning.locations import all_rows
 from django_outbox.encryption.subjects import Erased
+from django_outbox.foundation.orm.tables import all_rows
 
 #: The maximum number of values that one lookup decrypts. Any further ones count as matches.
 LIMIT = 1000

@@ -69,7 +69,7 @@ from django_outbox.encryption.subjects import fields as subject_fields
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.fields import Owned
 from django_outbox.encryption.subjects.ids import subject_column
-from django_outbox.libraries.loggers import lasting_logger
+from django_outbox.foundation.libraries.loggers import lasting_logger
 
 logger = lasting_logger("django_outbox.encryption")
 

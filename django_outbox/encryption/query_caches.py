@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from django.conf import settings
 
-from django_outbox.migrating import APPS
+from django_outbox.foundation.migrating import APPS
 
 
 def exclude_from_query_caches() -> None:

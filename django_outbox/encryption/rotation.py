@@ -60,10 +60,11 @@ from django_outbox.encryption.scanning.inventory import (
     not_counted,
     unseen_places,
 )
-from django_outbox.encryption.scanning.locations import all_rows, database_identity, databases_with
+from django_outbox.encryption.scanning.locations import databases_with
 from django_outbox.encryption.scanning.row_writer import RowWriter
 from django_outbox.encryption.scanning.survey import locations_of, survey
 from django_outbox.encryption.scanning.views import shows_another_field
+from django_outbox.foundation.orm.tables import all_rows, database_identity
 
 # The interface of a source, and the data that it returns.
 

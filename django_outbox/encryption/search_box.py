@@ -14,11 +14,11 @@ from django.db.models.constants import LOOKUP_SEP
 from django.utils.translation import gettext as _
 
 from django_outbox.encryption import untagged
-from django_outbox.encryption.databases import uses_sql
 from django_outbox.encryption.exceptions import SearchRefused
 from django_outbox.encryption.guards.queries import encrypted_field_at
 from django_outbox.encryption.search import search_beside
 from django_outbox.encryption.spelling import trim, words_of
+from django_outbox.foundation.orm.databases import uses_sql
 
 
 def encrypted_matches(

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from django.db import router
 
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.orm.tenancy import detected
+from django_outbox.foundation.orm.tenancy import detected
 
 _active: ContextVar[str | None] = ContextVar("django_outbox_keys_alias", default=None)
 

@@ -19,9 +19,9 @@ from django_outbox.encryption.conf import allows_plaintext
 from django_outbox.encryption.exceptions import SearchRefused
 from django_outbox.encryption.guards.queries import label_of, stored_text
 from django_outbox.encryption.masking import Undecryptable, searched_values
-from django_outbox.encryption.scanning.locations import all_rows
 from django_outbox.encryption.subjects import Erased
-from django_outbox.libraries.loggers import lasting_logger
+from django_outbox.foundation.libraries.loggers import lasting_logger
+from django_outbox.foundation.orm.tables import all_rows
 
 logger = lasting_logger("django_outbox.encryption")
 

@@ -30,7 +30,6 @@ from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.mysql_json import is_short
 from django_outbox.databases.outboxes import listed_aliases, other_listed
-from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.exceptions import (
     CallInProgress,
     CallOfOtherConsumer,
@@ -41,9 +40,10 @@ from django_outbox.exceptions import (
     PostponeConsumer,
     UnknownConsumer,
 )
+from django_outbox.foundation.logs.error_details import error_summary
+from django_outbox.foundation.logs.text import shortened
+from django_outbox.foundation.orm.tables import has_table, is_configured
 from django_outbox.idempotency.sealing import ENCRYPTED, Binding, token_in, verify_key
-from django_outbox.logs.error_details import error_summary
-from django_outbox.logs.text import shortened
 from django_outbox.messages import Message, original_id
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet, ProcessedMessage
 from django_outbox.producer.validation import MAX_DEPTH

@@ -29,6 +29,7 @@ from django_outbox.exceptions import (
     MessageInProgress,
     ResponseNotStorable,
 )
+from django_outbox.foundation.logs import forget_frames
 from django_outbox.idempotency import compat, converted
 from django_outbox.idempotency.calls import insert_if_missing, own_transaction
 from django_outbox.idempotency.identity import (
@@ -39,7 +40,6 @@ from django_outbox.idempotency.identity import (
     parse_key,
 )
 from django_outbox.idempotency.sealing import encrypted_response, response_in, verify_key
-from django_outbox.logs import forget_frames
 from django_outbox.models import StoredResponse
 from django_outbox.tenants import current_tenant
 

@@ -18,7 +18,7 @@ from typing import Any, Final, TypeAlias
 from uuid import UUID
 
 from django_outbox.causes import Cause
-from django_outbox.logs import class_name
+from django_outbox.foundation.logs import class_name
 from django_outbox.publishers.base import Outcome, Receipt
 
 Answer: TypeAlias = tuple[int, bytes | str]

@@ -10,7 +10,6 @@ from typing import Any
 from django.core.mail.backends.base import BaseEmailBackend
 from django.db import Error as DatabaseError
 
-from django_outbox.background.agenda import Lane, agenda
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import MAIL_BACKEND, report_of, store_failure
@@ -24,8 +23,10 @@ from django_outbox.encryption.exceptions import (
     KeyringError,
 )
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageTooLarge
-from django_outbox.logs import Traceback, class_name
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.logs import Traceback, class_name
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.startup.parts import DEFAULT_MAILER
 from django_outbox.mail.backend import store_mail
 from django_outbox.mail.connection import Connection
 from django_outbox.mail.content import Content, StoredEmail, addressed_to, for_recipients
@@ -51,7 +52,6 @@ from django_outbox.messages import Message
 from django_outbox.producer.packed import read_document
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 from django_outbox.signals import mail_sent, notify
-from django_outbox.startup.parts import DEFAULT_MAILER
 from django_outbox.tenants import TenantRefused, UnknownTenant, current_tenant, in_tenant_of
 
 logger = get_logger("django_outbox.mail")

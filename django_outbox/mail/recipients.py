@@ -32,9 +32,9 @@ from django_outbox.encryption.keys.fingerprints import (
     verify_for_writing,
 )
 from django_outbox.encryption.keys.keyrings import Key, blind_tag
+from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.messages.routing import RECIPIENTS_HEADER
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
-from django_outbox.orm.tenancy import configured
 from django_outbox.producer.placement import using_outbox
 from django_outbox.tenants import TENANT_HEADER, current_tenant
 

@@ -13,8 +13,8 @@ from uuid import UUID
 
 from django.core.management.base import CommandError
 
-from django_outbox.logs import message_count_text
-from django_outbox.logs.names import shown_name
+from django_outbox.foundation.logs import message_count_text
+from django_outbox.foundation.logs.names import shown_name
 from django_outbox.management.arguments import (
     LEFT_ALONE,
     ProgressLine,

@@ -20,8 +20,8 @@ from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_denied, is_transient, is_unmigrated
 from django_outbox.exceptions import OutboxError
-from django_outbox.logs import message_count_text
-from django_outbox.logs.times import moment_or_age
+from django_outbox.foundation.logs import message_count_text
+from django_outbox.foundation.logs.times import moment_or_age
 from django_outbox.messages.routing import fitting_topic, pattern_regex
 from django_outbox.models import AuditEntry, Status
 from django_outbox.operations.messages.changes import Progress

@@ -12,7 +12,7 @@ from typing import Final
 from django.core.management.base import CommandError
 
 from django_outbox.conf import task_backends
-from django_outbox.logs.names import shown_name
+from django_outbox.foundation.logs.names import shown_name
 from django_outbox.management.actions import ActionCommand, Part
 from django_outbox.management.arguments import (
     add_filters,

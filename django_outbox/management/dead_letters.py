@@ -7,9 +7,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
-from django_outbox.logs import message_count_text
-from django_outbox.logs.names import shown_name, with_kind
-from django_outbox.logs.times import in_words, shown
+from django_outbox.foundation.logs import message_count_text
+from django_outbox.foundation.logs.names import shown_name, with_kind
+from django_outbox.foundation.logs.times import in_words, shown
 from django_outbox.operations.audit import entries
 from django_outbox.operations.audit_trail import changes_of
 from django_outbox.operations.dead_letters.actions import FoundLetters, content

@@ -17,8 +17,8 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.exceptions import OutboxError
-from django_outbox.logs import message_count_text
-from django_outbox.logs.names import shown_name
+from django_outbox.foundation.logs import message_count_text
+from django_outbox.foundation.logs.names import shown_name
 from django_outbox.models import Destination, Status
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
 from django_outbox.operations.dead_letters.queues import broker_queues, uses_table

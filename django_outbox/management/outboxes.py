@@ -17,7 +17,7 @@ from django_outbox.databases import database_for, outbox_alias, serving
 from django_outbox.databases.errors import is_transient
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.deliveries.runners import Runner
-from django_outbox.logs import class_name
+from django_outbox.foundation.logs import class_name
 from django_outbox.management.output import lines
 from django_outbox.runtime.stop import StopFlag
 

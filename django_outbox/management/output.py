@@ -8,8 +8,8 @@ from typing import Any, TextIO, cast
 from django.core.management.base import CommandError, OutputWrapper, SystemCheckError
 
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.libraries.commands import StrictCommand
-from django_outbox.logs.text import printable
+from django_outbox.foundation.libraries.commands import StrictCommand
+from django_outbox.foundation.logs.text import printable
 
 
 class Verbatim(str):
@@ -45,7 +45,7 @@ class OutboxCommand(StrictCommand):
     """Escapes line breaks and terminal controls in ``stdout`` and in the text of a ``CommandError``.
 
     Each ``write()`` is one line; use ``lines()`` for several. ``stderr`` is left alone, because Django's checks
-    and the log write to it, and log records are escaped by logs/safety.py.
+    and the log write to it, and log records are escaped by foundation/logs/safety.py.
     """
 
     def __setattr__(self, name: str, value: Any) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, ClassVar
 
-from django_outbox.logs.times import with_zone
+from django_outbox.foundation.logs.times import with_zone
 from django_outbox.management.arguments import (
     add_database_argument,
     database_errors_in_words,

@@ -12,20 +12,20 @@ from django.conf import settings
 from django.core.management.base import CommandError
 
 from django_outbox.conf import celery_app_path, outbox_settings, task_backends
+from django_outbox.consumers.history.recorder import recording_each
 from django_outbox.consumers.registry import Consumer, consumer_named, is_registered
 from django_outbox.databases import database_for
 from django_outbox.databases.connecting import without_pools
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.runners import Runner
-from django_outbox.history.recorder import recording_each
-from django_outbox.libraries.commands import Tuning
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.libraries.commands import Tuning
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.management.output import OutboxCommand
 from django_outbox.operations.pruner import Pruner
 from django_outbox.publishers.base import Publisher
 from django_outbox.publishers.registry import close_publishers, make_publisher
 from django_outbox.relay.loop import Relay
-from django_outbox.startup.lazy import on_use
 
 _LEVELS: Final = {0: logging.ERROR, 1: logging.INFO, 2: logging.DEBUG, 3: logging.DEBUG}
 

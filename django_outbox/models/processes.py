@@ -175,7 +175,7 @@ class WakeUpCount(models.Model):
 
 
 class HistoryInterval(models.Model):
-    """The figures of one minute or quarter of an hour, for the admin's charts. See history/table.py."""
+    """The figures of one minute or quarter of an hour, for the admin's charts. See consumers/history/table.py."""
 
     slot = models.CharField(max_length=20, primary_key=True)
     # The first minute of the interval that the row currently holds, counted from 1970.

@@ -21,8 +21,8 @@ from django_mongodb_backend.compiler import SQLInsertCompiler, SQLUpdateCompiler
 from django_mongodb_backend.introspection import DatabaseIntrospection
 from django_mongodb_backend.schema import DatabaseSchemaEditor
 
-from django_outbox.libraries.guards import needs
-from django_outbox.libraries.names import MONGODB
+from django_outbox.foundation.libraries.guards import needs
+from django_outbox.foundation.libraries.names import MONGODB
 
 # Methods that are wrapped.
 

@@ -20,13 +20,13 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.base import AUTOCOMMIT_IS_OFF
 from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
-from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.logs.safety import get_logger
-from django_outbox.logs.text import printable, shortened
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.logs.text import printable, shortened
+from django_outbox.foundation.orm.tables import has_table, is_configured
+from django_outbox.foundation.orm.tenancy import configured, confined_tenant
 from django_outbox.models import AuditEntry, AuditOrigin, AuditOutcome
 from django_outbox.operations.audit_trail import acting_as
-from django_outbox.orm.tenancy import configured, confined_tenant
 from django_outbox.tenants import current_tenant, retirement_of, sharing_tenant
 
 if TYPE_CHECKING:

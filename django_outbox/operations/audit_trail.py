@@ -16,7 +16,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias, set_to
 from django_outbox.databases.base import chunks
 from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
-from django_outbox.encryption.scanning.locations import has_table
+from django_outbox.foundation.orm.tables import has_table
 from django_outbox.models import AuditedMessage, AuditEntry
 
 #: The change with which a forced replay removes a message from the inbox of a consumer.

@@ -17,12 +17,12 @@ from django.db.models import F, Q, QuerySet
 
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import as_utc
-from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import OutboxError
+from django_outbox.foundation.orm.inserting import unless_stored
+from django_outbox.foundation.orm.tables import has_table
 from django_outbox.models import AuditEntry, AuditOutcome
 from django_outbox.operations.audit import entries, now, require_autocommit, storable
 from django_outbox.operations.audit_trail import acting_as
-from django_outbox.orm.inserting import unless_stored
 
 #: How long one request has the exclusive right to work on a bulk action. If its process is killed,
 #: the next request can continue after this time.

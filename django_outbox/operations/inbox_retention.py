@@ -23,7 +23,8 @@ from django_outbox.consumers.inbox import InboxCache, inbox_alias, inbox_for, re
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.encryption.scanning.locations import has_table, is_configured
+from django_outbox.foundation.orm.tables import has_table, is_configured
+from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.messages import Message, event_identity
 from django_outbox.messages.received import spare_id
 from django_outbox.models import (
@@ -37,7 +38,6 @@ from django_outbox.models import (
     StoredDeadLetter,
 )
 from django_outbox.operations.audit_trail import REQUEUES
-from django_outbox.orm.tenancy import configured
 from django_outbox.tenants import current_tenant, scoped_name
 
 #: The versions whose pruning ignores the table of dead letters.

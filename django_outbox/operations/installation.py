@@ -8,12 +8,12 @@ from django.apps import apps
 
 from django_outbox.conf import outbox_settings, settings_problems
 from django_outbox.databases import serving
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.models import DeadLetterStatus
 from django_outbox.operations.dead_letters.status import StoredLettersStatus
 from django_outbox.operations.monitoring.extensions import add_extension
 from django_outbox.operations.prunable import register_expired
 from django_outbox.operations.schedules.extension import ScheduleStatus
-from django_outbox.startup.lazy import on_use
 
 
 def install() -> None:

@@ -28,8 +28,9 @@ from django_outbox.databases import alias_for
 from django_outbox.deliveries.destinations import store_destinations, stored_consumers
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.exceptions import OutboxError
+from django_outbox.foundation.orm.tables import has_table, is_configured
+from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.messages.routing import overlap
 from django_outbox.models import (
     AggregateCursor,
@@ -45,7 +46,6 @@ from django_outbox.models import (
 from django_outbox.operations.messages.changes import id_chunks
 from django_outbox.operations.monitoring.flow import consumer_processes
 from django_outbox.operations.stored_consumers import Stored, compared, remove
-from django_outbox.orm.tenancy import configured
 
 
 class MergeRefused(OutboxError):

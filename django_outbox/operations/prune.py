@@ -32,13 +32,11 @@ from django_outbox.databases.partitioning import Partitions, month_of, partition
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.lifecycle import has_none, may_be_pruned
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.encryption.scanning.locations import (
-    database_identity,
-    has_table,
-    is_configured,
-    table_identity,
-)
-from django_outbox.logs.safety import get_logger
+from django_outbox.encryption.scanning.locations import table_identity
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.orm.tables import database_identity, has_table, is_configured
+from django_outbox.foundation.orm.tenancy import UnknownTenant, configured
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.batches import first_within
 from django_outbox.messages.routing import TASK_CONSUMERS, pattern_regex
 from django_outbox.models import (
@@ -65,9 +63,7 @@ from django_outbox.operations.inbox_retention import (
 )
 from django_outbox.operations.messages.task_names import patterns_of_task
 from django_outbox.operations.walking import Walk, read_in_order
-from django_outbox.orm.tenancy import UnknownTenant, configured
 from django_outbox.signals import send_messages_pruned
-from django_outbox.startup.lazy import on_use
 from django_outbox.tenants import current_tenant
 
 logger = get_logger(__name__)

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 from django.db import connections
 
 from django_outbox.databases import serving
-from django_outbox.logs import class_name
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.operations.prune import prune
 
 if TYPE_CHECKING:

@@ -28,13 +28,13 @@ from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutboxError, StopRefused
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.routing import Kind
 from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, OutboxMessage, Status
 from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.messages.story import as_received
 from django_outbox.operations.receivers import finishing_consumer
 from django_outbox.operations.selected.ids import full_id
-from django_outbox.startup.lazy import on_use
 from django_outbox.tenants import TENANT_HEADER, in_tenant_of, sharing_tenant, unscoped
 
 __all__ = ["StopOutcome", "stop"]
@@ -206,7 +206,7 @@ def _outcome_of_handler(delivery: Delivery) -> StopOutcome:
 
         is_rolled_back = is_atomic(row)
     elif declared.is_durable:
-        task = on_use("brokers.celery.durable.consumer.task_named_in")(
+        task = on_use("durable.consumer.task_named_in")(
             replace(message, body=json.dumps(row.payload))
         )
         is_rolled_back = getattr(task, "atomic", None) is True

@@ -23,7 +23,8 @@ from django_outbox.deliveries.destinations import (
     uses_deliveries,
 )
 from django_outbox.exceptions import OutboxError
-from django_outbox.logs.names import with_kind
+from django_outbox.foundation.logs.names import with_kind
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.models import (
     Delivery,
     DeliveryQuerySet,
@@ -37,7 +38,6 @@ from django_outbox.operations.messages.changes import id_chunks
 from django_outbox.operations.messages.deliveries import operable_destinations
 from django_outbox.operations.messages.forgotten import bypassed_discards
 from django_outbox.operations.monitoring.renames import likely_renames
-from django_outbox.startup.lazy import on_use
 
 _FINISHED = (DeliveryStatus.DONE, DeliveryStatus.DISCARDED)
 

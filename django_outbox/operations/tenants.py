@@ -23,8 +23,9 @@ from django_outbox.databases.base import ROWS_PER_STATEMENT
 from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import OutboxError
+from django_outbox.foundation.orm.tables import has_table
+from django_outbox.foundation.orm.tenancy import DjangoTenants, detected
 from django_outbox.messages import Message
 from django_outbox.messages.routing import Kind
 from django_outbox.models import (
@@ -39,7 +40,6 @@ from django_outbox.models import (
     Status,
 )
 from django_outbox.operations.audit import audited
-from django_outbox.orm.tenancy import DjangoTenants, detected
 from django_outbox.tenants import (
     TENANT_HEADER,
     TenantRefused,

@@ -37,6 +37,9 @@ from django_outbox.databases.clock import DatabaseNow, as_moment, as_utc
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.parking import is_parked, is_parked_time
 from django_outbox.deliveries.destinations import misses_a_subscriber
+from django_outbox.deliveries.recovery.marks import CANCELLED, REPLACED
+from django_outbox.deliveries.recovery.rules import Verb, allows
+from django_outbox.deliveries.recovery.stages import HAS_NO_ERROR, Stage, Work, stage_of
 from django_outbox.exceptions import InvalidKey
 from django_outbox.keys import (
     Cancellation,
@@ -51,9 +54,6 @@ from django_outbox.messages.routing import DJANGO_TASKS, Kind, Ordering
 from django_outbox.models import Delivery, MessageKey, OutboxMessage, Status
 from django_outbox.producer.placement import database_to_change, named
 from django_outbox.producer.withdrawing import withdraw
-from django_outbox.recovery.marks import CANCELLED, REPLACED
-from django_outbox.recovery.rules import Verb, allows
-from django_outbox.recovery.stages import HAS_NO_ERROR, Stage, Work, stage_of
 from django_outbox.tenants import TENANT_HEADER, current_tenant, own_id, scope_of, sharing_tenant
 
 __all__ = ["cancel"]

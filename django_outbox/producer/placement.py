@@ -29,7 +29,7 @@ from django_outbox.databases.features import uses_sql
 from django_outbox.databases.outboxes import other_owner
 from django_outbox.encryption.databases import server_is_replica
 from django_outbox.exceptions import WrongDatabase
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 
 logger = get_logger("django_outbox.producer")
 

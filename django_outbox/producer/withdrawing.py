@@ -8,15 +8,15 @@ from typing import Any
 from django_outbox.databases import Database, lifecycle
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.fan_out import OFFERED
+from django_outbox.deliveries.recovery.marks import CANCELLED, REVOKED
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, OutboxMessage, Status
-from django_outbox.recovery.marks import CANCELLED, REVOKED
 
 
 def withdraw(database: Database, message: OutboxMessage, mark: str) -> None:
-    """Keep a message from running. The caller has locked it, and has asked ``recovery/rules.py``.
+    """Keep a message from running. The caller has locked it, and has asked ``deliveries/recovery/rules.py``.
 
-    ``mark`` is from ``recovery/marks.py``. A cancelled or replaced message ends at once. A revoked
+    ``mark`` is from ``deliveries/recovery/marks.py``. A cancelled or replaced message ends at once. A revoked
     call that waits becomes due instead, because a worker has to tell Celery and the call's chord.
     """
     __traceback_hide__ = True

@@ -11,8 +11,8 @@ from uuid import UUID
 
 from django_outbox.causes import Cause
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.libraries.loggers import lasting_logger
-from django_outbox.logs import Traceback
+from django_outbox.foundation.libraries.loggers import lasting_logger
+from django_outbox.foundation.logs import Traceback
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
 

@@ -18,7 +18,7 @@ from django_outbox.deliveries.destinations import store_destinations
 from django_outbox.deliveries.fan_out import fan_out, fan_out_alias, note_lanes
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.logs import class_name
+from django_outbox.foundation.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS
 from django_outbox.models import DestinationKind, OutboxMessage

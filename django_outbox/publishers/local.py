@@ -15,6 +15,7 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.attempt import new_attempt
 from django_outbox.consumers.failures import store_failure
+from django_outbox.consumers.history.recorder import count_attempt
 from django_outbox.consumers.inbox import database_answers
 from django_outbox.consumers.policy import Failed, Failure, Processed, Result, may_be_retried
 from django_outbox.consumers.registry import Consumer, consumer_named, consumers_for, is_registered
@@ -23,7 +24,6 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import refresh_all
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.history.recorder import count_attempt
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
 from django_outbox.messages.routing import DJANGO_TASKS

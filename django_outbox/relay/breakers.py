@@ -12,8 +12,8 @@ from math import inf
 from time import monotonic
 
 from django_outbox import signals
-from django_outbox.background.agenda import Lane, agenda
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages.routing import EVERY_TOPIC, Routes, TopicSelection, server_of
 from django_outbox.publishers.base import Outcome, Publisher, Receipt
 from django_outbox.relay.policy import Breaker

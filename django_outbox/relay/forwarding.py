@@ -41,7 +41,7 @@ from django_outbox.messages.batches import (
 )
 from django_outbox.messages.routing import DJANGO_TASKS, fitting_topic
 from django_outbox.models import DeliveryStatus, Destination, DestinationKind
-from django_outbox.pauses.state import INTERVAL, PauseWatch
+from django_outbox.models.paused import INTERVAL, PauseWatch
 from django_outbox.publishers.base import Publisher, creates_deliveries
 from django_outbox.relay.policy import BatchSize
 from django_outbox.relay.publish import InFlightBatch

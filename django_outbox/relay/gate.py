@@ -27,8 +27,8 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.batches import Batch, Limits
 from django_outbox.messages.routing import TopicSelection
 from django_outbox.models import OutboxMessage
-from django_outbox.pauses.messages import CHUNK, Row, held_back, park, restore, rows_of
-from django_outbox.pauses.state import INTERVAL, Paused, PauseWatch, delete_pauses, locked_pauses
+from django_outbox.models.paused import INTERVAL, Paused, PauseWatch, delete_pauses, locked_pauses
+from django_outbox.relay.paused_messages import CHUNK, Row, held_back, park, restore, rows_of
 
 _MICROSECOND: Final = timedelta(microseconds=1)
 

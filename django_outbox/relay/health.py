@@ -26,7 +26,7 @@ from django_outbox.databases import Database
 from django_outbox.databases.claims import LEASED_BY_LENGTH
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import temporary_connection
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages.routing import TopicSelection, server_of
 from django_outbox.models import BEAT_RELAY, RelayProcess
 from django_outbox.publishers.base import Publisher

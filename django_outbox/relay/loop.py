@@ -22,21 +22,21 @@ from time import monotonic, sleep
 from django.db import Error as DatabaseError
 
 from django_outbox.conf import OutboxSettings, outbox_settings, settings_error
+from django_outbox.consumers.history.figures import RELAYS
+from django_outbox.consumers.history.recorder import count_attempts
 from django_outbox.databases import Database, database_for, describe_database, outbox_alias, serving
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_transient
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.deliveries.fan_out import relaying
 from django_outbox.deliveries.store import Lane
-from django_outbox.history.figures import RELAYS
-from django_outbox.history.recorder import count_attempts
-from django_outbox.logs.repeats import counting_repeats
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.repeats import counting_repeats
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages.batches import Batch, Claimed, Limits
 from django_outbox.messages.policies import UnroutablePolicy, retry_delay
 from django_outbox.messages.routing import EVERY_TOPIC, Ordering, TopicSelection
 from django_outbox.models import Delivery
-from django_outbox.pauses.state import PauseWatch
+from django_outbox.models.paused import PauseWatch
 from django_outbox.publishers.base import Publisher, creates_deliveries, own_retry_policies
 from django_outbox.publishers.registry import lease_problems
 from django_outbox.publishers.registry import publisher_for as registered_publisher

@@ -5,7 +5,7 @@ from __future__ import annotations
 from django.conf import settings
 
 from django_outbox.deliveries.missed_topics import consumers_that_miss, may_miss_topics
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages.batches import Batch
 
 logger = get_logger(__name__)

@@ -17,9 +17,9 @@ from django.conf import settings
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for
+from django_outbox.foundation.orm.transactions import on_commit
 from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.orm.transactions import on_commit
 from django_outbox.signals import message_enqueued
 
 

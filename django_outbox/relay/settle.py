@@ -20,7 +20,7 @@ from django_outbox import signals
 from django_outbox.databases import Database, lifecycle
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.databases.errors import is_transient
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages.batches import (
     Batch,
     Claimed,

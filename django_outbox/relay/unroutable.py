@@ -15,8 +15,8 @@ from time import monotonic
 from django_outbox.databases import Database, lifecycle
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.lanes import SurveySpacing
-from django_outbox.logs import message_count_text
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs import message_count_text
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages.batches import Claimed, Published, Retry, Settlement
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 

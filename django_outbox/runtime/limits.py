@@ -29,12 +29,12 @@ from typing import Any, Final, NoReturn, TypeVar
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
-from django_outbox.background import register_at_fork
 from django_outbox.context import start_detached
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.interrupting import cancel_statement, sever
 from django_outbox.exceptions import HandlerInterrupted, TimeLimitExceeded, is_interrupt
-from django_outbox.logs import raised_at
+from django_outbox.foundation.background import register_at_fork
+from django_outbox.foundation.logs import raised_at
 from django_outbox.messages import Message
 from django_outbox.runtime.board import Board, Flag
 from django_outbox.runtime.stop import StopFlag, flush, kill_session, spare_group

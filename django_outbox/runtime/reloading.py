@@ -20,7 +20,7 @@ from django.apps import apps
 from django.utils import autoreload
 
 from django_outbox.conf import outbox_settings
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.runtime.stop import kill_session, stop_on_signals
 
 logger = get_logger("django_outbox.consumers")

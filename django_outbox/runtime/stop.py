@@ -16,7 +16,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, Final
 
-from django_outbox.background import register_at_fork
+from django_outbox.foundation.background import register_at_fork
 from django_outbox.runtime import compat
 from django_outbox.runtime.ticker import Ticker
 

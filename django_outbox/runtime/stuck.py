@@ -18,7 +18,7 @@ from typing import Final
 
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import OutboxError, PostponeMessage
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.runtime.board import Flag
 from django_outbox.runtime.limits import Call, process, running_in
 from django_outbox.runtime.stop import StopFlag

@@ -24,7 +24,7 @@ from django.core.management.base import CommandError
 from django.db import connections
 
 from django_outbox.conf import outbox_settings
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.runtime import limits
 from django_outbox.runtime.board import Board, Flag
 from django_outbox.runtime.child import Child

@@ -15,13 +15,13 @@ from weakref import WeakSet
 from django.db import Error as DatabaseError
 from django.db import connections
 
-from django_outbox.background.agenda import agenda
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import without_pools
 from django_outbox.databases.errors import is_transient
 from django_outbox.databases.event_loops import hiding_event_loop
+from django_outbox.foundation.background.agenda import agenda
+from django_outbox.foundation.orm.tenancy import UnknownTenant, configured
 from django_outbox.observers import untraced
-from django_outbox.orm.tenancy import UnknownTenant, configured
 from django_outbox.runtime.stop import StopFlag
 
 _WORKER: Final = "outbox worker"

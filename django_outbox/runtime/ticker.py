@@ -10,9 +10,9 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, Final, Self
 
-from django_outbox.background.agenda import Lane, agenda
-from django_outbox.logs import class_name, raised_at
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.logs import class_name, raised_at
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.observers import untraced
 
 logger = get_logger("django_outbox.consumers")

@@ -6,7 +6,7 @@ import os
 from time import monotonic
 from typing import Final
 
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.runtime.limits import running_calls
 from django_outbox.runtime.stop import StopFlag
 from django_outbox.runtime.ticker import Ticker

@@ -15,10 +15,10 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import refresh_all
 from django_outbox.databases.errors import is_transient
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageInProgress, RefusedMessage
-from django_outbox.logs import class_name, raised_at
-from django_outbox.logs.error_details import error_summary
-from django_outbox.logs.safety import get_logger
-from django_outbox.logs.text import printable, shortened
+from django_outbox.foundation.logs import class_name, raised_at
+from django_outbox.foundation.logs.error_details import error_summary
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.logs.text import printable, shortened
 from django_outbox.models import Schedule, ScheduleTiming
 from django_outbox.runtime.liveness import forget_queries
 from django_outbox.schedules.registry import DeclaredSchedule

@@ -21,8 +21,8 @@ from django_outbox.databases import (
     serving,
 )
 from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
+from django_outbox.foundation.orm.tenancy import Tenants, UnknownTenant, configured
 from django_outbox.models import OutboxMessage, RelayProcess, Schedule, ScheduleTiming
-from django_outbox.orm.tenancy import Tenants, UnknownTenant, configured
 from django_outbox.schedules.occurrences import is_unfinished, prepare
 from django_outbox.schedules.registry import DeclaredSchedule, all_schedules
 from django_outbox.schedules.timing import as_datetime

@@ -20,9 +20,9 @@ from django.utils.translation import gettext as _
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import current_outbox, outbox_alias
 from django_outbox.databases.outboxes import has_tables_of, listed_aliases
-from django_outbox.logs.names import shown_name
-from django_outbox.logs.times import as_element, in_one_unit, in_words
-from django_outbox.startup.lazy import on_use
+from django_outbox.foundation.logs.names import shown_name
+from django_outbox.foundation.logs.times import as_element, in_one_unit, in_words
+from django_outbox.foundation.startup.lazy import on_use
 
 if TYPE_CHECKING:
     from django_outbox.admin.steps import Figure

@@ -28,7 +28,7 @@ def outbox_history(
     ``at`` is the database's time, if the page has already read it.
     """
     # Django imports this module in every project that renders templates, so keep it light.
-    from django_outbox.history.figures import Figures, Series
+    from django_outbox.consumers.history.figures import Figures, Series
     from django_outbox.operations.monitoring.charts import history_of
 
     now = Figures(wait=round(wait.total_seconds()) if wait else None)

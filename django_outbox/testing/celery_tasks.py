@@ -13,7 +13,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.policy import Failed, Failure, Result
 from django_outbox.consumers.registry import Consumer, consumers_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
 from django_outbox.messages.routing import DJANGO_TASKS

@@ -91,7 +91,7 @@ def _is_task(named: object) -> bool:
 def _is_durable_task(named: Any) -> bool:
     if not (has_durable_setting() and hasattr(named, "apply_async") and hasattr(named, "name")):
         return False
-    from django_outbox.brokers.celery.durable.matching import is_durable
+    from django_outbox.durable.matching import is_durable
 
     return is_durable(named.app, named.name)
 
@@ -153,7 +153,7 @@ def _given(args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> dict
 
 
 def _of_durable_task(task: Any, given: Mapping[str, Any]) -> Expectation:
-    from django_outbox.brokers.celery.calls.storing import as_stored, call_in
+    from django_outbox.durable.calls.storing import as_stored, call_in
 
     if given and task.serializer != "json":
         raise TypeError(

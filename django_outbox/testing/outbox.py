@@ -39,6 +39,7 @@ from django_outbox.deliveries.destinations import (
     store_consumers,
 )
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.deliveries.recovery.stages import was_cancelled
 from django_outbox.event_types.adapters import EventInstance
 from django_outbox.event_types.registry import latest_version
 from django_outbox.mail.capture import capturing_publisher
@@ -70,7 +71,6 @@ from django_outbox.publishers.base import (
 )
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.publishers.local import LocalPublisher
-from django_outbox.recovery.stages import was_cancelled
 from django_outbox.relay.loop import Relay
 from django_outbox.schedules.occurrences import prepare
 from django_outbox.schedules.registry import schedule_named

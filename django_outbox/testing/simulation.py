@@ -18,7 +18,7 @@ from django_outbox.consumers.policy import Processed
 from django_outbox.consumers.registry import Consumer, Mode, consumers_for
 from django_outbox.databases import database_for, outbox_alias, serving
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.logs import class_name
+from django_outbox.foundation.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
 from django_outbox.models import TaskRun

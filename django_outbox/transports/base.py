@@ -18,7 +18,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.transports.queues import ConsumedQueue
 from django_outbox.transports.wire import decode

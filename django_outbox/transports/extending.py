@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from time import monotonic
 
 from django_outbox.conf import outbox_settings
-from django_outbox.logs import class_name
+from django_outbox.foundation.logs import class_name
 from django_outbox.runtime.ticker import Ticker
 from django_outbox.transports.base import Extendable, Incoming, Source, SourceUnavailable
 

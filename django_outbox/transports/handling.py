@@ -31,6 +31,7 @@ from django_outbox.consumers.attempt import (
 from django_outbox.consumers.batches import deliver_batch
 from django_outbox.consumers.commit import BeforeCommit
 from django_outbox.consumers.crashes import PROCESS_ENDED, AttemptRecord
+from django_outbox.consumers.history.recorder import count_attempt, count_running_time
 from django_outbox.consumers.inbox import database_answers, failure_of, inbox_alias
 from django_outbox.consumers.policy import (
     UNKNOWN_CAUSES,
@@ -47,9 +48,8 @@ from django_outbox.consumers.policy import (
 )
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.exceptions import MalformedMessage, PostponeMessage
-from django_outbox.history.recorder import count_attempt, count_running_time
-from django_outbox.logs.names import with_kind
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.names import with_kind
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.routing import overlap
 from django_outbox.runtime.isolation import own_context

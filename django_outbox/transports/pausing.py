@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from django_outbox.consumers.registry import Consumer
-from django_outbox.pauses.state import Paused, PauseWatch
+from django_outbox.models.paused import Paused, PauseWatch
 from django_outbox.transports.base import SkipsQueues, Source
 
 

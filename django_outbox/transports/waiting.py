@@ -17,7 +17,7 @@ from typing import Final, TypeAlias
 from uuid import UUID
 
 from django_outbox.conf import outbox_settings
-from django_outbox.logs import message_count_text
+from django_outbox.foundation.logs import message_count_text
 from django_outbox.messages.policies import retry_delay
 from django_outbox.transports.base import Incoming, Pausable, Source, SourceUnavailable
 from django_outbox.transports.handling import Fetched, Received

@@ -15,15 +15,15 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import Activity
 from django_outbox.consumers.heartbeat import heartbeat
+from django_outbox.consumers.history.recorder import recording
 from django_outbox.consumers.inbox import database_answers, inbox_alias
 from django_outbox.consumers.policy import Ack, Disposition, GiveUp, Postpone, Processed, RetryLater
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import refresh_all
-from django_outbox.history.recorder import recording
-from django_outbox.logs import safety as log_safety
-from django_outbox.logs.repeats import counting_repeats
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs import safety as log_safety
+from django_outbox.foundation.logs.repeats import counting_repeats
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages.policies import retry_delay
 from django_outbox.runtime.limits import Call
 from django_outbox.runtime.liveness import forget_queries

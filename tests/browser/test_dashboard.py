@@ -13,7 +13,7 @@ from django.contrib.auth.models import User
 from playwright.sync_api import expect
 
 from django_outbox.admin import dashboard
-from django_outbox.history.figures import ANY_TASK, IDLE, TOTAL, Figures, Series
+from django_outbox.consumers.history.figures import ANY_TASK, IDLE, TOTAL, Figures, Series
 from django_outbox.models import BEAT_RELAY, RelayProcess
 from tests.browser.conftest import LIST
 from tests.integration.admin.conftest import make

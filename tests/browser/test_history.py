@@ -8,7 +8,7 @@ import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect
 
-from django_outbox.history.figures import RELAYS, TOTAL, Figures
+from django_outbox.consumers.history.figures import RELAYS, TOTAL, Figures
 from tests.browser.conftest import LIST
 from tests.support.history import store, this_minute
 

@@ -11,11 +11,11 @@ from django_outbox.consumers.registry import Consumer, isolated_registry, regist
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_consumers
+from django_outbox.deliveries.recovery.marks import CANCELLED
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, DeliveryStatus, Destination, OutboxMessage
 from django_outbox.publishers.base import Outcome
 from django_outbox.publishers.database import DatabasePublisher
-from django_outbox.recovery.marks import CANCELLED
 from django_outbox.relay.loop import Relay
 from tests.support.databases import on_every_database
 from tests.support.threads import elsewhere

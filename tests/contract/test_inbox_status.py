@@ -11,9 +11,9 @@ from django.db import transaction
 from django.utils import timezone
 
 from django_outbox import enqueue
+from django_outbox.consumers.history.figures import TOTAL
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.exceptions import RejectMessage
-from django_outbox.history.figures import TOTAL
 from django_outbox.models import ConsumerProcess, Delivery, OutboxMessage
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring import stats as stats_module

@@ -15,8 +15,8 @@ from django_outbox.deliveries import receiving
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.receiving import DurableInbox
 from django_outbox.exceptions import ImportStopped, RejectMessage
+from django_outbox.foundation.migrating.rollback import RollbackRefused
 from django_outbox.keys import Cancellation
-from django_outbox.migrating.rollback import RollbackRefused
 from django_outbox.models import (
     ConsumerProcess,
     Delivery,
@@ -24,12 +24,12 @@ from django_outbox.models import (
     OutboxMessage,
     ProcessedMessage,
 )
+from django_outbox.models import paused as state
 from django_outbox.operations import merging
 from django_outbox.operations.archive import _line
 from django_outbox.operations.messages.import_rows import import_rows
 from django_outbox.operations.prune import prune
 from django_outbox.operations.stopping import StopOutcome, stop
-from django_outbox.pauses import state
 from django_outbox.producer.cancelling import cancel
 from django_outbox.tenants import TENANT_HEADER
 from tests.integration.admin.conftest import LIST, browse, hidden, to_the_end

@@ -8,11 +8,11 @@ import pytest
 from django.utils import timezone
 
 from django_outbox.databases.lifecycle import EXPIRED_REASON
+from django_outbox.deliveries.recovery.marks import CANCELLED, REPLACED, note_for
+from django_outbox.deliveries.recovery.rules import Verb, allows, may
+from django_outbox.deliveries.recovery.stages import Stage, Work, in_stage, stage_of
 from django_outbox.messages.routing import Kind
 from django_outbox.models import Delivery, DeliveryStatus, Destination, OutboxMessage, Status
-from django_outbox.recovery.marks import CANCELLED, REPLACED, note_for
-from django_outbox.recovery.rules import Verb, allows, may
-from django_outbox.recovery.stages import Stage, Work, in_stage, stage_of
 from tests.support.databases import on_every_database, on_every_database_and_mongodb
 
 pytestmark = pytest.mark.usefixtures("database")

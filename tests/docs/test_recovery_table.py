@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from django_outbox.recovery.rules import RULES, Rule, Verb
-from django_outbox.recovery.stages import Stage
+from django_outbox.deliveries.recovery.rules import RULES, Rule, Verb
+from django_outbox.deliveries.recovery.stages import Stage
 
 PAGE = Path(__file__).parents[2] / "docs" / "recovery.md"
 HEADINGS = {"Cancel, Replace": Verb.CANCEL, "Replay to one": Verb.RESEND}

@@ -3,8 +3,8 @@
 import pytest
 from django.db import transaction
 
-from django_outbox.brokers.celery.durable.envelopes import LARGEST_COPY
 from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups
+from django_outbox.durable.envelopes import LARGEST_COPY
 from tests.support.databases import on_postgresql
 from tests.support.observed import open_site, site
 from tests.testapp.models import LedgerEntry

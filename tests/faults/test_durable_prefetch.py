@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, MARKER
+from django_outbox.durable.envelopes import ENVELOPE, MARKER
 from django_outbox.models import Delivery
 from tests.support.databases import on_postgresql
 from tests.support.threads import wait_until

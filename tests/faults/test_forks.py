@@ -10,11 +10,11 @@ from celery import Celery
 from celery.concurrency.prefork import TaskPool
 from django.db import OperationalError, connection
 
-from django_outbox.background.agenda import Lane, agenda
 from django_outbox.brokers.celery.names import RELAY_TASK
 from django_outbox.celery_workers import forking
 from django_outbox.databases import watchdog
 from django_outbox.databases.connecting import own_connection
+from django_outbox.foundation.background.agenda import Lane, agenda
 from django_outbox.models import OutboxMessage
 from tests.support.databases import on_databases, on_postgresql
 from tests.support.observed import open_site, site, stored_statuses, wait_until

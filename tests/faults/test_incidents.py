@@ -24,13 +24,13 @@ from django.test import Client, RequestFactory
 from prometheus_client import CollectorRegistry
 
 from django_outbox import enqueue
+from django_outbox.consumers.history.figures import TOTAL, Series
+from django_outbox.consumers.history.table import HOUR
 from django_outbox.consumers.registry import consumer, isolated_registry
 from django_outbox.contrib.health.views import HealthView
 from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.deliveries.destinations import store_destinations
 from django_outbox.event_types import event_type
-from django_outbox.history.figures import TOTAL, Series
-from django_outbox.history.table import HOUR
 from django_outbox.models import (
     CONSUMER_SILENCE,
     SILENCE,

@@ -12,7 +12,7 @@ from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.policy import GiveUp
 from django_outbox.consumers.registry import consumer_named, isolated_registry
 from django_outbox.exceptions import RejectMessage
-from django_outbox.logs.error_details import error_summary, error_traceback
+from django_outbox.foundation.logs.error_details import error_summary, error_traceback
 from django_outbox.management.output import OutboxCommand
 from django_outbox.models import ExternalCall, OutboxMessage
 from django_outbox.publishers.base import unexpected_error

@@ -6,13 +6,13 @@ import pytest
 from celery.backends.cache import _DUMMY_CLIENT_CACHE
 from celery.worker import state
 
-from django_outbox.brokers.celery.calls import bypass, once
-from django_outbox.brokers.celery.durable import matching
-from django_outbox.celery_workers.durable import claiming
 from django_outbox.conf import outbox_settings, with_durable_route
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connection_cache import share_connections
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.durable import matching
+from django_outbox.durable.calls import bypass, once
+from django_outbox.durable.worker import claiming
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.relay.loop import Relay
 from tests.support.inline_worker import InlineWorker

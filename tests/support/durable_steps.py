@@ -14,11 +14,11 @@ from billiard.einfo import ExceptionInfo
 from celery.exceptions import WorkerLostError
 from django.db import transaction
 
-from django_outbox.brokers.celery.durable.consumer import CONSUMER
-from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, MARKER
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.durable.consumer import CONSUMER
+from django_outbox.durable.envelopes import ENVELOPE, MARKER
 from django_outbox.models import Delivery, OutboxMessage
 from tests.support.durable_shop import book, outcomes
 from tests.support.inline_worker import InlineWorker

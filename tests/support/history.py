@@ -3,9 +3,9 @@
 from datetime import timedelta
 from functools import reduce
 
+from django_outbox.consumers.history.figures import Figures
+from django_outbox.consumers.history.table import HOUR, Batch, MinuteRows, read
 from django_outbox.databases.clock import read_clock
-from django_outbox.history.figures import Figures
-from django_outbox.history.table import HOUR, Batch, MinuteRows, read
 
 
 def this_minute(alias="default"):

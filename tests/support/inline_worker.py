@@ -10,9 +10,9 @@ from celery.concurrency.solo import TaskPool
 from celery.exceptions import TaskRevokedError
 from celery.worker import state
 
-from django_outbox.brokers.celery.durable.consumer import CONSUMER
 from django_outbox.celery_workers.main_process import MainProcess
 from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.durable.consumer import CONSUMER
 
 
 class Consumer:

@@ -8,10 +8,10 @@ import pytest
 from django.db import transaction
 from kombu import Queue
 
-from django_outbox.background.agenda import agenda
 from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups
-from django_outbox.celery_workers.durable import line, offering, taking, waiting
-from django_outbox.celery_workers.durable.slots import Slots
+from django_outbox.durable.worker import line, offering, taking, waiting
+from django_outbox.durable.worker.slots import Slots
+from django_outbox.foundation.background.agenda import agenda
 from tests.support.durable_shop import book, booked
 from tests.support.durable_steps import (
     SteppedWorker,

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from django_outbox.logs.repeats import Repeats, counting_repeats
+from django_outbox.foundation.logs.repeats import Repeats, counting_repeats
 
 
 def figures(line):

@@ -7,7 +7,8 @@ import logging.config
 import pytest
 
 from django_outbox.context import context
-from django_outbox.logs import ContextFilter, message_count_text, raised_at
+from django_outbox.foundation.logs import message_count_text, raised_at
+from django_outbox.logs import ContextFilter
 
 
 def record(**extra: str) -> logging.LogRecord:

@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from django_outbox.celery_workers.durable.outcomes import Ending, Facts, Fault, outcome_of
+from django_outbox.durable.worker.outcomes import Ending, Facts, Fault, outcome_of
 
 # The columns are those of Facts. A star stands for any value.
 TABLE = """

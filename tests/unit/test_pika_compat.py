@@ -11,8 +11,8 @@ from pika.adapters.select_connection import IOLoop
 from pika.adapters.utils import connection_workflow as workflow
 from pika.adapters.utils.selector_ioloop_adapter import SelectorIOServicesAdapter
 
-from django_outbox.background.agenda import agenda
 from django_outbox.brokers.rabbitmq import compat
+from django_outbox.foundation.background.agenda import agenda
 
 pytestmark = pytest.mark.canary
 

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_outbox.history.running_times import RunningTimes
+from django_outbox.consumers.history.running_times import RunningTimes
 
 durations = st.lists(st.floats(0.001, 10**5), min_size=1, max_size=50)
 

@@ -9,8 +9,8 @@ from uuid import uuid4
 import pytest
 
 from django_outbox.consumers.policy import MAX_REASON, Failed, Failure, disposition_of
-from django_outbox.logs.safety import get_logger
-from django_outbox.logs.text import printable, shortened
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.logs.text import printable, shortened
 from django_outbox.messages.policies import RetryPolicy
 
 CONTROLS = "\n\r\x00\x07\x08\x0b\x1b\x7f\x85\x9b\u061c\u200f\u2028\u2029\u202e\u2066\ud800"

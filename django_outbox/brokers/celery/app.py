@@ -18,16 +18,16 @@ from django.core import checks
 from kombu.utils.objects import cached_property
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.calls.origin import enter_origin, leave_origin
-from django_outbox.brokers.celery.calls.task_classes import OutboxTask, adapt, uses_outbox
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
 from django_outbox.brokers.celery.state import durable_apps
 from django_outbox.conf import add_route
+from django_outbox.durable.calls.origin import enter_origin, leave_origin
+from django_outbox.durable.calls.task_classes import OutboxTask, adapt, uses_outbox
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.foundation.startup.installation import check_app_is_installed
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.policies import PublisherConfig
 from django_outbox.messages.routing import CELERY_TASKS, Kind, Route
-from django_outbox.startup.installation import check_app_is_installed
-from django_outbox.startup.lazy import on_use
 
 #: The base classes that Celery itself gives to tasks.
 _STOCK_TASKS = ("celery.app.task:Task", "celery.contrib.django.task:DjangoTask")
@@ -79,7 +79,7 @@ def send_through_outbox(app: Celery) -> None:
     checks.register(_check_app_is_installed, "django_outbox")
     add_route(
         Route(f"{CELERY_TASKS}.#", publisher=CELERY_TASKS, kind=Kind.CELERY_TASK),
-        PublisherConfig("django_outbox.brokers.celery.calls.publisher.CallPublisher", {"APP": app}),
+        PublisherConfig("django_outbox.durable.calls.publisher.CallPublisher", {"APP": app}),
     )
 
 
@@ -141,7 +141,7 @@ def _send_task_message(
     __traceback_hide__ = True
     route = partial(_store_or_send, app, send, producer, name, message, options)
     if apps.models_ready and app in durable_apps:
-        return on_use("brokers.celery.durable.run.sending")(name, message, route)
+        return on_use("durable.run.sending")(name, message, route)
     return route()
 
 
@@ -151,11 +151,11 @@ def _store_or_send(
     __traceback_hide__ = True
     # If Django is not set up, as in `celery call`, there is no outbox and no transaction.
     if apps.models_ready and name != WAKE_UP_TASK:
-        store_if_durable = on_use("brokers.celery.durable.storing.store_if_durable")
+        store_if_durable = on_use("durable.storing.store_if_durable")
         if app in durable_apps and store_if_durable(app, send, producer, name, message, options):
             return None
         if uses_outbox(app):
-            from django_outbox.brokers.celery.calls.storing import send_task_message
+            from django_outbox.durable.calls.storing import send_task_message
 
             return send_task_message(app, send, producer, name, message, **options)
     return send(producer, name, message, **options)

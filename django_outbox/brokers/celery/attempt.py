@@ -48,9 +48,9 @@ from django_outbox.consumers.policy import (
 )
 from django_outbox.databases.features import uses_sql
 from django_outbox.exceptions import PostponeMessage, RejectMessage, RetryMessage, TimeLimitExceeded
-from django_outbox.logs import forget_frames
+from django_outbox.foundation.logs import forget_frames
+from django_outbox.foundation.orm.transactions import is_managed_by_hand
 from django_outbox.messages import Message
-from django_outbox.orm.transactions import is_managed_by_hand
 from django_outbox.tenants import UnknownTenant, in_tenant_of, unscoped
 
 #: How long a delivery waits after ``Reject(requeue=True)``.

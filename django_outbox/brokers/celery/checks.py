@@ -12,16 +12,16 @@ from django.conf import settings as django_settings
 from django.core import checks
 from django.core.checks import CheckMessage
 
-from django_outbox.brokers.celery.durable.checks import check_globs
 from django_outbox.brokers.rabbitmq.checks import (
     DEAD_LETTER_ARGUMENT,
     no_dead_letters,
     valid_topology,
 )
 from django_outbox.conf import celery_app_path, has_durable_setting, outbox_settings
+from django_outbox.durable.checks import check_globs
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.foundation.startup.parts import unloaded_celery_apps
 from django_outbox.messages.routing import Kind
-from django_outbox.startup.parts import unloaded_celery_apps
 
 #: The packages whose task classes take a lock when a task is called.
 _LOCKING_PACKAGES: Final = ("celery_once", "celery_singleton")
@@ -73,7 +73,7 @@ def _check_current_app(app: Any) -> Iterator[CheckMessage]:
     from celery import current_app
     from kombu.utils.imports import symbol_by_name
 
-    from django_outbox.brokers.celery.calls.task_classes import OutboxTask, uses_outbox
+    from django_outbox.durable.calls.task_classes import OutboxTask, uses_outbox
 
     current: Any = current_app
     if uses_outbox(current):
@@ -102,8 +102,8 @@ def check_task_classes(**kwargs: Any) -> Iterator[CheckMessage]:
     from celery import current_app
     from celery.contrib.django.task import DjangoTask
 
-    from django_outbox.brokers.celery.calls.bypass import is_excluded
-    from django_outbox.brokers.celery.calls.task_classes import (
+    from django_outbox.durable.calls.bypass import is_excluded
+    from django_outbox.durable.calls.task_classes import (
         OutboxTask,
         is_for_outbox,
         uses_outbox,

@@ -1,7 +1,7 @@
 """Every use of an undocumented part of Celery, kombu or py-amqp.
 
 Each use has a canary test in a file named test_celery_compat.py, which fails when the library changes.
-``libraries/names.py`` lists the names. Import them inside the function that needs them, so that a
+``foundation/libraries/names.py`` lists the names. Import them inside the function that needs them, so that a
 missing one affects only its feature. This module can be imported before Django has its settings.
 """
 
@@ -20,8 +20,8 @@ from celery import Task, _state, current_app, signals, states
 from kombu.transport import virtual
 from kombu.utils.imports import symbol_by_name
 
-from django_outbox.libraries.guards import needs, skip
-from django_outbox.libraries.names import (
+from django_outbox.foundation.libraries.guards import needs, skip
+from django_outbox.foundation.libraries.names import (
     ANNOTATIONS,
     BUSY_WORKERS,
     LATE_SUBSCRIPTION,

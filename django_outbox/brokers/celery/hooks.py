@@ -27,10 +27,10 @@ from celery.exceptions import Ignore, Reject
 
 from django_outbox.brokers.celery.state import is_worker_or_beat
 from django_outbox.exceptions import RetryMessage
-from django_outbox.logs import Traceback, class_name
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs import Traceback, class_name
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.runtime.isolation import own_context, run_for_caller
-from django_outbox.startup.lazy import on_use
 
 logger = get_logger("django_outbox.consumers.celery")
 

@@ -1,5 +1,5 @@
 """The logger of the Celery integration, under the name of its public module."""
 
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 
 logger = get_logger("django_outbox.contrib.celery")

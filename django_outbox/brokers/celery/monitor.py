@@ -22,7 +22,7 @@ from django_outbox.brokers.celery.events.redis_dead_letters import (
 )
 from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.conf import celery_app_path, outbox_settings
-from django_outbox.logs import class_name
+from django_outbox.foundation.logs import class_name
 from django_outbox.messages.routing import CELERY_TASKS
 from django_outbox.publishers.broker import BrokerUnavailable, QueueDepth
 

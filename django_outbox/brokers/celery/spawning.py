@@ -13,7 +13,7 @@ from celery.app.utils import find_app
 from kombu.utils.imports import symbol_by_name
 
 from django_outbox.brokers.celery.app import intercept_sending
-from django_outbox.brokers.celery.calls.task_classes import uses_outbox
+from django_outbox.durable.calls.task_classes import uses_outbox
 
 #: The arguments of each function, by its path. Its module may need Django, so it cannot be pickled itself.
 inherited: Final[dict[str, tuple[Any, ...]]] = {}

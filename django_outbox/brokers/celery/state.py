@@ -22,8 +22,8 @@ from django.db.models.signals import post_migrate, pre_migrate
 from django_outbox.brokers.celery import compat
 from django_outbox.databases import set_to
 from django_outbox.databases.features import uses_sql
-from django_outbox.logs.repeats import counting_repeats
-from django_outbox.startup.lazy import on_use
+from django_outbox.foundation.logs.repeats import counting_repeats
+from django_outbox.foundation.startup.lazy import on_use
 
 # The running task.
 
@@ -109,7 +109,7 @@ def _on_beat_start(sender: Any, **kwargs: Any) -> None:
     global _is_worker_or_beat
     _is_worker_or_beat = True
     if sender.app in durable_apps:
-        on_use("brokers.celery.durable.beat.verify_keys")(sender)
+        on_use("durable.beat.verify_keys")(sender)
 
 
 @cache

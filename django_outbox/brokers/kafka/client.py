@@ -14,7 +14,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
 from django_outbox.brokers.kafka.options import HANDSHAKE_ADVICE, KafkaOptions, properties
 from django_outbox.brokers.kafka.records import KafkaRecord
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 
 logger = get_logger("django_outbox.publishers.kafka")
 

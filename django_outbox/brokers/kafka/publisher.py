@@ -11,7 +11,6 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 from uuid import UUID
 
-from django_outbox.background import reset_after_fork
 from django_outbox.brokers.kafka.options import (
     HANDSHAKE_ADVICE,
     read_group,
@@ -23,6 +22,7 @@ from django_outbox.brokers.kafka.partitions import DownPartitions, Split
 from django_outbox.brokers.kafka.records import to_kafka
 from django_outbox.causes import Cause
 from django_outbox.conf import Problem
+from django_outbox.foundation.background import reset_after_fork
 from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
 

@@ -21,7 +21,6 @@ from confluent_kafka import Consumer as KafkaClient
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from confluent_kafka import Message as Polled
 
-from django_outbox.background.agenda import agenda
 from django_outbox.brokers.kafka.client import Client, error_name, new_client
 from django_outbox.brokers.kafka.options import HANDSHAKE_ADVICE, GroupQueue, KafkaOptions
 from django_outbox.brokers.kafka.publisher import (
@@ -34,7 +33,8 @@ from django_outbox.brokers.kafka.publisher import (
 from django_outbox.brokers.kafka.received import AssignedPartition, ReceivedRecord, Wait, copy_of
 from django_outbox.brokers.kafka.records import PREFIX, from_kafka, has_attributes, headers_of
 from django_outbox.conf import outbox_settings
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.background.agenda import agenda
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.routing import matches
 from django_outbox.transports import Incoming, Source, SourceMisconfigured, SourceUnavailable

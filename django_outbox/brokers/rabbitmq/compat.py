@@ -20,8 +20,8 @@ from pika.adapters.utils.nbio_interface import (
 )
 from pika.adapters.utils.selector_ioloop_adapter import SelectorIOServicesAdapter
 
-from django_outbox.background.agenda import Lane, agenda
 from django_outbox.brokers.rabbitmq.frames import DeliveryReader, RawDelivery
+from django_outbox.foundation.background.agenda import Lane, agenda
 
 
 def on_close_ok(connection: Any, callback: Callable[[], object]) -> None:

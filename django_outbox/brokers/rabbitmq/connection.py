@@ -23,13 +23,13 @@ import pika
 from pika import exceptions, frame, spec
 from pika.adapters.select_connection import IOLoop
 
-from django_outbox.background.agenda import agenda
 from django_outbox.brokers.rabbitmq import compat
 from django_outbox.brokers.rabbitmq.frames import RawDelivery
 from django_outbox.brokers.rabbitmq.options import Address, ConnectionOptions, host_and_port
 from django_outbox.context import start_detached
-from django_outbox.logs import Traceback, class_name
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.background.agenda import agenda
+from django_outbox.foundation.logs import Traceback, class_name
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.publishers.base import Outcome
 
 logger = get_logger("django_outbox.brokers.rabbitmq")

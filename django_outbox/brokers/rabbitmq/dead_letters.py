@@ -38,7 +38,7 @@ from django_outbox.brokers.rabbitmq.topology import (
 )
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import DeadLettersUnavailable
-from django_outbox.logs.pika import quiet_pika
+from django_outbox.foundation.logs.pika import quiet_pika
 from django_outbox.messages.amqp import (
     BUCKETS,
     NEEDS_DURABLE_INBOX,

@@ -13,7 +13,7 @@ from django_outbox.brokers.rabbitmq.connection import CloseReason
 from django_outbox.brokers.rabbitmq.nodes import NodeCheck, find_node
 from django_outbox.brokers.rabbitmq.options import ConnectionOptions
 from django_outbox.brokers.rabbitmq.topology import Topology, answer_of
-from django_outbox.logs.pika import quiet_pika
+from django_outbox.foundation.logs.pika import quiet_pika
 from django_outbox.publishers.broker import BrokerUnavailable, QueueDepth
 
 #: Seconds after which the next node is asked too, and seconds that a node or a queue has for its

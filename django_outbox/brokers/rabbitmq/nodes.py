@@ -18,7 +18,6 @@ from typing import Any, Final
 
 from pika import spec
 
-from django_outbox.background.agenda import agenda
 from django_outbox.brokers.rabbitmq.connection import (
     CloseReason,
     Connection,
@@ -27,7 +26,8 @@ from django_outbox.brokers.rabbitmq.connection import (
 )
 from django_outbox.brokers.rabbitmq.options import ConnectionOptions
 from django_outbox.context import start_detached
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.background.agenda import agenda
+from django_outbox.foundation.logs.safety import get_logger
 
 logger = get_logger("django_outbox.brokers.rabbitmq")
 

@@ -21,7 +21,6 @@ from uuid import UUID, uuid4
 from pika import exceptions, spec
 from pika.spec import ACCESS_REFUSED, NOT_FOUND
 
-from django_outbox.background import reset_after_fork
 from django_outbox.brokers.rabbitmq.compat import bytes_received
 from django_outbox.brokers.rabbitmq.confirms import PendingConfirms, cause_of
 from django_outbox.brokers.rabbitmq.connection import CloseReason, refusal
@@ -36,6 +35,7 @@ from django_outbox.brokers.rabbitmq.options import (
 from django_outbox.brokers.rabbitmq.stalls import Stalls
 from django_outbox.conf import Problem, SettingsReader, WrongValue, flag, seconds, text, valid
 from django_outbox.exceptions import UnsendableMessage
+from django_outbox.foundation.background import reset_after_fork
 from django_outbox.messages import Message
 from django_outbox.messages.amqp import SHORT_STRING_BYTES
 from django_outbox.publishers.base import Outcome, Receipt, unexpected_error

@@ -16,7 +16,7 @@ from django_outbox.brokers.rabbitmq.options import ConnectionOptions
 from django_outbox.brokers.rabbitmq.publisher import ConfirmingPublisher, RabbitMQOptions
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
 from django_outbox.brokers.rabbitmq.topology import Topology
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages.amqp import BUCKETS, OWN_PREFIX, is_broker_header
 from django_outbox.publishers.base import Outcome
 from django_outbox.transports import SourceUnavailable

@@ -31,7 +31,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.policy import Prefetch
 from django_outbox.consumers.registry import Consumer
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MalformedMessage
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.amqp import DEBEZIUM_HEARTBEAT_PREFIX, from_amqp
 from django_outbox.transports import (

@@ -45,10 +45,10 @@ from django_outbox.conf import (
     valid,
     whole,
 )
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.amqp import BUCKETS
 from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
 from django_outbox.publishers.registry import is_own_transport
-from django_outbox.startup.lazy import on_use
 from django_outbox.transports.queues import ConsumedQueue, queues_by_name, read_queue
 
 #: The header that contains the aggregate id. RabbitMQ hashes it to choose the partition if a

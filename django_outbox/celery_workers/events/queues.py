@@ -30,8 +30,8 @@ from django_outbox.celery_workers.events.copies import DeadLetter, NextAttempt, 
 from django_outbox.celery_workers.events.declaring import Declared, declare_queue
 from django_outbox.celery_workers.events.recreation import WatchedQueue
 from django_outbox.conf import outbox_settings
-from django_outbox.logs import class_name
-from django_outbox.logs.pika import quiet_own_connections
+from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.logs.pika import quiet_own_connections
 
 #: The seconds after which a faulty queue is declared again, and held messages are tried again.
 _INTERVAL: Final = 10.0

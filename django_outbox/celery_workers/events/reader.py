@@ -16,7 +16,6 @@ from typing import Any, Final, NamedTuple
 
 from django.db import Error as DatabaseError
 
-from django_outbox.background.agenda import Lane, agenda
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work
 from django_outbox.brokers.rabbitmq.retries import Republisher
@@ -36,11 +35,12 @@ from django_outbox.databases.errors import is_transient, is_unfit_value, is_unmi
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes, outbox_for_tenant
 from django_outbox.deliveries.receiving import Arrival, DurableInbox
 from django_outbox.exceptions import InvalidPayload, MalformedMessage, OutboxError
-from django_outbox.logs import class_name, raised_at
+from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.logs import class_name, raised_at
+from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.messages.batches import first_within
 from django_outbox.models import ConsumerProcess
 from django_outbox.observers import untraced
-from django_outbox.orm.tenancy import configured
 from django_outbox.tenants import claiming, tenant_of
 from django_outbox.transports import SourceUnavailable
 from django_outbox.transports.handling import log_dead_letter

@@ -8,7 +8,6 @@ from functools import partial
 from time import monotonic
 from typing import Final
 
-from django_outbox.background.agenda import Lane, agenda
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.rabbitmq.topology import (
     Item,
@@ -21,6 +20,8 @@ from django_outbox.databases import main_alias
 from django_outbox.databases.connection_cache import in_background, shared_connection
 from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.outboxes import all_outboxes
+from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.observers import untraced
 from django_outbox.operations.monitoring.recreated_queues import (
     Sighting,
@@ -28,7 +29,6 @@ from django_outbox.operations.monitoring.recreated_queues import (
     note_sighting,
     sightings_of,
 )
-from django_outbox.orm.tenancy import configured
 from django_outbox.publishers.broker import Finding
 
 #: The seconds after which a sighting is stored again, if the database was down or not migrated yet.

@@ -25,8 +25,8 @@ from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.causes import Cause
 from django_outbox.celery_workers.events.queues import KeepsQueues, Rejection
 from django_outbox.conf import outbox_settings
-from django_outbox.logs import class_name
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages.amqp import NEEDS_DURABLE_INBOX, is_plain_event
 from django_outbox.transports.dead_letters import advice_on_rename
 from django_outbox.transports.headers import POISON

@@ -7,7 +7,7 @@ import socket
 from contextlib import suppress
 from typing import Final
 
-from django_outbox.logs.text import SHOWN_ERROR_LENGTH, shortened
+from django_outbox.foundation.logs.text import SHOWN_ERROR_LENGTH, shortened
 
 DATAGRAM_BYTES: Final = 8192
 #: The socket to the worker's main process, or None outside a worker.

@@ -9,8 +9,6 @@ from time import monotonic, time
 from typing import Any, Final
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.durable.compat import pool_name
-from django_outbox.brokers.celery.durable.consumer import task_checksums
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of
@@ -22,8 +20,10 @@ from django_outbox.consumers.registry import all_consumers, with_reactions
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.dispatch import Claim
 from django_outbox.deliveries.runners import needed_runners
-from django_outbox.libraries.guards import needs, skip
-from django_outbox.libraries.names import WORKER_REPORTS
+from django_outbox.durable.compat import pool_name
+from django_outbox.durable.consumer import task_checksums
+from django_outbox.foundation.libraries.guards import needs, skip
+from django_outbox.foundation.libraries.names import WORKER_REPORTS
 from django_outbox.messages.routing import DURABLE_CONSUMER
 
 #: The most deliveries that fit into a datagram about a lease.

@@ -15,7 +15,6 @@ from typing import Any, Final
 from celery import bootsteps
 from django.db import Error as DatabaseError
 
-from django_outbox.background.agenda import agenda
 from django_outbox.brokers.celery.spawning import inherit
 from django_outbox.celery_workers.heartbeats import job_reports, task_reports
 from django_outbox.celery_workers.heartbeats.datagrams import (
@@ -27,12 +26,13 @@ from django_outbox.celery_workers.installing import has_messages_in_broker
 from django_outbox.celery_workers.prefetching import passing_on_prefetched
 from django_outbox.consumers.activity import Activity
 from django_outbox.consumers.heartbeat import heartbeat
+from django_outbox.consumers.history.recorder import writing
 from django_outbox.databases import main_alias
 from django_outbox.databases.connecting import without_pools
 from django_outbox.databases.connection_cache import shared_connection
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes
-from django_outbox.history.recorder import writing
-from django_outbox.orm.tenancy import UnknownTenant, configured
+from django_outbox.foundation.background.agenda import agenda
+from django_outbox.foundation.orm.tenancy import UnknownTenant, configured
 from django_outbox.runtime.ticker import Ticker, call_logged
 
 #: The seconds between two searches for the outboxes of new tenants, and after a failed one.

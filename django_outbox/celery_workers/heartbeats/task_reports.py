@@ -21,10 +21,10 @@ from django_outbox.causes import Cause
 from django_outbox.celery_workers.heartbeats.datagrams import fitting_error, report
 from django_outbox.conf import celery_app_path
 from django_outbox.consumers.activity import Activity, ActivityReport, Attempted, attempted
+from django_outbox.consumers.history.recorder import Recorder
 from django_outbox.consumers.policy import Ack, Failed, Postpone, RetryLater, has_run
 from django_outbox.databases import outbox_alias
-from django_outbox.history.recorder import Recorder
-from django_outbox.logs import class_name
+from django_outbox.foundation.logs import class_name
 from django_outbox.signals import consumer_failed
 from django_outbox.transports.headers import still_to_wait
 

@@ -29,13 +29,13 @@ from django_outbox.celery_workers.passes.consuming import Budget, RouteWorker, S
 from django_outbox.celery_workers.passes.publishing import Published, Publishing
 from django_outbox.celery_workers.passes.waking import Waker, hints_for, lanes_in
 from django_outbox.conf import outbox_settings, with_durable_route
+from django_outbox.consumers.history.recorder import Recorder
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases import database_for
 from django_outbox.deliveries.dispatch import lanes_served
 from django_outbox.deliveries.lanes import SurveySpacing
 from django_outbox.deliveries.runners import runner_named
 from django_outbox.deliveries.store import Lane
-from django_outbox.history.recorder import Recorder
 from django_outbox.relay.health import TaskHeartbeat, WakeUpHeartbeat
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals

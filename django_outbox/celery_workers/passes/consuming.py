@@ -12,8 +12,6 @@ from typing import Final
 
 from django.db import Error as DatabaseError
 
-from django_outbox.background.agenda import Lane as AgendaLane
-from django_outbox.background.agenda import agenda
 from django_outbox.brokers.celery.state import is_from_pool
 from django_outbox.brokers.celery.wakeups.jobs import LONG_SLICE, Job, WakeUp, has_rate_limit
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
@@ -32,6 +30,8 @@ from django_outbox.deliveries.limits import is_limited
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.store import Lane, LaneKey
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.foundation.background.agenda import Lane as AgendaLane
+from django_outbox.foundation.background.agenda import agenda
 from django_outbox.runtime.ticker import call_logged
 from django_outbox.tenants import claiming
 from django_outbox.transports import Worker

@@ -7,7 +7,6 @@ from contextlib import closing, nullcontext
 from django.db import Error as DatabaseError
 from django.db import connections
 
-from django_outbox.brokers.celery.durable.envelopes import outbox_in
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work
 from django_outbox.celery_workers.passes.waking import Waker
@@ -19,6 +18,7 @@ from django_outbox.databases.features import uses_sql
 from django_outbox.deliveries.lanes import LATE_COMMIT, LaneFinder
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.durable.envelopes import outbox_in
 from django_outbox.runtime.stop import StopFlag
 from django_outbox.tenants import claiming
 

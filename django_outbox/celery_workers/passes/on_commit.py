@@ -8,17 +8,17 @@ from typing import Any
 
 from django.db import connections
 
-from django_outbox.brokers.celery.durable.envelopes import outbox_in
-from django_outbox.brokers.celery.durable.waking import wake_for_call
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import MOST_IDS, Hints, Job, Work
 from django_outbox.brokers.celery.wakeups.sender import wake_for_commit
 from django_outbox.databases.clock import as_microseconds, as_moment
-from django_outbox.logs import Traceback, class_name
+from django_outbox.durable.envelopes import outbox_in
+from django_outbox.durable.waking import wake_for_call
+from django_outbox.foundation.logs import Traceback, class_name
+from django_outbox.foundation.orm.transactions import on_commit
 from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.orm.transactions import on_commit
 
 
 def wake_on_commit(messages: Sequence[OutboxMessage], **kwargs: Any) -> None:

@@ -22,11 +22,11 @@ from django_outbox.brokers.celery.names import PRUNE_SECONDS
 from django_outbox.celery_workers.passes.running import connection_to
 from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes
-from django_outbox.logs import class_name
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.orm.tenancy import UnknownTenant
 from django_outbox.operations.prune import CHUNK, Pruned, prune
 from django_outbox.operations.pruner import CHUNKS_PER_STEP
-from django_outbox.orm.tenancy import UnknownTenant
 
 logger = get_logger("django_outbox.operations.prune")
 

@@ -29,16 +29,16 @@ from django_outbox.celery_workers.passes.answering import Passes
 from django_outbox.celery_workers.passes.consuming import Budget
 from django_outbox.celery_workers.turns import note_arrival
 from django_outbox.conf import celery_app_path, outbox_settings
+from django_outbox.consumers.history.recorder import Recorder, recording, recording_in, writing
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connection_cache import borrowed_connection, close_kept_connections
 from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.event_loops import hiding_event_loop, uses_greenlets
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes, listed_aliases
-from django_outbox.history.recorder import Recorder, recording, recording_in, writing
+from django_outbox.foundation.orm.tenancy import UnknownTenant
 from django_outbox.observers import untraced
 from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.operations.prune import prune
-from django_outbox.orm.tenancy import UnknownTenant
 from django_outbox.relay.settle import Totals
 from django_outbox.runtime.visiting import take_turns
 from django_outbox.tenants import claiming, current_tenant

@@ -13,12 +13,11 @@ from django.db import connections
 
 from django_outbox.brokers.celery.wakeups.jobs import NO_HINTS, SCHEDULES, Hints, Job, Work
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
-from django_outbox.celery_workers.durable.orphans import Orphans
-from django_outbox.celery_workers.durable.reception import Reception
 from django_outbox.celery_workers.passes.answering import Passes
 from django_outbox.celery_workers.passes.publishing import Published
 from django_outbox.celery_workers.passes.waking import Waker, lanes_in
 from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings, with_durable_route
+from django_outbox.consumers.history.recorder import Recorder, recording_in
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.grace import GRACE, EndedLeases
@@ -26,7 +25,8 @@ from django_outbox.deliveries.lanes import full_survey
 from django_outbox.deliveries.receiving import DurableInbox
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.history.recorder import Recorder, recording_in
+from django_outbox.durable.worker.orphans import Orphans
+from django_outbox.durable.worker.reception import Reception
 from django_outbox.messages.routing import EVERY_TOPIC, Kind, Routes
 from django_outbox.models import DestinationKind, OutboxMessage
 from django_outbox.relay.health import TaskHeartbeat, WakeUpHeartbeat

@@ -9,13 +9,11 @@ from typing import Any, Final, NamedTuple
 
 from django.db import connections
 
-from django_outbox.brokers.celery.durable import consumer as durable
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.discovery import project_tasks
 from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, WakeUp, Work, has_rate_limit
 from django_outbox.brokers.celery.wakeups.routes import WakeUpRoute, route_of
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
-from django_outbox.celery_workers.durable.offering import Offering
 from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, with_reactions
@@ -26,9 +24,11 @@ from django_outbox.deliveries.lanes import full_survey
 from django_outbox.deliveries.runners import needed_runners
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.durable import consumer as durable
+from django_outbox.durable.worker.offering import Offering
 from django_outbox.messages.routing import DURABLE_CONSUMER, Kind
 from django_outbox.models import DestinationKind, OutboxMessage
-from django_outbox.pauses.state import PauseWatch
+from django_outbox.models.paused import PauseWatch
 from django_outbox.tenants import claiming
 
 #: A runner is woken at least this often, because it also has housekeeping to do.

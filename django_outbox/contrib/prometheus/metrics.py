@@ -25,6 +25,7 @@ from prometheus_client.registry import Collector
 
 from django_outbox import signals
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.history.recorder import task_in
 from django_outbox.consumers.policy import Failed, Failure, Processed
 from django_outbox.consumers.registry import Consumer
 from django_outbox.contrib.prometheus.gauges import described, gauges
@@ -33,8 +34,7 @@ from django_outbox.databases.connecting import temporary_connection
 from django_outbox.databases.outboxes import listed_aliases, serving_if_listed
 from django_outbox.event_types.registry import latest_version
 from django_outbox.exceptions import PostponeMessage, UnknownTask
-from django_outbox.history.recorder import task_in
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage
 from django_outbox.observers import (

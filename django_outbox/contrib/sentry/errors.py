@@ -20,8 +20,8 @@ import sentry_sdk
 from sentry_sdk.scope import add_global_event_processor
 
 from django_outbox.causes import Cause
-from django_outbox.logs import from_project_code
-from django_outbox.logs.error_details import error_message
+from django_outbox.foundation.logs import from_project_code
+from django_outbox.foundation.logs.error_details import error_message
 from django_outbox.messages import Message
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ def send(consumer: str, message: Message, failed: Failed, *, is_last: bool) -> N
     is_crash = error is None and failed.cause in (Cause.CRASHED, Cause.TIMED_OUT)
     if not is_last or (vars(error).get(_CAPTURED) if error is not None else not is_crash):
         return
-    from django_outbox.history.recorder import task_in  # It needs the models.
+    from django_outbox.consumers.history.recorder import task_in  # It needs the models.
 
     task = task_in(message)
     tags = {"consumer": consumer, "task": task, "topic": message.topic, "cause": failed.cause.value}

@@ -23,7 +23,8 @@ from django_outbox.encryption.exceptions import EncryptionError, SubjectErased, 
 from django_outbox.encryption.fields import EncryptedField
 from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.encryption.rotation import next_batch
-from django_outbox.encryption.scanning.locations import all_rows, hides_stored_rows
+from django_outbox.encryption.scanning.locations import hides_stored_rows
+from django_outbox.foundation.orm.tables import all_rows
 
 _GUIDE = "docs/howto/encrypt-a-column.md"
 _SECOND_COLUMN = (

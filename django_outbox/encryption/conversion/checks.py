@@ -23,6 +23,7 @@ from django_outbox.encryption.fields import EncryptedField, column_text, encrypt
 from django_outbox.encryption.guards.queries import label_of, stored_text
 from django_outbox.encryption.scanning import locations
 from django_outbox.encryption.scanning.locations import Location
+from django_outbox.foundation.orm.tables import is_configured
 
 _SETTING = 'OUTBOX_ENCRYPTION["WRITE_PLAINTEXT"]'
 _GUIDE = "See docs/howto/encrypt-a-column.md."
@@ -84,7 +85,7 @@ def _with_plaintext(databases: Sequence[str]) -> Iterator[CheckMessage]:
     seen: set[tuple[EncryptedField, tuple[str, ...]]] = set()
     for tenant in locations.tenants_to_check():
         with locations.in_tenant(tenant):
-            for alias in filter(locations.is_configured, databases):
+            for alias in filter(is_configured, databases):
                 for field in encrypted_fields():
                     # A pending migration may create the table or the column.
                     with suppress(Error), transaction.atomic(using=alias):

@@ -27,8 +27,9 @@ from django_outbox.encryption.conversion.lineage import Lineage, in_order, key_o
 from django_outbox.encryption.conversion.results import Results, is_migrated
 from django_outbox.encryption.databases import lock_before_altering
 from django_outbox.encryption.fields import EncryptedField
-from django_outbox.encryption.scanning.locations import all_rows, hides_stored_rows
-from django_outbox.migrating import compat
+from django_outbox.encryption.scanning.locations import hides_stored_rows
+from django_outbox.foundation.migrating import compat
+from django_outbox.foundation.orm.tables import all_rows
 
 #: The name of a model in lower case, and the name of one of its fields.
 _Column = tuple[str, str]

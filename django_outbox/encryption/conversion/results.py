@@ -22,10 +22,11 @@ from django_outbox.encryption.conversion.alterations import HIDDEN_ROWS
 from django_outbox.encryption.conversion.checks import plaintext_warning
 from django_outbox.encryption.conversion.lineage import Column, Declaration, Lineage, runs_code
 from django_outbox.encryption.conversion.samples import DAMAGED
-from django_outbox.encryption.databases import uses_sql
 from django_outbox.encryption.exceptions import EncryptionError, one_line
-from django_outbox.encryption.scanning.locations import Location, has_table, hides_stored_rows
-from django_outbox.encryption.schema_errors import is_missing_column, is_missing_table
+from django_outbox.encryption.scanning.locations import Location, hides_stored_rows
+from django_outbox.foundation.orm.databases import uses_sql
+from django_outbox.foundation.orm.schema_errors import is_missing_column, is_missing_table
+from django_outbox.foundation.orm.tables import has_table
 
 _COPY_IN_PYTHON = (
     "Copy the values in Python, which encrypts them for their new column. See"

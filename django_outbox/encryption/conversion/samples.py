@@ -15,8 +15,8 @@ from django_outbox.encryption.conversion.damage import has_remains
 from django_outbox.encryption.exceptions import DecryptionFailed, EncryptionError
 from django_outbox.encryption.fields import column_text
 from django_outbox.encryption.guards.queries import stored_text
-from django_outbox.encryption.scanning.locations import all_rows
 from django_outbox.encryption.subjects import keys as subject_keys
+from django_outbox.foundation.orm.tables import all_rows
 
 #: The number of rows at each end of a table that are searched, and of the values taken from them.
 ROWS, VALUES = 10_000, 500

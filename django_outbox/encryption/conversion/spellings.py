@@ -18,8 +18,8 @@ from django.db.models.lookups import Regex
 
 from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.encryption.masking import Undecryptable, searched_values
-from django_outbox.encryption.scanning.locations import all_rows
 from django_outbox.encryption.subjects import Erased
+from django_outbox.foundation.orm.tables import all_rows
 
 #: For more values than this, reading every plaintext row is cheaper than a pattern for each.
 _PATTERNS = 10

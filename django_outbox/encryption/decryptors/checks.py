@@ -17,7 +17,7 @@ from django_outbox.encryption.exceptions import EncryptionSettingsError
 from django_outbox.encryption.fields import EncryptedField, encrypted_fields
 from django_outbox.encryption.guards import uniqueness
 from django_outbox.encryption.guards.queries import label_of
-from django_outbox.encryption.scanning.locations import is_configured
+from django_outbox.foundation.orm.tables import is_configured
 
 
 def check_decryptors(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:

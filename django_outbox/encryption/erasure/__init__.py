@@ -40,7 +40,7 @@ from django_outbox.encryption.subjects.columns import (
     refuse_impossible_id,
     subject_fields,
 )
-from django_outbox.libraries.loggers import lasting_logger
+from django_outbox.foundation.libraries.loggers import lasting_logger
 
 logger = lasting_logger("django_outbox.encryption")
 

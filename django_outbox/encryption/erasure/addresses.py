@@ -13,11 +13,13 @@ from typing import Any
 
 from django.db import connections
 
-from django_outbox.encryption.databases import address_of, uses_sql
+from django_outbox.encryption.databases import address_of
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
-from django_outbox.encryption.scanning.locations import all_rows, has_table, home_of
+from django_outbox.encryption.scanning.locations import home_of
 from django_outbox.encryption.shards import shard_aliases
-from django_outbox.orm.inserting import insert_missing
+from django_outbox.foundation.orm.databases import uses_sql
+from django_outbox.foundation.orm.inserting import insert_missing
+from django_outbox.foundation.orm.tables import all_rows, has_table
 
 LABEL_LENGTH = 12
 

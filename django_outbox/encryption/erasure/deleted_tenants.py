@@ -29,13 +29,7 @@ from django_outbox.encryption.fields import encrypted_fields
 from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.scanning.locations import (
-    every_tenant,
-    has_table,
-    in_tenant,
-    is_configured,
-    table_identity,
-)
+from django_outbox.encryption.scanning.locations import every_tenant, in_tenant, table_identity
 from django_outbox.encryption.scanning.views import shows_another_field
 from django_outbox.encryption.subjects import Subject
 from django_outbox.encryption.subjects import keys as subject_keys
@@ -48,7 +42,8 @@ from django_outbox.encryption.subjects.keys import (
     key_rows,
     keys_alias,
 )
-from django_outbox.orm.tenancy import UnknownTenant
+from django_outbox.foundation.orm.tables import has_table, is_configured
+from django_outbox.foundation.orm.tenancy import UnknownTenant
 
 
 def is_retired_name(stored: str, name: str) -> bool:

@@ -29,7 +29,7 @@ from django_outbox.encryption.models import DatabaseAddress, SubjectKey
 from django_outbox.encryption.scanning.locations import in_tenant
 from django_outbox.encryption.subjects import Subject
 from django_outbox.encryption.subjects.keys import key_rows
-from django_outbox.orm.tenancy import UnknownTenant
+from django_outbox.foundation.orm.tenancy import UnknownTenant
 
 _T = TypeVar("_T")
 _ROOT, _TENANT = "erasures", "tenant-"

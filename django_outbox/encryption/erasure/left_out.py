@@ -5,18 +5,14 @@ from __future__ import annotations
 from django.db import Error as DatabaseError
 from django.db import connections, router
 
-from django_outbox.encryption.databases import uses_sql
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.scanning.locations import (
-    database_identity,
-    has_table,
-    is_configured,
-    is_replica,
-)
+from django_outbox.encryption.scanning.locations import is_replica
 from django_outbox.encryption.shards import keys_alias, shard_aliases
 from django_outbox.encryption.subjects import Subject
 from django_outbox.encryption.subjects.keys import key_rows
-from django_outbox.orm.tenancy import detected
+from django_outbox.foundation.orm.databases import uses_sql
+from django_outbox.foundation.orm.tables import database_identity, has_table, is_configured
+from django_outbox.foundation.orm.tenancy import detected
 
 ADVICE = 'List all shards in OUTBOX["DATABASES"], and run this command again.'
 

@@ -20,12 +20,7 @@ from django_outbox.encryption.fields import column_text
 from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.encryption.masking import opened_values
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.scanning.locations import (
-    all_rows,
-    has_table,
-    in_tenant,
-    table_identity,
-)
+from django_outbox.encryption.scanning.locations import in_tenant, table_identity
 from django_outbox.encryption.scanning.views import shows_another_field
 from django_outbox.encryption.subjects import Subject, ids
 from django_outbox.encryption.subjects import keys as subject_keys
@@ -36,6 +31,7 @@ from django_outbox.encryption.subjects.columns import (
 )
 from django_outbox.encryption.subjects.fields import is_empty, rows_with_keys
 from django_outbox.encryption.subjects.keys import RETIRED, family_of, in_chunks, key_rows
+from django_outbox.foundation.orm.tables import all_rows, has_table
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,7 +35,7 @@ from django_outbox.encryption.exceptions import (
     UnknownKey,
 )
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.scanning.locations import has_table, in_tenant, is_configured
+from django_outbox.encryption.scanning.locations import in_tenant
 from django_outbox.encryption.scanning.survey import locations_of
 from django_outbox.encryption.shards import shard_aliases
 from django_outbox.encryption.subjects import Subject, has_uuid
@@ -54,6 +54,7 @@ from django_outbox.encryption.subjects.keys import (
     key_rows,
     keys_alias,
 )
+from django_outbox.foundation.orm.tables import has_table, is_configured
 
 #: The name in ``Erasure.not_reached`` for data that was stored under the id of an erased person
 #: after a restore, and that may belong to somebody else.

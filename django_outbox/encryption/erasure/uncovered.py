@@ -21,10 +21,10 @@ from django_outbox.encryption import crypto
 from django_outbox.encryption.blind_index import BlindIndexField
 from django_outbox.encryption.erasure.places import Erasure, Person
 from django_outbox.encryption.guards.queries import stored_text
-from django_outbox.encryption.scanning.locations import all_rows, database_identity, has_table
 from django_outbox.encryption.subjects import ids
 from django_outbox.encryption.subjects.columns import is_password, subject_fields
-from django_outbox.orm.tenancy import detected
+from django_outbox.foundation.orm.tables import all_rows, database_identity, has_table
+from django_outbox.foundation.orm.tenancy import detected
 
 _TEXT_TYPES = {
     *("CharField", "TextField", "SlugField", "FileField", "FilePathField"),

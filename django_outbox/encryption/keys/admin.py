@@ -13,7 +13,7 @@ from django.template.response import TemplateResponse
 from django_outbox.encryption.keys.report import key_report
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.encryption.scanning.inventory import in_this_project
-from django_outbox.orm.tenancy import confined_tenant
+from django_outbox.foundation.orm.tenancy import confined_tenant
 
 
 class KeyFingerprintAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # generic in the stubs only

@@ -21,8 +21,9 @@ from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.report import undecryptable
 from django_outbox.encryption.scanning import locations, survey
 from django_outbox.encryption.scanning.locations import Location
-from django_outbox.encryption.schema_errors import is_missing_column
-from django_outbox.orm.tenancy import configured
+from django_outbox.foundation.orm.schema_errors import is_missing_column
+from django_outbox.foundation.orm.tables import has_table, is_configured
+from django_outbox.foundation.orm.tenancy import configured
 
 
 def check_values(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
@@ -44,7 +45,7 @@ def check_values(databases: Sequence[str] | None = None, **kwargs: Any) -> list[
     seen: set[tuple[str, frozenset[tuple[str, ...]]]] = set()
     for tenant in locations.tenants_to_check():
         with locations.in_tenant(tenant):
-            for alias in filter(locations.is_configured, databases):
+            for alias in filter(is_configured, databases):
                 for source in rotation.sources():
                     found += _check_source(source, Location(alias, tenant), seen)
     return found
@@ -57,7 +58,7 @@ def _check_source(
     if not isinstance(source, survey.Inspectable):
         return
     try:
-        models = [model for model, _ in source.columns if locations.has_table(model, alias)]
+        models = [model for model, _ in source.columns if has_table(model, alias)]
         tables = (source.name, frozenset(survey.tables_of(source, alias)))
         if not models or tables in seen:
             return

@@ -23,11 +23,12 @@ from django_outbox.encryption.databases import fresh_read_clause
 from django_outbox.encryption.exceptions import EncryptionError, KeyDestroyed, WrongKey
 from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState, blind_tag
 from django_outbox.encryption.models import KeyFingerprint
-from django_outbox.encryption.scanning.locations import has_table, home_of
-from django_outbox.encryption.schema_errors import is_missing_table
-from django_outbox.orm.inserting import insert_missing
-from django_outbox.orm.tenancy import detected
-from django_outbox.orm.transactions import on_commit
+from django_outbox.encryption.scanning.locations import home_of
+from django_outbox.foundation.orm.inserting import insert_missing
+from django_outbox.foundation.orm.schema_errors import is_missing_table
+from django_outbox.foundation.orm.tables import has_table
+from django_outbox.foundation.orm.tenancy import detected
+from django_outbox.foundation.orm.transactions import on_commit
 
 _Use = tuple[str, str | None, str, str, str]
 

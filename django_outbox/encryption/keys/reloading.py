@@ -16,10 +16,10 @@ from functools import partial
 from time import monotonic
 from typing import Generic, TypeVar
 
-from django_outbox.background import reset_after_fork
-from django_outbox.background.agenda import Lane, agenda
 from django_outbox.encryption.exceptions import EncryptionError, provider_outage
-from django_outbox.libraries.loggers import lasting_logger
+from django_outbox.foundation.background import reset_after_fork
+from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.libraries.loggers import lasting_logger
 
 logger = lasting_logger("django_outbox.encryption")
 

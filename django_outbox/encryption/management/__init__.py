@@ -19,7 +19,7 @@ from django.db import InterfaceError, InternalError, OperationalError, Programmi
 from django_outbox.encryption.databases import alias_of
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.shards import shards
-from django_outbox.orm.tenancy import UnknownTenant, detected
+from django_outbox.foundation.orm.tenancy import UnknownTenant, detected
 
 
 def accept_djangos_options(subcommand: ArgumentParser) -> None:

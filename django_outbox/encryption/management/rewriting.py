@@ -21,7 +21,7 @@ from django_outbox.encryption.management import add_ignore_argument
 from django_outbox.encryption.scanning.inventory import is_built_in
 from django_outbox.encryption.scanning.locations import Location
 from django_outbox.encryption.scanning.survey import survey, tables_of
-from django_outbox.libraries.commands import StrictCommand, Tuning
+from django_outbox.foundation.libraries.commands import StrictCommand, Tuning
 
 #: The maximum number of failed rows to list. Further rows are only counted.
 _NAMED = 20

@@ -10,9 +10,9 @@ from django.db import connections
 from django.db.models import Value
 from django.db.models.lookups import Exact
 
-from django_outbox.encryption.databases import ignores_case, uses_sql
+from django_outbox.encryption.databases import ignores_case
 from django_outbox.encryption.guards.queries import stored_text
-from django_outbox.orm.databases import uses_mysql_syntax
+from django_outbox.foundation.orm.databases import uses_mysql_syntax, uses_sql
 
 #: The maximum number of rows and of characters in one statement. MariaDB refuses a statement of
 #: more than 16 MiB.

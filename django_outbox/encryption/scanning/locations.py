@@ -11,13 +11,20 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from django.db import DEFAULT_DB_ALIAS, DatabaseError, Error, connections, router, transaction
-from django.db.models import Model, QuerySet
+from django.db import DEFAULT_DB_ALIAS, Error, connections, router
+from django.db.models import Model
 
-from django_outbox.encryption.databases import has_pg_catalog, server_is_replica, uses_sql
-from django_outbox.encryption.schema_errors import is_missing_table
-from django_outbox.orm.reading_once import read_once
-from django_outbox.orm.tenancy import detected
+from django_outbox.encryption.databases import server_is_replica
+from django_outbox.foundation.orm.databases import has_pg_catalog
+from django_outbox.foundation.orm.tables import (
+    database_identity,
+    has_table,
+    is_configured,
+    quoted_table,
+    select_rows,
+    table_oid,
+)
+from django_outbox.foundation.orm.tenancy import detected
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,14 +88,6 @@ def databases_with(model: Any, among: Collection[str] | None = None) -> Iterator
             yield alias
 
 
-def is_configured(alias: str) -> bool:
-    """Return whether this ``DATABASES`` entry is a real database, and not an empty placeholder.
-
-    Projects with routers sometimes leave "default" empty.
-    """
-    return bool(connections[alias].settings_dict["ENGINE"] != "django.db.backends.dummy")
-
-
 def is_mirror(alias: str) -> bool:
     """Return whether the settings declare the database a replica, with ``TEST["MIRROR"]``."""
     mirrored = connections[alias].settings_dict["TEST"].get("MIRROR")
@@ -106,46 +105,9 @@ def is_replica(alias: str) -> bool:
     return is_mirror(alias) or server_is_replica(connections[alias])
 
 
-def all_rows(model: type[Model], alias: str) -> QuerySet[Any]:
-    """Return every row of the table, bypassing managers because they may filter by tenant."""
-    return QuerySet(model, using=alias)
-
-
 def home_of(model: type[Model], using: str) -> str:
     """Return ``using`` if the model is migrated there, or else the alias that it is written to."""
     return using if router.allow_migrate_model(using, model) else router.db_for_write(model)
-
-
-@read_once
-def has_table(model: type[Model], alias: str) -> bool:
-    """Return whether the model's table exists. Database errors are raised, not treated as False."""
-    connection = connections[alias]
-    if has_pg_catalog(connection):
-        return _oid(model, alias) is not None
-    if model._meta.db_table in connection.introspection.table_names():
-        return True
-    if not uses_sql(connection):
-        return False
-    # Introspection omits tables of other schemas, and some systems lower-case the names.
-    try:
-        with transaction.atomic(using=alias):
-            all_rows(model, alias).exists()
-    except DatabaseError as error:
-        if not is_missing_table(error):
-            raise
-        return False
-    return True
-
-
-def database_identity(alias: str) -> tuple[str, ...]:
-    """Return a value that is equal for two aliases of the same database."""
-    settings = connections[alias].settings_dict
-    # These options can choose the server in place of HOST and NAME.
-    options = ("service", "host", "hostaddr", "port", "unix_socket", "read_default_file")
-    return (
-        *(str(settings[key]) for key in ("ENGINE", "HOST", "PORT", "NAME")),
-        *(str(settings["OPTIONS"].get(key, "")) for key in options),
-    )
 
 
 def table_identity(model: type[Model] | None, alias: str) -> tuple[str, ...]:
@@ -157,9 +119,9 @@ def table_identity(model: type[Model] | None, alias: str) -> tuple[str, ...]:
     if not has_pg_catalog(connections[alias]):
         return database_identity(alias)
     if model is None:
-        found = _select(alias, "SELECT current_schemas(false)::text")[0][0]
+        found = select_rows(alias, "SELECT current_schemas(false)::text")[0][0]
     else:
-        found = _oid(model, alias)
+        found = table_oid(model, alias)
     return (*database_identity(alias), str(found))
 
 
@@ -168,7 +130,7 @@ def has_hidden_rows(model: type[Model], alias: str) -> bool:
     if not has_pg_catalog(connections[alias]):
         return False
     sql = "SELECT row_security_active(to_regclass(%s)::oid)"
-    return bool(_select(alias, sql, _quoted(model, alias))[0][0])
+    return bool(select_rows(alias, sql, quoted_table(model, alias))[0][0])
 
 
 def hides_stored_rows(model: type[Model], alias: str) -> bool:
@@ -178,7 +140,9 @@ def hides_stored_rows(model: type[Model], alias: str) -> bool:
         "SELECT relhassubclass OR pg_relation_size(oid) > 0 FROM pg_catalog.pg_class"
         " WHERE oid = to_regclass(%s)"
     )
-    return has_hidden_rows(model, alias) and bool(_select(alias, sql, _quoted(model, alias))[0][0])
+    return has_hidden_rows(model, alias) and bool(
+        select_rows(alias, sql, quoted_table(model, alias))[0][0]
+    )
 
 
 # The catalogue lists a table whatever the search path and the user's privileges are.
@@ -209,26 +173,10 @@ def other_schemas(
     if not has_pg_catalog(connections[alias]):
         return
     table = model._meta.db_table.rpartition('"."')[2].strip('"')
-    for oid, schema, name, quoted, is_readable in _select(alias, _NAMESAKES, column, table):
+    for oid, schema, name, quoted, is_readable in select_rows(alias, _NAMESAKES, column, table):
         if (*database_identity(alias), str(oid)) in seen:
             continue
         name, quoted = name.replace("%", "%%"), quoted.replace("%", "%%")
         sql = f"SELECT 1 FROM {name} WHERE strpos({quoted}::text, %s) > 0 LIMIT 1"
-        if not is_readable or _select(alias, sql, marker):
+        if not is_readable or select_rows(alias, sql, marker):
             yield schema
-
-
-def _oid(model: type[Model], alias: str) -> int | None:
-    """Return the id of the table that PostgreSQL finds through the current search path."""
-    oid: int | None = _select(alias, "SELECT to_regclass(%s)::oid", _quoted(model, alias))[0][0]
-    return oid
-
-
-def _quoted(model: type[Model], alias: str) -> str:
-    return connections[alias].ops.quote_name(model._meta.db_table)
-
-
-def _select(alias: str, sql: str, *parameters: str) -> list[Any]:
-    with connections[alias].cursor() as cursor:
-        cursor.execute(sql, parameters)
-        return list(cursor.fetchall())

@@ -9,8 +9,8 @@ from typing import Any
 
 from django.db import DataError, IntegrityError, OperationalError, connections, transaction
 
-from django_outbox.encryption.databases import uses_sql
 from django_outbox.encryption.scanning.bulk_update import Change, in_statements, update_rows
+from django_outbox.foundation.orm.databases import uses_sql
 
 #: The maximum number of attempts for a batch that fails with a deadlock or a lock timeout.
 _TRIES = 6

@@ -15,7 +15,8 @@ from django.db.models import Model
 
 from django_outbox.encryption.scanning import locations
 from django_outbox.encryption.scanning.locations import Location
-from django_outbox.orm.tenancy import detected
+from django_outbox.foundation.orm.tables import database_identity, has_table, is_configured
+from django_outbox.foundation.orm.tenancy import detected
 
 
 class Locatable(Protocol):
@@ -107,7 +108,7 @@ class Survey:
             return
         for model, column in source.columns:
             aliases = [router.db_for_write(model), *(at.alias for at in self.found[source.name])]
-            for alias in {locations.database_identity(each): each for each in aliases}.values():
+            for alias in {database_identity(each): each for each in aliases}.values():
                 seen = self._seen[source.name]
                 for schema in locations.other_schemas(model, column, alias, seen, source.marker):
                     problem = (
@@ -175,7 +176,7 @@ def _columns(source: Locatable) -> Sequence[tuple[type[Model], str]]:
 def _is_expected(model: type[Model], alias: str) -> bool:
     """Return whether ``migrate`` creates the model's table in this database."""
     return (
-        locations.is_configured(alias)
+        is_configured(alias)
         and model._meta.can_migrate(alias)
         and router.allow_migrate_model(alias, model)
     )
@@ -193,7 +194,7 @@ def _missing_table(source: Locatable, model: type[Model], location: Location) ->
 def _missing_tables(source: Locatable, tenant: str | None) -> Iterator[Gap]:
     for model, _ in _columns(source):
         home = router.db_for_write(model)
-        if _is_expected(model, home) and not locations.has_table(model, home):
+        if _is_expected(model, home) and not has_table(model, home):
             yield _missing_table(source, model, Location(home, tenant))
 
 
@@ -217,7 +218,7 @@ def _add_database(result: Survey, sources: Iterable[Locatable], alias: str) -> N
 
     This includes read-only databases, and databases to which no router sends the models.
     """
-    if not locations.is_configured(alias) or locations.is_mirror(alias):
+    if not is_configured(alias) or locations.is_mirror(alias):
         return
     # Imported here because no other process needs the migration machinery.
     from django.db.migrations.recorder import MigrationRecorder
@@ -226,7 +227,7 @@ def _add_database(result: Survey, sources: Iterable[Locatable], alias: str) -> N
         migrated = {app for app, _ in MigrationRecorder(connections[alias]).applied_migrations()}
         for source in sources:
             for model, _ in _columns(source):
-                if locations.has_table(model, alias):
+                if has_table(model, alias):
                     result.add(source, Location(alias), is_writable=False)
                 elif model._meta.app_label in migrated and _is_expected(model, alias):
                     result.gaps.append(_missing_table(source, model, Location(alias)))

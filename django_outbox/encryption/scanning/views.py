@@ -12,8 +12,8 @@ from typing import Any
 from django.db import connections
 from django.db.models import Model
 
-from django_outbox.encryption.databases import has_pg_catalog, uses_sql
 from django_outbox.encryption.fields import encrypted_fields
+from django_outbox.foundation.orm.databases import has_pg_catalog, uses_sql
 
 
 def shows_another_field(field: Any, alias: str) -> bool:

@@ -17,7 +17,7 @@ from django_outbox.encryption.erasure import declared_kinds, journal, leftovers,
 from django_outbox.encryption.exceptions import JournalError
 from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.scanning.locations import database_identity, tenants_to_check
+from django_outbox.encryption.scanning.locations import tenants_to_check
 from django_outbox.encryption.scanning.survey import locations_of
 from django_outbox.encryption.shards import in_shard, shard_aliases
 from django_outbox.encryption.subjects import ids
@@ -25,7 +25,8 @@ from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.columns import subject_fields
 from django_outbox.encryption.subjects.ids import subject_column
 from django_outbox.encryption.subjects.owners import unique_groups
-from django_outbox.orm.tenancy import detected
+from django_outbox.foundation.orm.tables import database_identity
+from django_outbox.foundation.orm.tenancy import detected
 
 _AGAIN = "Run: manage.py outbox_erase --again"
 _RECIPE = 'See "Add a UUID to an existing table" in the guide "Erase a person".'

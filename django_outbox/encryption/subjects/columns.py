@@ -31,7 +31,7 @@ from django_outbox.encryption.guards.queries import label_of, stored_text
 from django_outbox.encryption.masking import opened_values
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.other_packages.event_tables import is_filled_by_trigger
-from django_outbox.encryption.scanning.locations import all_rows, has_hidden_rows, has_table
+from django_outbox.encryption.scanning.locations import has_hidden_rows
 from django_outbox.encryption.scanning.views import shows_another_field
 from django_outbox.encryption.shards import shard_aliases
 from django_outbox.encryption.subjects import Erased, Subject, has_uuid, history, ids, moves
@@ -45,7 +45,8 @@ from django_outbox.encryption.subjects.keys import (
     rows_by_id,
     secret_of,
 )
-from django_outbox.orm.tenancy import detected
+from django_outbox.foundation.orm.tables import all_rows, has_table
+from django_outbox.foundation.orm.tenancy import detected
 
 #: The name in ``Erasure.not_reached`` for the keys of other persons that encrypted erased values.
 OTHER_KEYS = gettext_noop("other keys")

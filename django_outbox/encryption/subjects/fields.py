@@ -27,12 +27,12 @@ from django_outbox.encryption.exceptions import EncryptionSettingsError, Invalid
 from django_outbox.encryption.guards.queries import label_of, stored_text
 from django_outbox.encryption.masking import ERASED_REFUSED, StoredValue, set_to
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.scanning.locations import all_rows
 from django_outbox.encryption.subjects import Erased, Subject, owners
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.ids import subject_column
 from django_outbox.encryption.subjects.owners import needs_key
-from django_outbox.orm.tenancy import detected
+from django_outbox.foundation.orm.tables import all_rows
+from django_outbox.foundation.orm.tenancy import detected
 
 
 def subject_named(field: Any, identifier: Any) -> Subject | None:

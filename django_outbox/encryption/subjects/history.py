@@ -12,9 +12,9 @@ from typing import Any
 
 from django_outbox.encryption import crypto
 from django_outbox.encryption.guards.queries import stored_text
-from django_outbox.encryption.scanning.locations import all_rows
 from django_outbox.encryption.subjects import Subject, ids
 from django_outbox.encryption.subjects.keys import in_chunks
+from django_outbox.foundation.orm.tables import all_rows
 
 
 def copies_generated_ids(field: Any) -> bool:

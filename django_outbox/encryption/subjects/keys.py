@@ -23,7 +23,7 @@ from django.db.models import QuerySet
 
 from django_outbox.encryption import conf, crypto
 from django_outbox.encryption.crypto import SubjectSecret
-from django_outbox.encryption.databases import fresh_read_clause, uses_sql
+from django_outbox.encryption.databases import fresh_read_clause
 from django_outbox.encryption.exceptions import (
     DecryptionFailed,
     EncryptionSettingsError,
@@ -34,13 +34,18 @@ from django_outbox.encryption.exceptions import (
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.encryption.keys.keyrings import KEY_BYTES, Key, Keyring
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.scanning import locations
-from django_outbox.encryption.scanning.locations import all_rows, database_identity, has_table
 from django_outbox.encryption.shards import in_shard, shard_aliases
 from django_outbox.encryption.shards import keys_alias as keys_alias
 from django_outbox.encryption.subjects import Subject
-from django_outbox.orm.inserting import insert_missing
-from django_outbox.orm.tenancy import detected
+from django_outbox.foundation.orm import tables
+from django_outbox.foundation.orm.databases import uses_sql
+from django_outbox.foundation.orm.inserting import insert_missing
+from django_outbox.foundation.orm.tables import (
+    all_rows,
+    database_identity,
+    has_table,
+)
+from django_outbox.foundation.orm.tenancy import detected
 
 WRAPPING_CONTEXT = "django_outbox_encryption.subjectkey.wrapped"
 #: The step that is missing if a restored backup has persons' keys that cannot be decrypted.
@@ -62,7 +67,7 @@ def key_rows(using: str | None = None) -> QuerySet[SubjectKey]:
 
 def has_keys(using: str) -> bool:
     """Return whether this database has a usable table of persons' keys."""
-    is_usable = locations.is_configured(using) and database_problem(using) is None
+    is_usable = tables.is_configured(using) and database_problem(using) is None
     return is_usable and has_table(SubjectKey, using)
 
 
@@ -76,7 +81,7 @@ def searched_databases() -> list[str]:
         return [home]
     found = [it for it in aliases if has_table(SubjectKey, it)]
     if found and home not in found:
-        is_usable = locations.is_configured(home) and has_keys(home)
+        is_usable = tables.is_configured(home) and has_keys(home)
         if not is_usable or database_identity(home) in map(database_identity, found):
             return found
     return list(dict.fromkeys([home, *found]))

@@ -18,10 +18,10 @@ from django_outbox.encryption import crypto
 from django_outbox.encryption.databases import ignores_case
 from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.encryption.masking import StoredValue
-from django_outbox.encryption.scanning.locations import all_rows
 from django_outbox.encryption.subjects import Erased, Subject
 from django_outbox.encryption.subjects.ids import origin_of, subject_column
 from django_outbox.encryption.subjects.keys import active_tenant, key_rows
+from django_outbox.foundation.orm.tables import all_rows
 
 #: The number of instances whose rows one query looks up.
 _CHUNK = 150

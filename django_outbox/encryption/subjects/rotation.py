@@ -51,7 +51,7 @@ from django_outbox.encryption.subjects.columns import (
 )
 from django_outbox.encryption.subjects.ids import subject_column
 from django_outbox.encryption.subjects.keys import family_of, key_rows
-from django_outbox.orm.inserting import insert_missing
+from django_outbox.foundation.orm.inserting import insert_missing
 
 _RESTORED = "was erased. Run outbox_erase --again."
 

@@ -12,7 +12,7 @@ from django.core.management.base import CommandError
 from django_outbox.conf import outbox_settings
 from django_outbox.event_types.asyncapi import asyncapi_document
 from django_outbox.event_types.registry import all_event_types
-from django_outbox.libraries.commands import StrictCommand
+from django_outbox.foundation.libraries.commands import StrictCommand
 
 
 class Command(StrictCommand):

@@ -8,8 +8,8 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
+from django_outbox.foundation.logs.times import shown
 from django_outbox.idempotency.calls import idempotency_key, resolve, unresolved_calls
-from django_outbox.logs.times import shown
 from django_outbox.management.arguments import (
     add_message_ids,
     database_errors_in_words,

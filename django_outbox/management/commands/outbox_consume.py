@@ -31,9 +31,9 @@ from django_outbox.deliveries.runners import (
 )
 from django_outbox.deliveries.workers import DeliveryWorkers, Workers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.libraries.commands import Tuning
-from django_outbox.logs import message_count_text
-from django_outbox.logs.pika import quiet_pika
+from django_outbox.foundation.libraries.commands import Tuning
+from django_outbox.foundation.logs import message_count_text
+from django_outbox.foundation.logs.pika import quiet_pika
 from django_outbox.management.arguments import (
     database_errors_in_words,
     outbox_errors_in_words,

@@ -10,7 +10,7 @@ from django.core.management.base import CommandError
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import store_consumers, unstored_patterns
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.logs.names import shown_name
+from django_outbox.foundation.logs.names import shown_name
 from django_outbox.management.arguments import (
     ProgressLine,
     add_database_argument,

@@ -15,8 +15,8 @@ from django.core.management.base import CommandError
 
 from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.exceptions import DeadLettersUnavailable
-from django_outbox.logs import message_count_text
-from django_outbox.logs.names import shown_name
+from django_outbox.foundation.logs import message_count_text
+from django_outbox.foundation.logs.names import shown_name
 from django_outbox.management import dead_letters as listing
 from django_outbox.management.actions import ActionCommand, Part, refuse_problems
 from django_outbox.management.arguments import (

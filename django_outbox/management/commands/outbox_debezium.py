@@ -12,7 +12,7 @@ from django.db import Error as DatabaseError
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.capturing import SLOT_WAIT, Log, log_class
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.libraries.commands import StrictCommand, Tuning
+from django_outbox.foundation.libraries.commands import StrictCommand, Tuning
 from django_outbox.operations.debezium import (
     broker_findings,
     connect_json,

@@ -8,8 +8,8 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_outbox.databases import outbox_alias
-from django_outbox.logs.names import with_kind
-from django_outbox.logs.times import duration, moment_or_age, with_zone
+from django_outbox.foundation.logs.names import with_kind
+from django_outbox.foundation.logs.times import duration, moment_or_age, with_zone
 from django_outbox.management.pausing import PauseCommand
 from django_outbox.models import PauseKind
 from django_outbox.operations.audit import Actor

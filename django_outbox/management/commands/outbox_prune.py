@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser
 from typing import Any
 
-from django_outbox.libraries.commands import StrictCommand, Tuning
+from django_outbox.foundation.libraries.commands import StrictCommand, Tuning
 from django_outbox.management.arguments import (
     ProgressLine,
     add_database_argument,

@@ -19,8 +19,8 @@ from django_outbox.deliveries.destinations import routed_consumers
 from django_outbox.deliveries.runners import drain_together, run_together
 from django_outbox.deliveries.workers import DeliveryWorkers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.libraries.commands import Tuning
-from django_outbox.logs.pika import quiet_pika
+from django_outbox.foundation.libraries.commands import Tuning
+from django_outbox.foundation.logs.pika import quiet_pika
 from django_outbox.management.arguments import (
     database_errors_in_words,
     topic_pattern,

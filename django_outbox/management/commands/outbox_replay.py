@@ -11,7 +11,7 @@ from django.core.management.base import CommandError
 
 from django_outbox.conf import has_durable_setting, outbox_settings
 from django_outbox.consumers.registry import consumer_named, is_registered
-from django_outbox.logs.names import shown_name
+from django_outbox.foundation.logs.names import shown_name
 from django_outbox.management.actions import ActionCommand, Part
 from django_outbox.management.arguments import (
     add_filters,

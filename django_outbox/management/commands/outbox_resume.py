@@ -6,7 +6,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_outbox.logs.names import with_kind
+from django_outbox.foundation.logs.names import with_kind
 from django_outbox.management.pausing import PauseCommand
 from django_outbox.operations.audit import Actor
 from django_outbox.operations.pauses import resume

@@ -16,7 +16,7 @@ from django_outbox.event_types.asyncapi import (
     snapshot,
 )
 from django_outbox.event_types.registry import all_event_types
-from django_outbox.libraries.commands import StrictCommand
+from django_outbox.foundation.libraries.commands import StrictCommand
 
 
 class Command(StrictCommand):

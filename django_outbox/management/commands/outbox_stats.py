@@ -18,10 +18,10 @@ from django.db import connections
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias, serving
 from django_outbox.databases.outboxes import listed_aliases
-from django_outbox.libraries.commands import Tuning
-from django_outbox.logs.names import shown_name, with_kind
-from django_outbox.logs.text import printable
-from django_outbox.logs.times import duration, in_words, with_zone
+from django_outbox.foundation.libraries.commands import Tuning
+from django_outbox.foundation.logs.names import shown_name, with_kind
+from django_outbox.foundation.logs.text import printable
+from django_outbox.foundation.logs.times import duration, in_words, with_zone
 from django_outbox.management.arguments import database_errors_in_words
 from django_outbox.management.output import OutboxCommand, Verbatim, lines
 from django_outbox.operations.diagnoses import diagnose, headline, overdue

@@ -10,8 +10,8 @@ from django.core.management.base import CommandError
 
 from django_outbox.databases import serving
 from django_outbox.databases.outboxes import serving_message
-from django_outbox.libraries.commands import Tuning
-from django_outbox.logs.times import duration
+from django_outbox.foundation.libraries.commands import Tuning
+from django_outbox.foundation.logs.times import duration
 from django_outbox.management.arguments import (
     add_database_argument,
     errors_in_words,

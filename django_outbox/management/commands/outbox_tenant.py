@@ -16,12 +16,12 @@ from django.db import Error as DatabaseError
 
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.exceptions import OutboxError
-from django_outbox.libraries.commands import StrictCommand
-from django_outbox.logs import class_name
+from django_outbox.foundation.libraries.commands import StrictCommand
+from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.orm.tenancy import UnknownTenant, configured
 from django_outbox.management.arguments import database_errors_in_words
 from django_outbox.management.process import ProcessCommand
 from django_outbox.operations.tenants import Retirement, retire_tenant
-from django_outbox.orm.tenancy import UnknownTenant, configured
 
 
 class Command(StrictCommand):

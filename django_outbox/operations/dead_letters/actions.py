@@ -17,11 +17,13 @@ from django.db.models import Count, Max, QuerySet
 
 from django_outbox.brokers.celery.events.format import from_task_message, is_task_message
 from django_outbox.databases.clock import as_utc
+from django_outbox.deliveries.recovery.rules import RULES, Rule, Verb
+from django_outbox.deliveries.recovery.stages import Stage
 from django_outbox.event_types.sealing import hide_arguments, masked_payload
 from django_outbox.exceptions import MalformedMessage
-from django_outbox.logs import message_count_text
-from django_outbox.logs.safety import get_logger
-from django_outbox.logs.text import printable
+from django_outbox.foundation.logs import message_count_text
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.logs.text import printable
 from django_outbox.messages import Message, json_fault
 from django_outbox.operations.audit_trail import ATTEMPTED, note_changes
 from django_outbox.operations.dead_letters.inboxes import Inboxes
@@ -29,8 +31,6 @@ from django_outbox.operations.inbox_retention import Memory
 from django_outbox.operations.messages.forgotten import Include
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.publishers.registry import configured_brokers
-from django_outbox.recovery.rules import RULES, Rule, Verb
-from django_outbox.recovery.stages import Stage
 from django_outbox.transports.dead_letters import (
     DeadLetter,
     DeadLetterStore,

@@ -12,8 +12,9 @@ from uuid import UUID
 
 from django_outbox.databases import is_secondary, outbox_alias, serving
 from django_outbox.databases.outboxes import listed_aliases
-from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import OutboxError
+from django_outbox.foundation.orm.tables import has_table
+from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.models import ExternalCall, StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import SearchableStore
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
@@ -22,7 +23,6 @@ from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.dead_letters.table import DeadLetterTable, redis_queues
 from django_outbox.operations.messages.forgotten import Include
 from django_outbox.operations.messages.selection import Selection
-from django_outbox.orm.tenancy import configured
 from django_outbox.publishers.registry import all_brokers
 from django_outbox.tenants import current_tenant, scoped_id, scopes_of
 from django_outbox.transports.dead_letters import Decision, Visit

@@ -30,6 +30,7 @@ from django_outbox.consumers.inbox import (
 )
 from django_outbox.consumers.registry import Consumer, consumers_for, is_registered
 from django_outbox.exceptions import MalformedMessage
+from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.messages import Message
 from django_outbox.models import FailureOutcome, StoredDeadLetter
 from django_outbox.operations.audit_trail import forced_among
@@ -40,7 +41,6 @@ from django_outbox.operations.receivers import (
     queues_of,
     task_consumers,
 )
-from django_outbox.orm.tenancy import configured
 from django_outbox.tenants import tenant_of
 from django_outbox.transports.dead_letters import DeadLetter
 

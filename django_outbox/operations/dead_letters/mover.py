@@ -21,7 +21,6 @@ from django.db import Error as DatabaseError
 from django.db import connections
 from django.db.models import F
 
-from django_outbox.background.agenda import agenda
 from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import has_keyring
@@ -29,12 +28,14 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.databases.connecting import own_connection
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
+from django_outbox.foundation.background.agenda import agenda
+from django_outbox.foundation.logs import class_name, message_count_text
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.logs.text import printable, storable_text
+from django_outbox.foundation.orm.tables import has_table
+from django_outbox.foundation.orm.tenancy import UnknownTenant, configured
 from django_outbox.idempotency.sealing import verify_key
-from django_outbox.logs import class_name, message_count_text
-from django_outbox.logs.safety import get_logger
-from django_outbox.logs.text import printable, storable_text
 from django_outbox.messages import original_id
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import read
@@ -50,7 +51,6 @@ from django_outbox.operations.dead_letters.queues import (
 )
 from django_outbox.operations.dead_letters.table import end_handled
 from django_outbox.operations.inbox_retention import is_old, returnable_letters
-from django_outbox.orm.tenancy import UnknownTenant, configured
 from django_outbox.publishers.registry import all_brokers
 from django_outbox.runtime.threads import start_thread
 from django_outbox.tenants import TENANT_HEADER, tenant_of

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from django_outbox.logs import class_name
+from django_outbox.foundation.logs import class_name
 from django_outbox.transports import Requeueable, decode
 from django_outbox.transports.dead_letters import (
     DeadLetter,

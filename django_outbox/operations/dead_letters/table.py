@@ -22,8 +22,9 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, read_clock
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
+from django_outbox.foundation.orm.tables import has_table
+from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.operations.audit_trail import forced_among, note_changes
 from django_outbox.operations.dead_letters.actions import (
@@ -48,7 +49,6 @@ from django_outbox.operations.dead_letters.queues import (
 from django_outbox.operations.inbox_retention import Memory
 from django_outbox.operations.messages.forgotten import Include
 from django_outbox.operations.messages.selection import Selection
-from django_outbox.orm.tenancy import configured
 from django_outbox.tenants import TenantRefused, bound_to_outbox, current_tenant, refuse_misplaced
 from django_outbox.transports.dead_letters import (
     DeadLetter,

@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 
 from django.utils.translation import gettext as _
 
-from django_outbox.logs.times import with_zone
+from django_outbox.foundation.logs.times import with_zone
 from django_outbox.operations.diagnoses.base import Limits
 from django_outbox.operations.monitoring.flow import ConsumerSeen
 from django_outbox.operations.monitoring.stats import RelaySeen

@@ -14,13 +14,13 @@ from django.utils.translation import gettext as _
 
 from django_outbox.conf import celery_app_path, has_durable_setting, outbox_settings
 from django_outbox.consumers.activity import RELAY_READER, ActivityReport
-from django_outbox.logs.times import in_words
+from django_outbox.foundation.logs.times import in_words
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.monitoring.figures import Subject
 from django_outbox.operations.monitoring.flow import FlowRow, rate_per_minute
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.task_queues import TaskQueue
-from django_outbox.startup.lazy import on_use
 
 #: A worker that has run for this long, and for two ticks, should have searched for work.
 _FIRST_TICK: Final = timedelta(minutes=1)

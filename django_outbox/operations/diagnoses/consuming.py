@@ -13,8 +13,8 @@ from django.utils.translation import ngettext
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.deliveries.lifecycle import State
-from django_outbox.logs.names import shown_name
-from django_outbox.logs.times import in_words, with_zone
+from django_outbox.foundation.logs.names import shown_name
+from django_outbox.foundation.logs.times import in_words, with_zone
 from django_outbox.messages.routing import matches
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import celery, deliveries

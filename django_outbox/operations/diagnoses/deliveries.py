@@ -19,8 +19,8 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer, consumer_named, is_registered
 from django_outbox.deliveries.lifecycle import State
-from django_outbox.logs.text import SHOWN_ERROR_LENGTH, shortened
-from django_outbox.logs.times import in_words
+from django_outbox.foundation.logs.text import SHOWN_ERROR_LENGTH, shortened
+from django_outbox.foundation.logs.times import in_words
 from django_outbox.messages.routing import TASK_CONSUMER
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses.base import Diagnosis, Level, Limits

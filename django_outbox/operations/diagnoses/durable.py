@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_outbox.logs.times import in_words
+from django_outbox.foundation.logs.times import in_words
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.diagnoses import celery
 from django_outbox.operations.diagnoses.absence import Absence

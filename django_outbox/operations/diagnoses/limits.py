@@ -7,7 +7,7 @@ from datetime import timedelta
 
 from django.utils.translation import gettext as _
 
-from django_outbox.logs.times import in_words
+from django_outbox.foundation.logs.times import in_words
 from django_outbox.operations.diagnoses.base import Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.deliveries import continuing_command, wait_for_worker
 from django_outbox.operations.monitoring.flow import FlowRow

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from django.utils.translation import gettext as _
 
 from django_outbox.causes import Cause
-from django_outbox.logs.times import in_words, with_zone
+from django_outbox.foundation.logs.times import in_words, with_zone
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.deliveries import continuing_command

@@ -9,8 +9,8 @@ from typing import Final
 from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings
-from django_outbox.logs.names import shown_name
-from django_outbox.logs.times import in_one_unit, with_zone
+from django_outbox.foundation.logs.names import shown_name
+from django_outbox.foundation.logs.times import in_one_unit, with_zone
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import PauseKind
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits

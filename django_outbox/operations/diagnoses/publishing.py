@@ -15,7 +15,8 @@ from django.utils.translation import ngettext
 from django_outbox.causes import STALL_CAUSES, Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.deliveries.destinations import uses_deliveries
-from django_outbox.logs.times import in_words, with_zone
+from django_outbox.foundation.logs.times import in_words, with_zone
+from django_outbox.foundation.startup.parts import uses_celery
 from django_outbox.messages.routing import MAIL
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import celery
@@ -28,7 +29,6 @@ from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import PUBLISHER
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.publishers.base import InProcessPublisher
-from django_outbox.startup.parts import uses_celery
 
 KEY_CAUSES = (Cause.MISSING_KEY, Cause.KEYS_UNREACHABLE)
 BROKER_OUTAGES = ("broker_down", "broker_unreachable")

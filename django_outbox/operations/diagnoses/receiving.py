@@ -12,7 +12,7 @@ from django.utils.translation import ngettext
 
 from django_outbox.conf import celery_app_path
 from django_outbox.consumers.activity import ReaderState
-from django_outbox.logs.times import in_words
+from django_outbox.foundation.logs.times import in_words
 from django_outbox.operations.diagnoses.absence import fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.operations.messages.outcomes import MessageOutcome

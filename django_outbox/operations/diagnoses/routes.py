@@ -13,7 +13,7 @@ from typing import Final
 from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings
-from django_outbox.logs.times import in_words
+from django_outbox.foundation.logs.times import in_words
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level
 from django_outbox.operations.diagnoses.publishing import UNROUTABLE_CAUSES, is_routed
 from django_outbox.operations.monitoring.flow import PUBLISHER

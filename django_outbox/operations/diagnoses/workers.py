@@ -15,7 +15,8 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_outbox.conf import outbox_settings
-from django_outbox.logs.times import in_one_unit
+from django_outbox.foundation.logs.times import in_one_unit
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.operations.diagnoses import celery
 from django_outbox.operations.diagnoses.absence import fate
@@ -35,7 +36,6 @@ from django_outbox.operations.monitoring.queue_table import stored_queues
 from django_outbox.operations.monitoring.received import is_in_code
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.waiting_events import events_for
-from django_outbox.startup.lazy import on_use
 
 #: The problems that belong to a queue's workers, and not to the tasks and consumers in the queue.
 OF_WORKERS: Final = ("no_consumer", "consumer_behind")

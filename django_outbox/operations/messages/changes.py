@@ -16,7 +16,17 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, lifecycle
 from django_outbox.databases.lifecycle import UNPUBLISHED
 from django_outbox.deliveries.destinations import has_deliveries
+from django_outbox.deliveries.recovery.marks import (
+    REVOKE_LIFTED,
+    REVOKED,
+    note_for,
+    remove_notes,
+    without_notes,
+)
+from django_outbox.deliveries.recovery.rules import Rule, Verb, may, ruled
+from django_outbox.deliveries.recovery.stages import Stage, in_stage
 from django_outbox.deliveries.replay import clear_for_replay
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.routing import CELERY_TASKS, EVENT_KINDS, INCOMING_WEBHOOKS, MAIL, Kind
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.audit_trail import note_changes
@@ -30,16 +40,6 @@ from django_outbox.operations.messages.received_replays import replay_received
 from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.task_names import is_call
-from django_outbox.recovery.marks import (
-    REVOKE_LIFTED,
-    REVOKED,
-    note_for,
-    remove_notes,
-    without_notes,
-)
-from django_outbox.recovery.rules import Rule, Verb, may, ruled
-from django_outbox.recovery.stages import Stage, in_stage
-from django_outbox.startup.lazy import on_use
 
 #: The number of rows changed per transaction. It is small because relays wait for each transaction.
 CHUNK = 1_000
@@ -175,7 +175,7 @@ def _replay(rows: OutboxMessageQuerySet, reason: str) -> int:
             renewed = replay_received(received, rows.db)
         clear_for_replay(kinds.keys() - received, rows.db)
     if calls := list(rows.filter(kind=Kind.CELERY_TASK).values_list("id", flat=True)):
-        on_use("brokers.celery.calls.storing.remove_expiry")(every_message().filter(id__in=calls))
+        on_use("durable.calls.storing.remove_expiry")(every_message().filter(id__in=calls))
     # Use each topic's current route, regardless of whether a relay or Debezium published it before.
     routes = outbox_settings().routes
     captured: list[int] = []
@@ -212,7 +212,7 @@ class Action:
     name: str
     """The name that is used in the command and the permission, as in ``requeue_outboxmessage``."""
     verb: Verb
-    """The action's column in the table of ``recovery/rules.py``."""
+    """The action's column in the table of ``deliveries/recovery/rules.py``."""
     change: Callable[[OutboxMessageQuerySet, str], int]
     """A function that takes one chunk and the reason, and returns the number of changed rows."""
     takes: Q

@@ -8,7 +8,7 @@ from itertools import islice
 from django.db.models import QuerySet
 from django.utils.translation import gettext as _
 
-from django_outbox.brokers.celery.durable.steps import leads_to_chord
+from django_outbox.durable.steps import leads_to_chord
 from django_outbox.messages.routing import DURABLE_TASKS
 from django_outbox.models import Delivery, DeliveryStatus
 from django_outbox.operations.messages.changes import id_chunks

@@ -24,6 +24,7 @@ from django_outbox.models import (
     Status,
     StoredDeadLetter,
 )
+from django_outbox.models.paused import read_pauses
 from django_outbox.operations.dead_letters.queues import uses_table
 from django_outbox.operations.messages.outcomes import (
     MessageOutcome,
@@ -36,7 +37,6 @@ from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.messages.task_names import calls_task
 from django_outbox.operations.monitoring.figures import Count
-from django_outbox.pauses.state import read_pauses
 
 #: The number at which a count stops.
 CAP = 1_000

@@ -11,13 +11,13 @@ from django_outbox.consumers.inbox import remember, remembered
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.lifecycle import State, has_none, is_discardable, is_waiting_for_retry
+from django_outbox.deliveries.recovery.rules import may
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import Delivery, Destination, DestinationKind, OutboxMessage
 from django_outbox.operations.messages.changes import DISCARD, RESTORE, Action
 from django_outbox.operations.messages.forgotten import consumer_or_default
 from django_outbox.operations.messages.loading import in_parts
-from django_outbox.recovery.rules import may
 
 
 def operable_destinations(using: str | None = None) -> QuerySet[Destination]:

@@ -17,11 +17,11 @@ from django_outbox.databases import database_for
 from django_outbox.databases.bounded import ScalarQuery
 from django_outbox.databases.clock import as_moment, as_parameter
 from django_outbox.deliveries.lifecycle import State
+from django_outbox.foundation.orm.reading_once import read_once
 from django_outbox.models import Delivery, DeliveryStatus
 from django_outbox.operations.messages.faults import with_fault
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.monitoring.tallies import STATES, deliveries_of
-from django_outbox.orm.reading_once import read_once
 
 #: The lists of finished deliveries, which are not counted, by the names that URLs use.
 FINISHED: Final = {"handled": State.DONE, "discarded": State.DISCARDED}

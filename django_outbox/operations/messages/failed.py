@@ -21,7 +21,7 @@ from django_outbox.consumers.inbox import inbox_alias
 from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.databases import alias_for, outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries
-from django_outbox.encryption.scanning.locations import has_table
+from django_outbox.foundation.orm.tables import has_table
 from django_outbox.messages import event_identity
 from django_outbox.models import (
     DeadLetterStatus,

@@ -27,8 +27,8 @@ from django.db.models.functions import Coalesce, Concat, Left, StrIndex
 
 from django_outbox.databases import alias_for
 from django_outbox.databases.clock import as_utc
-from django_outbox.encryption.scanning.locations import has_table
-from django_outbox.logs.text import SHOWN_ERROR_LENGTH
+from django_outbox.foundation.logs.text import SHOWN_ERROR_LENGTH
+from django_outbox.foundation.orm.tables import has_table
 from django_outbox.models import Delivery, DestinationKind, ProcessedMessage, StoredFailure
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.monitoring.tallies import TASK

@@ -31,6 +31,7 @@ from django_outbox.deliveries.destinations import (
     stored_consumers,
 )
 from django_outbox.deliveries.lifecycle import State, has_none
+from django_outbox.deliveries.recovery.rules import Verb, may
 from django_outbox.deliveries.replay import deliver_again
 from django_outbox.messages import Message
 from django_outbox.messages.received import ReceivedMessage, as_stored
@@ -56,7 +57,6 @@ from django_outbox.operations.receivers import (
     outward_publishers,
     publishers_of,
 )
-from django_outbox.recovery.rules import Verb, may
 
 _STAYS_DISCARDED = Q(~may(Verb.REPLAY, Delivery), status=DeliveryStatus.DISCARDED)
 #: The dead messages of the outbox that a broker may have received all the same.

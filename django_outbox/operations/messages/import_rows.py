@@ -14,8 +14,8 @@ from django.db.models import QuerySet
 
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.exceptions import ImportStopped, RefusedMessage
-from django_outbox.logs import raised_at
-from django_outbox.logs.error_details import error_summary
+from django_outbox.foundation.logs import raised_at
+from django_outbox.foundation.logs.error_details import error_summary
 from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage
 from django_outbox.producer import Event, enqueue_many

@@ -14,7 +14,7 @@ from django_outbox.messages.batches import parts_by_size
 from django_outbox.models import OutboxMessageQuerySet
 
 if TYPE_CHECKING:
-    from django_outbox.brokers.celery.calls.storing import StoredCall
+    from django_outbox.durable.calls.storing import StoredCall
 
 _T = TypeVar("_T")
 
@@ -36,7 +36,7 @@ def read_call(message: Message, read: Callable[[StoredCall], _T], default: _T) -
     __traceback_hide__ = True
     # A relay or a worker reports such a call.
     with suppress(EncryptionError, ImportError, LookupError, TypeError, ValueError):
-        from django_outbox.brokers.celery.calls.storing import stored_call
+        from django_outbox.durable.calls.storing import stored_call
 
         return read(stored_call(message))
     return default

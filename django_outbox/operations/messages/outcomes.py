@@ -30,10 +30,10 @@ from django_outbox.models import (
     OutboxMessageQuerySet,
     StoredDeadLetter,
 )
+from django_outbox.models.paused import Paused, of_topics, read_pauses
 from django_outbox.operations.dead_letters.queues import uses_table
 from django_outbox.operations.messages.states import MessageState, state_of, with_state
 from django_outbox.operations.messages.task_names import all_calls_of
-from django_outbox.pauses.state import Paused, of_topics, read_pauses
 
 
 class MessageOutcome(TextChoices):

@@ -11,6 +11,7 @@ from uuid import UUID
 
 from django_outbox.consumers.registry import REACTION_SUFFIX
 from django_outbox.databases import lifecycle
+from django_outbox.deliveries.recovery.rules import Verb
 from django_outbox.deliveries.replay import deliver_again
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.routing import Kind
@@ -22,7 +23,6 @@ from django_outbox.models import (
     OutboxMessageQuerySet,
 )
 from django_outbox.operations.messages.loading import in_parts
-from django_outbox.recovery.rules import Verb
 
 
 def destinations_of_received(ids: Collection[UUID], using: str) -> dict[UUID, list[Destination]]:

@@ -35,6 +35,8 @@ from django_outbox.deliveries.destinations import (
     store_consumers,
     stored_consumers,
 )
+from django_outbox.deliveries.recovery.rules import Rule, Verb, ruled
+from django_outbox.deliveries.recovery.stages import HAS_REVOKE, Stage, in_stage
 from django_outbox.deliveries.replay import deliver_again
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import NoQueueOfConsumer, ReplayStopped, UnknownConsumer
@@ -71,8 +73,6 @@ from django_outbox.operations.receivers import (
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.publishers.broker import Destination
 from django_outbox.publishers.registry import configured_brokers, publisher_for
-from django_outbox.recovery.rules import Rule, Verb, ruled
-from django_outbox.recovery.stages import HAS_REVOKE, Stage, in_stage
 
 
 def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destination]:

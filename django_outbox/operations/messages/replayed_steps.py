@@ -8,8 +8,9 @@ from typing import Any, Final, NamedTuple
 
 from django.db.models import Q
 
-from django_outbox.brokers.celery.durable.steps import canvas_in, leads_to_chord, steps_in
 from django_outbox.databases.base import chunks
+from django_outbox.deliveries.recovery.stages import Stage, in_stage
+from django_outbox.durable.steps import canvas_in, leads_to_chord, steps_in
 from django_outbox.messages import Message
 from django_outbox.messages.routing import Kind
 from django_outbox.models import Delivery, OutboxMessage, Status
@@ -17,7 +18,6 @@ from django_outbox.operations.messages.changes import Messages, id_chunks
 from django_outbox.operations.messages.chords import chord_text
 from django_outbox.operations.messages.loading import in_parts, read_call
 from django_outbox.operations.messages.selection import every_message
-from django_outbox.recovery.stages import Stage, in_stage
 
 #: The stages of a step that will run, or that a requeue or a restore can run.
 _UNFINISHED: Final = (

@@ -16,7 +16,7 @@ from django.utils.translation import gettext as _
 
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc
-from django_outbox.logs.times import with_zone
+from django_outbox.foundation.logs.times import with_zone
 from django_outbox.messages.routing import TASK_CONSUMERS, fitting_topic, matches, pattern_regex
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.messages.outcomes import (

@@ -27,8 +27,8 @@ from django_outbox.databases.parking import is_parked_time
 from django_outbox.deliveries.destinations import delivering_publishers, has_deliveries
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
-from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.foundation.orm.tables import has_table
 from django_outbox.messages import Message
 from django_outbox.messages.received import as_stored
 from django_outbox.messages.routing import Kind
@@ -44,10 +44,10 @@ from django_outbox.models import (
     StoredFailure,
     TaskRun,
 )
+from django_outbox.models.paused import Paused, read_pauses
 from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.operations.messages.states import MessageState, is_postponed, state_of
 from django_outbox.operations.monitoring.figures import Subject
-from django_outbox.pauses.state import Paused, read_pauses
 from django_outbox.tenants import UnknownTenant, in_tenant_of
 
 #: The maximum number of deliveries that are shown for a message. An event can have thousands of

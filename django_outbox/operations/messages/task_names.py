@@ -17,6 +17,7 @@ from django_outbox.conf import has_durable_setting, task_backends
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.routing import (
     DJANGO_TASKS,
     DURABLE_CONSUMER,
@@ -26,7 +27,6 @@ from django_outbox.messages.routing import (
     pattern_regex,
 )
 from django_outbox.models import Destination, DestinationKind
-from django_outbox.startup.lazy import on_use
 
 #: The start of the topics of each consumer that runs tasks.
 _PREFIXES: Final = {TASK_CONSUMER: f"{DJANGO_TASKS}.", DURABLE_CONSUMER: f"{DURABLE_TASKS}."}
@@ -122,6 +122,6 @@ def declared_durable_tasks() -> set[str]:
     if has_durable_setting():
         with suppress(ImproperlyConfiguredOutbox):  # The system checks report it.
             app = on_use("brokers.celery.project.project_app")()
-            names = on_use("brokers.celery.durable.matching.durable_tasks")(app)
+            names = on_use("durable.matching.durable_tasks")(app)
             return {fitting_topic(each) for each in names if not each.startswith("celery.")}
     return set()

@@ -15,13 +15,20 @@ from typing import Any, Final, NamedTuple
 from django.utils import formats
 from django.utils.translation import gettext as _
 
+from django_outbox.consumers.history.figures import (
+    ANY_TASK,
+    RELAYS,
+    TOTAL,
+    UNKNOWN,
+    Figures,
+    Series,
+)
+from django_outbox.consumers.history.table import HOUR, Interval, Period, read, with_companion
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
-from django_outbox.history.figures import ANY_TASK, RELAYS, TOTAL, UNKNOWN, Figures, Series
-from django_outbox.history.table import HOUR, Interval, Period, read, with_companion
-from django_outbox.logs.times import in_words, local
+from django_outbox.foundation.logs.times import in_words, local
+from django_outbox.foundation.orm.tenancy import confined_tenant
 from django_outbox.models import HistoryInterval
-from django_outbox.orm.tenancy import confined_tenant
 
 #: The height of the plotted area in SVG units. Each interval is one unit wide.
 _HEIGHT: Final = 100

@@ -22,6 +22,7 @@ from django_outbox.consumers.activity import (
     ReaderState,
 )
 from django_outbox.databases.clock import as_moment
+from django_outbox.foundation.orm.reading_once import read_once
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import ConsumerProcess
 from django_outbox.operations.monitoring.figures import (
@@ -32,7 +33,6 @@ from django_outbox.operations.monitoring.figures import (
     in_seconds,
     missing_processes,
 )
-from django_outbox.orm.reading_once import read_once
 
 #: The maximum number of consumer processes that are read, most recently seen first.
 _PROCESSES: Final = 500

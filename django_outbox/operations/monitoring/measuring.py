@@ -11,13 +11,22 @@ from typing import Any, Final
 from django.db import connections
 from django.db.models import BooleanField, Case, Q, QuerySet, When
 
+from django_outbox.consumers.history.figures import (
+    ANY_TASK,
+    IDLE,
+    RELAYS,
+    TOTAL,
+    UNKNOWN,
+    Figures,
+    Series,
+)
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import database_for
 from django_outbox.databases.bounded import ScalarQuery
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.features import uses_sql
 from django_outbox.deliveries.lifecycle import State
-from django_outbox.history.figures import ANY_TASK, IDLE, RELAYS, TOTAL, UNKNOWN, Figures, Series
+from django_outbox.foundation.orm.tenancy import confined_tenant
 from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage
 from django_outbox.operations.messages.task_names import configured_task_consumers
@@ -34,7 +43,6 @@ from django_outbox.operations.monitoring.status import with_flow
 from django_outbox.operations.monitoring.tallies import TASK, count_deliveries, with_all_calls
 from django_outbox.operations.monitoring.waiting_calls import with_calls_in_outbox
 from django_outbox.operations.receivers import broker_queues
-from django_outbox.orm.tenancy import confined_tenant
 
 #: Up to this many due messages, blocked deliveries and pending deliveries are few enough to read each.
 _PROBED: Final = 1_000

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from datetime import datetime
 
-from django_outbox.history.figures import MISSING_CALLS
-from django_outbox.history.table import DAY, stored_figures
+from django_outbox.consumers.history.figures import MISSING_CALLS
+from django_outbox.consumers.history.table import DAY, stored_figures
 
 
 def missing_calls(alias: str, now: datetime) -> dict[str, int]:

@@ -7,15 +7,11 @@ from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
-from django_outbox.encryption.scanning.locations import (
-    database_identity,
-    has_table,
-    is_configured,
-    is_replica,
-)
+from django_outbox.encryption.scanning.locations import is_replica
+from django_outbox.foundation.orm.tables import database_identity, has_table, is_configured
+from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.diagnoses import Diagnosis, Level
-from django_outbox.orm.tenancy import configured
 from django_outbox.runtime.visiting import read_each
 from django_outbox.tenants import current_tenant
 

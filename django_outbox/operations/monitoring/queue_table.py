@@ -11,13 +11,13 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 
 from django_outbox.conf import outbox_settings
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.routing import TASK_CONSUMER
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import Tallies, Tally, tasks_of
 from django_outbox.operations.monitoring.waiting_events import with_events_in_outbox
-from django_outbox.startup.lazy import on_use
 
 
 @dataclass(slots=True)

@@ -18,13 +18,13 @@ from django_outbox.consumers.registry import REACTION_SUFFIX, is_registered
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import as_moment
 from django_outbox.deliveries.lifecycle import State
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.routing import Kind
 from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, OutboxMessage
 from django_outbox.operations.monitoring.figures import COUNTED, Count
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import Stats, UnhandledTopic
 from django_outbox.operations.monitoring.tallies import Cohort, Tallies
-from django_outbox.startup.lazy import on_use
 
 #: The maximum numbers of destinations whose topics are read, and of the topics of each.
 _DESTINATIONS: Final = 20

@@ -18,9 +18,9 @@ from django_outbox.conf import outbox_settings
 from django_outbox.context import fitted
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter, read_clock
 from django_outbox.databases.outboxes import all_outboxes
-from django_outbox.encryption.scanning.locations import has_table
-from django_outbox.logs import class_name
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.orm.tables import has_table
 from django_outbox.models import WakeUpCount
 from django_outbox.operations.monitoring.flow import QUEUE
 from django_outbox.operations.monitoring.stats import Stats

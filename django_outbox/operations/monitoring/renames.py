@@ -18,7 +18,7 @@ from django_outbox.consumers.inbox import inbox_alias
 from django_outbox.consumers.registry import REACTION_SUFFIX, Consumer, is_registered
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import routed_consumers, stored_consumers
-from django_outbox.encryption.scanning.locations import has_table
+from django_outbox.foundation.orm.tables import has_table
 from django_outbox.messages.routing import TASK_CONSUMERS, overlap
 from django_outbox.models import Delivery, Destination, ProcessedMessage
 from django_outbox.operations.monitoring.flow import ConsumerSeen, consumer_processes

@@ -13,7 +13,7 @@ from django_outbox.databases import alias_for
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.partitioning import partitions_of
-from django_outbox.encryption.scanning.locations import has_table
+from django_outbox.foundation.orm.tables import has_table
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, ProcessedMessage
 from django_outbox.operations.inbox_retention import still_stored
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import defaultdict
 from datetime import datetime
 
+from django_outbox.consumers.history.figures import Series
+from django_outbox.consumers.history.running_times import RunningTimes
+from django_outbox.consumers.history.table import Period, stored_figures
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
-from django_outbox.history.figures import Series
-from django_outbox.history.running_times import RunningTimes
-from django_outbox.history.table import Period, stored_figures
+from django_outbox.foundation.orm.tenancy import confined_tenant
 from django_outbox.models import HistoryInterval
-from django_outbox.orm.tenancy import confined_tenant
 
 
 def running_times(

@@ -36,6 +36,7 @@ from django_outbox.models import (
     OutboxMessageQuerySet,
     RelayProcess,
 )
+from django_outbox.models.paused import of_topics, stored_pauses
 from django_outbox.models.processes import relay_label
 from django_outbox.operations.messages.states import MessageState, blocking_the_oldest
 from django_outbox.operations.monitoring.figures import (
@@ -50,8 +51,7 @@ from django_outbox.operations.monitoring.renames import Rename
 from django_outbox.operations.monitoring.tallies import Tallies, Unrouted
 from django_outbox.operations.monitoring.task_queues import TaskQueue, task_queues
 from django_outbox.operations.pauses.targets import why_ignored
-from django_outbox.pauses.messages import held_back, rows_of
-from django_outbox.pauses.state import of_topics, stored_pauses
+from django_outbox.relay.paused_messages import held_back, rows_of
 
 # How many messages are in which state.
 

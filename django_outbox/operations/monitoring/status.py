@@ -12,6 +12,7 @@ from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.databases.capturing import connector_state
 from django_outbox.databases.vacuum import vacuum_holders
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.routing import DURABLE_CONSUMER, Kind
 from django_outbox.models import OutboxMessage, PauseKind
 from django_outbox.operations.messages.states import MessageState
@@ -54,7 +55,6 @@ from django_outbox.operations.monitoring.tallies import count_deliveries
 from django_outbox.operations.monitoring.waiting_calls import with_calls_in_outbox
 from django_outbox.operations.monitoring.waiting_events import unrouted_events
 from django_outbox.operations.receivers import broker_queues
-from django_outbox.startup.lazy import on_use
 
 
 def collect_status(

@@ -22,8 +22,8 @@ from django_outbox.deliveries.destinations import (
     store_destinations,
 )
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.logs import class_name
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages.routing import covers
 from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.stats import Stats

@@ -41,6 +41,7 @@ from django_outbox.databases.bounded import oldest_of_groups
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.features import uses_sql
 from django_outbox.deliveries.lifecycle import State
+from django_outbox.foundation.orm.reading_once import read_once
 from django_outbox.messages.routing import DJANGO_TASKS, DURABLE_TASKS, TASK_CONSUMERS, Kind
 from django_outbox.models import (
     Delivery,
@@ -49,12 +50,11 @@ from django_outbox.models import (
     DestinationKind,
     OutboxMessage,
 )
+from django_outbox.models.paused import Paused, read_pauses
 from django_outbox.operations.monitoring import figures
 from django_outbox.operations.monitoring.figures import Count, Subject, in_seconds
 from django_outbox.operations.monitoring.flow import QUEUE
 from django_outbox.operations.monitoring.waits import due_since, in_grace_period
-from django_outbox.orm.reading_once import read_once
-from django_outbox.pauses.state import Paused, read_pauses
 
 #: The states that operators see, by the names that URLs, JSON and metrics use.
 STATES: Final = {

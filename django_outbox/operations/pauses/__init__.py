@@ -11,14 +11,14 @@ from django.db import connections
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter, as_utc, read_clock
 from django_outbox.exceptions import PauseRefused
-from django_outbox.logs.names import with_kind
-from django_outbox.logs.safety import get_logger
-from django_outbox.logs.text import storable_text
-from django_outbox.logs.times import with_zone
+from django_outbox.foundation.logs.names import with_kind
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.logs.text import storable_text
+from django_outbox.foundation.logs.times import with_zone
 from django_outbox.models import Pause, PauseKind, PauseQuerySet, RelayProcess
+from django_outbox.models.paused import delete_pauses
 from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.pauses.targets import held_topics
-from django_outbox.pauses.state import delete_pauses
 
 __all__ = ["active_pauses", "pause", "resume"]
 

@@ -12,6 +12,7 @@ from django.db import Error as DatabaseError
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import inbox_alias
 from django_outbox.consumers.registry import Consumer, is_registered
+from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.messages.routing import fitting_topic
 from django_outbox.models import PauseKind, ProcessedMessage
 from django_outbox.operations.inbox_retention import outboxes_of_inbox, still_stored
@@ -19,7 +20,6 @@ from django_outbox.operations.messages.task_names import declared_durable_tasks
 from django_outbox.operations.monitoring.flow import ConsumerSeen
 from django_outbox.operations.monitoring.tallies import TASK
 from django_outbox.operations.receivers import routes_of, task_consumers
-from django_outbox.orm.tenancy import configured
 
 #: Stands for the name of a queue that the settings do not tell.
 _SOME_QUEUE: Final = "QUEUE"

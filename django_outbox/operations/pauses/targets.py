@@ -19,7 +19,8 @@ from django_outbox.deliveries.destinations import (
     stored_consumers,
 )
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, PauseRefused
-from django_outbox.logs.names import shown_name
+from django_outbox.foundation.logs.names import shown_name
+from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.messages.routing import (
     EVENT_KINDS,
     Kind,
@@ -34,7 +35,6 @@ from django_outbox.operations.monitoring.flow import ConsumerSeen, consumer_proc
 from django_outbox.operations.monitoring.tallies import TASK
 from django_outbox.operations.pauses.celery_messages import called_queues, celery_queue_of
 from django_outbox.operations.receivers import broker_queues, is_local, routes_of
-from django_outbox.orm.tenancy import configured
 from django_outbox.publishers.registry import own_transports
 from django_outbox.tenants import current_tenant
 

@@ -13,7 +13,7 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.encryption import erasure
 from django_outbox.encryption.subjects import Subject
 from django_outbox.event_types.registry import event_type, latest_version
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.producer import enqueue
 
 logger = get_logger("django_outbox.encryption")

@@ -26,7 +26,8 @@ from django_outbox.encryption.exceptions import EncryptionError, KeyDisabled
 from django_outbox.encryption.jwe import member_subject_key
 from django_outbox.encryption.keys.fingerprints import key_problem, known_fingerprints
 from django_outbox.encryption.rotation import Census, Step, Task, UnchangedRow
-from django_outbox.encryption.scanning.locations import all_rows, databases_with
+from django_outbox.encryption.scanning.locations import databases_with
+from django_outbox.foundation.orm.tables import all_rows
 from django_outbox.idempotency.calls import outcome_in
 from django_outbox.idempotency.sealing import (
     ENCRYPTED,

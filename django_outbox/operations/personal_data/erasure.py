@@ -39,7 +39,6 @@ from django_outbox.encryption.jwe import (
 )
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.encryption.rotation import Census, Step, Task, register_source
-from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.encryption.shards import in_shard, shard_aliases
 from django_outbox.encryption.subjects import Subject, topic_subjects
 from django_outbox.encryption.subjects import keys as subject_keys
@@ -54,6 +53,7 @@ from django_outbox.event_types.sealing import (
     null_erased,
 )
 from django_outbox.event_types.sensitive_fields import Member
+from django_outbox.foundation.orm.tables import has_table, is_configured
 from django_outbox.messages import read_json
 from django_outbox.messages.routing import Kind
 from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredDeadLetter

@@ -41,12 +41,13 @@ from django_outbox.encryption.jwe import (
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.encryption.rotation import Census, Step, Task, UnchangedRow
 from django_outbox.encryption.scanning.bulk_update import Change, in_statements, update_rows
-from django_outbox.encryption.scanning.locations import databases_with, has_table, is_configured
+from django_outbox.encryption.scanning.locations import databases_with
 from django_outbox.encryption.subjects.keys import secret_reader
 from django_outbox.event_types.registry import UNSEALED_SECRETS, all_event_types, find_event_type
 from django_outbox.event_types.sealing import CONTENT, find_encrypted_fields, is_foreign, tag_of
 from django_outbox.event_types.sensitive_fields import Mark, Member
 from django_outbox.exceptions import MessageTooLarge
+from django_outbox.foundation.orm.tables import has_table, is_configured
 from django_outbox.messages.batches import first_within
 from django_outbox.messages.routing import MAIL, Kind
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status, TaskRun

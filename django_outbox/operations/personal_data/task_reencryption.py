@@ -20,9 +20,9 @@ from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, seal_member, wrap
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.encryption.rotation import Step, Task, UnchangedRow
-from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.event_types.sealing import CONTENT
 from django_outbox.exceptions import MessageTooLarge
+from django_outbox.foundation.orm.tables import has_table, is_configured
 from django_outbox.messages.routing import CELERY_TASKS, DJANGO_TASKS, DURABLE_TASKS, MAIL
 from django_outbox.models import OutboxMessage, TaskRun
 from django_outbox.operations.personal_data.tokens import can_renew, kid_of, renewed

@@ -7,9 +7,9 @@ from django.utils.translation import gettext, gettext_noop
 from django_outbox.conf import has_receive_setting
 from django_outbox.databases import outbox_alias
 from django_outbox.encryption.erasure.places import Erasure
-from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.encryption.subjects import TopicSubject, topic_subjects
 from django_outbox.event_types.registry import EventType, all_event_types
+from django_outbox.foundation.orm.tables import has_table
 from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage
 

@@ -7,9 +7,9 @@ from dataclasses import replace
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
+from django_outbox.foundation.startup.lazy import on_use
+from django_outbox.foundation.startup.parts import uses_schedules
 from django_outbox.operations.monitoring.extensions import StatusExtension
-from django_outbox.startup.lazy import on_use
-from django_outbox.startup.parts import uses_schedules
 
 if TYPE_CHECKING:
     from django_outbox.operations.diagnoses.base import Diagnosis, Limits

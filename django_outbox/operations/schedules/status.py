@@ -11,7 +11,7 @@ from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_moment
-from django_outbox.logs.times import in_words
+from django_outbox.foundation.logs.times import in_words
 from django_outbox.models import Schedule
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.schedules.registry import DeclaredSchedule

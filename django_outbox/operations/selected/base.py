@@ -14,11 +14,11 @@ from uuid import UUID
 
 from django.db.models import Q
 
+from django_outbox.deliveries.recovery.rules import Rule, Verb, ruled
 from django_outbox.models import Delivery
 from django_outbox.operations.messages.changes import Changed
 from django_outbox.operations.messages.forgotten import Include
 from django_outbox.operations.messages.selection import Selection
-from django_outbox.recovery.rules import Rule, Verb, ruled
 
 #: It is called after each chunk, with the numbers of rows that were inspected and changed so far.
 OnProgress: TypeAlias = Callable[[int, int], object]

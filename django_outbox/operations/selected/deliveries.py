@@ -13,6 +13,7 @@ from django.db.models.functions import Substr
 
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.lifecycle import State
+from django_outbox.deliveries.recovery.marks import note_for
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, DeliveryStatus, Destination, Status
 from django_outbox.operations.audit_trail import note_changes
@@ -21,7 +22,6 @@ from django_outbox.operations.messages.deliveries import applies_to, recall_succ
 from django_outbox.operations.messages.forgotten import Include, forgotten_deliveries
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.selected.base import Consent, Group, OnProgress, Preview
-from django_outbox.recovery.marks import note_for
 
 #: The number of leading characters of an error by which a preview groups deliveries.
 _HEAD: Final = 100

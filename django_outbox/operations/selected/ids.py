@@ -14,8 +14,8 @@ from django.db.models import Q, QuerySet
 from django_outbox.conf import has_durable_setting
 from django_outbox.databases import outbox_alias, serving
 from django_outbox.databases.outboxes import listed_aliases
-from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
+from django_outbox.foundation.orm.tables import has_table
 from django_outbox.idempotency.calls import unresolved_calls
 from django_outbox.messages.routing import Kind
 from django_outbox.models import Status, StoredDeadLetter

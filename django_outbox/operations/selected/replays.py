@@ -9,6 +9,8 @@ from django.db.models import Q
 
 from django_outbox.consumers.registry import is_registered
 from django_outbox.databases import database_for, outbox_alias
+from django_outbox.deliveries.recovery.rules import Rule, Verb, ruled
+from django_outbox.deliveries.recovery.stages import WAS_INTERRUPTED
 from django_outbox.messages.routing import DURABLE_CONSUMER, Kind
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessageQuerySet, Status
 from django_outbox.operations.messages.changes import REPLAY, Changed, Messages, id_chunks
@@ -26,8 +28,6 @@ from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.task_names import is_call
 from django_outbox.operations.selected.base import Consent, OnProgress
 from django_outbox.operations.selected.outbox import SelectedMessages
-from django_outbox.recovery.rules import Rule, Verb, ruled
-from django_outbox.recovery.stages import WAS_INTERRUPTED
 
 
 @dataclass(frozen=True, slots=True)

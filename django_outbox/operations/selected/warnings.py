@@ -13,6 +13,8 @@ from django.utils.translation import ngettext
 
 from django_outbox.databases.clock import read_clock
 from django_outbox.deliveries.lifecycle import WAS_WAITING, count_passed
+from django_outbox.deliveries.recovery.rules import Rule, Verb, ruled
+from django_outbox.deliveries.recovery.stages import IS_CALL, WAS_INTERRUPTED
 from django_outbox.messages import Message
 from django_outbox.messages.deadlines import deadline_of
 from django_outbox.messages.routing import DJANGO_TASKS, Kind
@@ -30,8 +32,6 @@ from django_outbox.operations.messages.loading import in_parts, read_call
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.operations.messages.states import count_overtaken
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
-from django_outbox.recovery.rules import Rule, Verb, ruled
-from django_outbox.recovery.stages import IS_CALL, WAS_INTERRUPTED
 
 
 def warnings_about(

@@ -6,8 +6,8 @@ from django.core import checks
 from django.db.models import QuerySet
 
 from django_outbox.conf import derive_routes
-from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.event_types.reading import register_reader
+from django_outbox.foundation.orm.tables import has_table
 from django_outbox.messages.routing import INCOMING_WEBHOOKS
 from django_outbox.operations.prunable import register_expired
 from django_outbox.webhooks.incoming.checks import check_incoming

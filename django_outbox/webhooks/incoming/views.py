@@ -17,8 +17,8 @@ from django.views.decorators.debug import sensitive_post_parameters, sensitive_v
 from django_outbox.databases.connecting import outside_transactions
 from django_outbox.encryption.exceptions import KeyringError
 from django_outbox.exceptions import MessageTooLarge
-from django_outbox.logs import class_name
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.signals import webhook_received
 from django_outbox.webhooks.incoming.messages import store_webhook
 from django_outbox.webhooks.incoming.reading import Refused, read_request

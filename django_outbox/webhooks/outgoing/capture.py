@@ -20,7 +20,7 @@ from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import Message
-from django_outbox.pauses.state import PauseWatch
+from django_outbox.models.paused import PauseWatch
 from django_outbox.webhooks.outgoing.declarations import declared_events
 from django_outbox.webhooks.outgoing.models import EndpointState
 from django_outbox.webhooks.outgoing.payloads import body_builder

@@ -17,9 +17,9 @@ from django.db.models import Model
 
 from django_outbox.event_types.registry import InvalidEventType, all_event_types
 from django_outbox.event_types.schemas import member_at
+from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.messages import Message
 from django_outbox.messages.routing import CELERY_TASKS, DJANGO_TASKS
-from django_outbox.orm.tenancy import configured
 from django_outbox.tenants import current_tenant
 
 if TYPE_CHECKING:

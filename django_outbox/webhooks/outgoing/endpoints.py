@@ -24,9 +24,12 @@ from django.utils.translation import gettext
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_parameter
 from django_outbox.databases.lifecycle import create_published
+from django_outbox.deliveries.recovery.stages import Stage, in_stage
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.masking import opened_values
+from django_outbox.foundation.orm.tenancy import configured, confined_tenant
+from django_outbox.foundation.orm.transactions import joined, on_commit
 from django_outbox.messages import Message
 from django_outbox.models import (
     Delivery,
@@ -35,10 +38,7 @@ from django_outbox.models import (
     Destination,
     OutboxMessage,
 )
-from django_outbox.orm.tenancy import configured, confined_tenant
-from django_outbox.orm.transactions import joined, on_commit
 from django_outbox.producer import uuid7
-from django_outbox.recovery.stages import Stage, in_stage
 from django_outbox.tenants import TENANT_HEADER, current_tenant
 from django_outbox.webhooks.outgoing.declarations import Owner, activated
 from django_outbox.webhooks.outgoing.models import KIND, Endpoint, EndpointState

@@ -11,7 +11,7 @@ from django.core.exceptions import ValidationError
 from django.utils.html import escape
 from django.utils.translation import gettext_lazy as _
 
-from django_outbox.logs.times import TimeField
+from django_outbox.foundation.logs.times import TimeField
 from django_outbox.tenants import current_tenant
 from django_outbox.webhooks.outgoing.declarations import (
     TENANT,

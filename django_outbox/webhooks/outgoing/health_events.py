@@ -8,9 +8,9 @@ from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import as_utc
 from django_outbox.event_types.registry import event_type
 from django_outbox.exceptions import RefusedMessage
-from django_outbox.logs import class_name
-from django_outbox.logs.safety import get_logger
-from django_outbox.orm.tenancy import UnknownTenant
+from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.orm.tenancy import UnknownTenant
 from django_outbox.producer import enqueue
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing.declarations import OwnerKey, activated

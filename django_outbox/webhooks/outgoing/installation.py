@@ -12,7 +12,7 @@ from django_outbox.conf import settings_problems
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc
 from django_outbox.deliveries.lifecycle import may_be_pruned
 from django_outbox.deliveries.runners import Runner, describe_runner, register_runner
-from django_outbox.encryption.scanning.locations import has_table
+from django_outbox.foundation.orm.tables import has_table
 from django_outbox.models import Delivery, OutboxMessage, Status
 from django_outbox.operations.audit import name_actions
 from django_outbox.operations.monitoring.extensions import add_extension

@@ -12,7 +12,6 @@ from django.db import DatabaseError
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper
-from django_outbox.encryption.schema_errors import is_missing_table
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.event_types.sealing import (
     decrypt_fields,
@@ -21,6 +20,7 @@ from django_outbox.event_types.sealing import (
     null_erased,
 )
 from django_outbox.event_types.sensitive_fields import Mark, Member
+from django_outbox.foundation.orm.schema_errors import is_missing_table
 from django_outbox.messages import Message, read_json
 from django_outbox.tenants import UnknownTenant, in_tenant_of
 from django_outbox.webhooks.outgoing.declarations import webhook_topics

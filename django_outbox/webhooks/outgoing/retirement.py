@@ -31,10 +31,10 @@ from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, rea
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.outboxes import other_owner
 from django_outbox.databases.parking import is_parked
-from django_outbox.encryption.scanning.locations import all_rows, has_table
+from django_outbox.foundation.orm.tables import all_rows, has_table
+from django_outbox.foundation.orm.tenancy import UnknownTenant, configured
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.orm.tenancy import UnknownTenant, configured
 from django_outbox.signals import message_enqueued
 from django_outbox.tenants import TENANT_HEADER, current_tenant
 from django_outbox.webhooks.outgoing.declarations import (

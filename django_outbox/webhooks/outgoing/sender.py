@@ -20,6 +20,8 @@ from django.db import Error as DatabaseError
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import SENDER, Activity
 from django_outbox.consumers.heartbeat import heartbeat
+from django_outbox.consumers.history.figures import TOTAL
+from django_outbox.consumers.history.recorder import count_attempts
 from django_outbox.databases import describe_database, outbox_alias, serving
 from django_outbox.databases.base import WorkListener, chunks
 from django_outbox.databases.claims import Lease
@@ -27,11 +29,9 @@ from django_outbox.databases.errors import is_transient
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.history.figures import TOTAL
-from django_outbox.history.recorder import count_attempts
-from django_outbox.logs import class_name
-from django_outbox.logs.safety import get_logger
-from django_outbox.pauses.state import INTERVAL, PauseWatch
+from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.models.paused import INTERVAL, PauseWatch
 from django_outbox.runtime.liveness import Progress
 from django_outbox.signals import notify, webhooks_attempted
 from django_outbox.tenants import claiming

@@ -14,8 +14,8 @@ from django.utils.translation import ngettext
 
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow, as_utc, read_clock
-from django_outbox.encryption.scanning.locations import has_table
-from django_outbox.logs.times import in_words
+from django_outbox.foundation.logs.times import in_words
+from django_outbox.foundation.orm.tables import has_table
 from django_outbox.operations.diagnoses import Button, Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.absence import Absence, fate
 from django_outbox.operations.monitoring.extensions import Gauge, StatusExtension

@@ -15,10 +15,10 @@ from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.encryption.exceptions import DecryptionFailed, EncryptionError, KeyDestroyed
-from django_outbox.logs import class_name
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.orm.tenancy import UnknownTenant
 from django_outbox.models import DeliveryStatus
-from django_outbox.orm.tenancy import UnknownTenant
 from django_outbox.tenants import TenantRefused, refuse_foreign
 from django_outbox.webhooks.outgoing.cursors import Cursors
 from django_outbox.webhooks.outgoing.dispatch import Channel, Job

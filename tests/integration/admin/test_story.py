@@ -21,7 +21,7 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption import rotation
 from django_outbox.encryption.exceptions import StillInUse
 from django_outbox.exceptions import PostponeMessage
-from django_outbox.logs.error_details import MAX_TRACEBACK
+from django_outbox.foundation.logs.error_details import MAX_TRACEBACK
 from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage, Status, StoredFailure
 from django_outbox.operations.dead_letters.mover import move_queue
 from django_outbox.operations.dead_letters.queues import dead_letter_queues

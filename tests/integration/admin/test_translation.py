@@ -16,7 +16,7 @@ from django.utils import translation
 
 import django_outbox
 from django_outbox.admin import actions, bulk
-from django_outbox.logs.times import in_words
+from django_outbox.foundation.logs.times import in_words
 from django_outbox.models import OutboxMessage, RelayProcess
 from django_outbox.webhooks.outgoing.policy import ErrorClass
 from tests.integration.admin.conftest import LIST, make, one_in_every_state

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from django_outbox.libraries import missing, names
-from django_outbox.libraries.guards import needs, patching
-from django_outbox.libraries.names import Feature
+from django_outbox.foundation.libraries import missing, names
+from django_outbox.foundation.libraries.guards import needs, patching
+from django_outbox.foundation.libraries.names import Feature
 from tests.support.renamed import rename
 from tests.support.small_project import SETTINGS, small_project
 
@@ -49,7 +49,7 @@ def test_the_installed_libraries_have_every_name():
 def test_every_name_with_an_underscore_in_a_compat_module_is_listed():
     used = {
         node.attr
-        for file in Path(names.__file__).parents[1].rglob("compat.py")
+        for file in Path(names.__file__).parents[2].rglob("compat.py")
         for node in ast.walk(ast.parse(file.read_text("utf-8")))
         if isinstance(node, ast.Attribute) and ast.unparse(node.value) != "self"
         if node.attr.startswith("_") and not node.attr.endswith("__")

@@ -9,7 +9,7 @@ from types import MappingProxyType
 import pytest
 from django.utils.safestring import SafeString
 
-from django_outbox.libraries.secret_settings import check_secrets, mask_secrets
+from django_outbox.foundation.libraries.secret_settings import check_secrets, mask_secrets
 from tests.support import forks
 from tests.support.small_project import SETTINGS, small_project
 

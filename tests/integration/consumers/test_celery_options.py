@@ -16,7 +16,7 @@ from django_outbox.brokers.celery.events import task_message
 from django_outbox.consumers import process_once
 from django_outbox.contrib.celery import OutboxCelery
 from django_outbox.exceptions import MalformedMessage, RejectMessage
-from django_outbox.logs.repeats import counting_repeats
+from django_outbox.foundation.logs.repeats import counting_repeats
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.testing import make_message
 from tests.support.celery_apps import no_app_stays

@@ -17,7 +17,7 @@ from django_outbox.celery_workers.events.declaring import Declared, declare_queu
 from django_outbox.celery_workers.events.recreation import WatchedQueue
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.contrib.celery import add_consumer_queue
-from django_outbox.logs.pika import quiet_own_connections, quiet_pika
+from django_outbox.foundation.logs.pika import quiet_own_connections, quiet_pika
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring import status
 from django_outbox.operations.monitoring.backlog import close_monitors

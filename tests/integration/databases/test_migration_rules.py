@@ -17,8 +17,8 @@ from django.utils import timezone
 from django_outbox.databases import migration_operations
 from django_outbox.databases.partitioning import PartitionOutbox
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
-from django_outbox.migrating import APPS, locks, needed, rollback
-from django_outbox.migrating.rollback import ALLOW, RollbackRefused
+from django_outbox.foundation.migrating import APPS, locks, needed, rollback
+from django_outbox.foundation.migrating.rollback import ALLOW, RollbackRefused
 from django_outbox.models import (
     Delivery,
     Destination,

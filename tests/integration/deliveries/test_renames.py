@@ -19,10 +19,10 @@ from django_outbox.consumers.registry import isolated_registry, register_declare
 from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.exceptions import CallRefused, RejectMessage
+from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.models import ConsumerProcess, Delivery, Destination, ProcessedMessage
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
-from django_outbox.orm.tenancy import configured
 from django_outbox.testing import make_message
 from tests.support.databases import on_every_database
 from tests.support.deliveries import book, booked, consume, make_due, send, states

@@ -10,11 +10,11 @@ from django.utils.html import strip_tags
 from prometheus_client import CollectorRegistry
 
 from django_outbox.consumers import consumer
+from django_outbox.consumers.history.figures import Series
+from django_outbox.consumers.history.table import DAY, HOUR
 from django_outbox.contrib import prometheus
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
-from django_outbox.history.figures import Series
-from django_outbox.history.table import DAY, HOUR
 from django_outbox.models import AuditEntry, Delivery, OutboxMessage
 from django_outbox.operations.monitoring.running_times import running_times
 from django_outbox.relay.loop import Relay

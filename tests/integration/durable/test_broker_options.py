@@ -8,8 +8,8 @@ from django.utils import timezone
 from kombu import Queue
 from kombu.transport import memory
 
-from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, LARGEST_COPY
-from django_outbox.logs.repeats import counting_repeats
+from django_outbox.durable.envelopes import ENVELOPE, LARGEST_COPY
+from django_outbox.foundation.logs.repeats import counting_repeats
 from django_outbox.models import OutboxMessage
 from tests.support.databases import on_every_database
 from tests.support.durable_shop import book, booked

@@ -20,13 +20,13 @@ from kombu.common import Broadcast
 
 from django_outbox import Unique, enqueue
 from django_outbox.brokers.celery import early_calls
-from django_outbox.brokers.celery.calls import side_connection
-from django_outbox.brokers.celery.durable import beat
 from django_outbox.contrib.celery import send_through_outbox, send_with_key
 from django_outbox.databases import connection_cache
 from django_outbox.databases.compat import commit_callbacks
 from django_outbox.databases.connecting import may_have_ended
 from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.durable import beat
+from django_outbox.durable.calls import side_connection
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.exceptions import CallNotStored, MessageTooLarge, RejectMessage
 from django_outbox.models import Delivery, Destination, OutboxMessage

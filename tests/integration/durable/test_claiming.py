@@ -7,10 +7,10 @@ from celery.exceptions import SoftTimeLimitExceeded
 from celery.worker import state
 from django.db import InterfaceError, connection
 
-from django_outbox.brokers.celery.durable.envelopes import LARGEST_COPY
 from django_outbox.consumers.outages import IN_A_ROW
 from django_outbox.deliveries.limits import Limiter
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.durable.envelopes import LARGEST_COPY
 from django_outbox.exceptions import PostponeConsumer
 from django_outbox.models import (
     Delivery,

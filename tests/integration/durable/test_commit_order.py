@@ -7,7 +7,7 @@ import pytest
 from celery.contrib.django.task import DjangoTask
 from django.db import transaction
 
-from django_outbox.brokers.celery.calls import commit_order
+from django_outbox.durable.calls import commit_order
 
 
 @pytest.fixture
@@ -90,9 +90,7 @@ def test_a_call_that_celery_would_have_dropped_is_reported(durable, task, caplog
 
 
 def test_ordinary_calls_are_quiet(task, spend, caplog, monkeypatch):
-    monkeypatch.setattr(
-        "django_outbox.brokers.celery.durable.envelopes.send_parcel", lambda parcel: spend(5)
-    )
+    monkeypatch.setattr("django_outbox.durable.envelopes.send_parcel", lambda parcel: spend(5))
     task.delay_on_commit(names := ["Ada"])
     with transaction.atomic():
         with transaction.atomic():

@@ -8,10 +8,10 @@ from celery import chord
 from celery.exceptions import WorkerLostError
 from django.db import OperationalError
 
-from django_outbox.brokers.celery.durable.envelopes import ENVELOPE
-from django_outbox.celery_workers.durable import attempt
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.grace import GRACE
+from django_outbox.durable.envelopes import ENVELOPE
+from django_outbox.durable.worker import attempt
 from django_outbox.models import Delivery, OutboxMessage, Quota
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.diagnoses.deliveries import wait_for_worker

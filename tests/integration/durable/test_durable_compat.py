@@ -8,9 +8,9 @@ from celery import Celery, Task
 from celery.worker import control, state
 from kombu import Message
 
-from django_outbox.brokers.celery.durable import compat
-from django_outbox.libraries import names
-from django_outbox.libraries.missing import check_features
+from django_outbox.durable import compat
+from django_outbox.foundation.libraries import names
+from django_outbox.foundation.libraries.missing import check_features
 
 pytestmark = pytest.mark.canary
 

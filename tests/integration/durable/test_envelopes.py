@@ -13,12 +13,12 @@ from django.db import connection, transaction
 from django.db.models import F
 
 from django_outbox import enqueue
-from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, LARGEST_COPY, MARKER
 from django_outbox.brokers.celery.wakeups import sender
-from django_outbox.celery_workers.durable import claiming, recovery
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.grace import GRACE
+from django_outbox.durable.envelopes import ENVELOPE, LARGEST_COPY, MARKER
+from django_outbox.durable.worker import claiming, recovery
 from django_outbox.models import (
     Delivery,
     Destination,

@@ -8,9 +8,9 @@ from django.utils import timezone
 
 from django_outbox.admin.badges import shown_state
 from django_outbox.celery_workers.heartbeats.datagrams import fitting_error
+from django_outbox.consumers.history.figures import Series
 from django_outbox.contrib.health.views import stats_and_problems
 from django_outbox.contrib.prometheus.gauges import gauges
-from django_outbox.history.figures import Series
 from django_outbox.models import (
     BEAT_RELAY,
     ConsumerProcess,

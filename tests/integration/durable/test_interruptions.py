@@ -9,7 +9,7 @@ from celery.signals import task_postrun
 from django.core.management import call_command
 from django.db import ProgrammingError, connection, transaction
 
-from django_outbox.celery_workers.durable import attempt, settling
+from django_outbox.durable.worker import attempt, settling
 from django_outbox.models import Delivery, OutboxMessage
 from tests.support.databases import on_every_database, on_postgresql, on_postgresql_and_mysql
 from tests.support.durable_shop import book, booked, outcomes

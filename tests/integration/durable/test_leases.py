@@ -7,13 +7,13 @@ from uuid import uuid4
 import pytest
 from django.db import InterfaceError
 
-from django_outbox.background.agenda import Lane, agenda
-from django_outbox.celery_workers.durable import executing
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connection_cache import share_connections
 from django_outbox.deliveries import leases
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.durable.worker import executing
+from django_outbox.foundation.background.agenda import Lane, agenda
 from django_outbox.models import (
     Delivery,
     DeliveryStatus,

@@ -3,9 +3,9 @@
 import pytest
 from django.db import InterfaceError
 
-from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, LARGEST_COPY
-from django_outbox.celery_workers.durable import line, opening, reception, waiting
-from django_outbox.celery_workers.durable.queues import Route
+from django_outbox.durable.envelopes import ENVELOPE, LARGEST_COPY
+from django_outbox.durable.worker import line, opening, reception, waiting
+from django_outbox.durable.worker.queues import Route
 from tests.support.databases import on_postgresql_and_mysql
 from tests.support.durable_shop import book, booked
 from tests.support.durable_steps import (

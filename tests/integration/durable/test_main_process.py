@@ -6,7 +6,7 @@ import pytest
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from celery.worker import state
 
-from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, LARGEST_COPY
+from django_outbox.durable.envelopes import ENVELOPE, LARGEST_COPY
 from django_outbox.models import (
     Delivery,
 )

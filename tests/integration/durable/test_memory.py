@@ -11,8 +11,8 @@ from celery.exceptions import Ignore, Reject
 from django.db import transaction
 
 from django_outbox import enqueue
-from django_outbox.brokers.celery.calls import storing
 from django_outbox.consumers import consumer
+from django_outbox.durable.calls import storing
 from django_outbox.exceptions import MessageTooLarge, PostponeMessage, RejectMessage
 from tests.support.durable_shop import outcomes
 

@@ -6,9 +6,9 @@ import pytest
 from django.db.models import F
 
 from django_outbox import Replace, Unique
-from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, LARGEST_COPY
 from django_outbox.brokers.celery.wakeups import sender
 from django_outbox.contrib.celery import cancel_task, send_with_key
+from django_outbox.durable.envelopes import ENVELOPE, LARGEST_COPY
 from django_outbox.models import Delivery, HistoryInterval, OutboxMessage, ProcessedMessage
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status

@@ -338,9 +338,7 @@ def test_the_page_of_a_call_tells_its_story(durable, pay, browse):
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
 @pytest.mark.parametrize("is_encrypted", [True, False])
 def test_arguments_need_their_permission(durable, browse, monkeypatch, serializer, is_encrypted):
-    monkeypatch.setattr(
-        "django_outbox.brokers.celery.durable.storing.has_keyring", lambda: is_encrypted
-    )
+    monkeypatch.setattr("django_outbox.durable.storing.has_keyring", lambda: is_encrypted)
     durable.app.conf.accept_content = ["json", "pickle"]
     result = durable.task("shop.mail", serializer=serializer)(lambda _: 1 / 0).delay(SECRET)
     durable.work()

@@ -4,8 +4,8 @@ import pytest
 from celery import chord, group
 from django.db import connection
 
-from django_outbox.brokers.celery.durable import steps
 from django_outbox.contrib.celery import cancel_task
+from django_outbox.durable import steps
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.relay.loop import Relay
 from tests.integration.admin.conftest import LIST, browse

@@ -7,8 +7,8 @@ import pytest
 from django.utils import timezone
 
 from django_outbox import Replace, Unique
-from django_outbox.brokers.celery.durable import revoking
 from django_outbox.contrib.celery import cancel_task, send_with_key
+from django_outbox.durable import revoking
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.operations.stopping import stop
 from django_outbox.relay.loop import Relay

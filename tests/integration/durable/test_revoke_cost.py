@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 from django.db import connection, transaction
 
-from django_outbox.brokers.celery.durable import steps
+from django_outbox.durable import steps
 from django_outbox.models import Delivery, OutboxMessage
 from tests.integration.durable.recovering import pay
 from tests.support.bulk_rows import fill, text

@@ -10,13 +10,13 @@ from celery.exceptions import Ignore, SoftTimeLimitExceeded, TaskPredicate
 from django.db import IntegrityError, InterfaceError, ProgrammingError, connection, transaction
 from kombu.exceptions import OperationalError
 
-from django_outbox.brokers.celery.calls.storing import NewCall
-from django_outbox.brokers.celery.durable.envelopes import ENVELOPE
-from django_outbox.celery_workers.durable import attempt, claiming, failures, settling
 from django_outbox.consumers import guard
 from django_outbox.consumers.options import MAX_ATTEMPTS
 from django_outbox.deliveries.limits import Limiter
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.durable.calls.storing import NewCall
+from django_outbox.durable.envelopes import ENVELOPE
+from django_outbox.durable.worker import attempt, claiming, failures, settling
 from django_outbox.exceptions import MessageInProgress
 from django_outbox.models import (
     Delivery,

@@ -6,7 +6,7 @@ import pytest
 from celery import chord
 from celery.worker import state
 
-from django_outbox.brokers.celery.durable import compat
+from django_outbox.durable import compat
 from tests.support.durable_shop import book, booked
 from tests.support.durable_steps import paying, requeue, script, statuses
 

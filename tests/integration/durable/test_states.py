@@ -7,12 +7,12 @@ from django.utils import timezone
 from django_outbox.admin import deliveries
 from django_outbox.admin.badges import shown_state
 from django_outbox.contrib.celery import cancel_task
+from django_outbox.deliveries.recovery.marks import CANCELLED
 from django_outbox.models import Delivery, Destination
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.messages import search
 from django_outbox.operations.messages.outcomes import MessageOutcome
 from django_outbox.operations.monitoring.status import collect_status
-from django_outbox.recovery.marks import CANCELLED
 from django_outbox.relay.loop import Relay
 from tests.integration.admin.conftest import LIST, browse, hidden, make, to_the_end
 from tests.support.databases import on_every_database

@@ -12,8 +12,8 @@ from django.utils import timezone
 
 from django_outbox.admin import lists
 from django_outbox.admin import steps as admin_steps
+from django_outbox.consumers.history.figures import Figures, Series
 from django_outbox.contrib.prometheus.gauges import gauges
-from django_outbox.history.figures import Figures, Series
 from django_outbox.management.commands.outbox_stats import stats_text
 from django_outbox.models import BEAT_RELAY, Delivery, OutboxMessage, RelayProcess
 from django_outbox.operations.diagnoses import diagnose

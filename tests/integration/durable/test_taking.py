@@ -6,9 +6,9 @@ import pytest
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, outbox_in
 from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups
-from django_outbox.celery_workers.durable import held, line
+from django_outbox.durable.envelopes import ENVELOPE, outbox_in
+from django_outbox.durable.worker import held, line
 from django_outbox.models import Delivery, Quota
 from tests.support.databases import on_every_database
 from tests.support.durable_shop import book, booked

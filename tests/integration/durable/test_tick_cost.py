@@ -7,7 +7,6 @@ import pytest
 from django.db import connection
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.durable.envelopes import ENVELOPE
 from django_outbox.celery_workers import keeper
 from django_outbox.consumers.inbox import inbox_row
 from django_outbox.databases.claims import Lease
@@ -15,6 +14,7 @@ from django_outbox.databases.clock import read_clock
 from django_outbox.databases.parking import SHIFT
 from django_outbox.deliveries import gate
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.durable.envelopes import ENVELOPE
 from django_outbox.models import Delivery, OutboxMessage
 from tests.support.bulk_rows import fill
 from tests.support.costs import analyze, cost_of, execute
@@ -68,7 +68,7 @@ def test_a_larger_backlog_costs_no_more(durable, worker, monkeypatch, backlog):
     # The counters belong to the test's connection.
     monkeypatch.setattr(keeper, "shared_connection", lambda *args, **kwargs: nullcontext())
     monkeypatch.setattr(gate, "_SEARCH_INTERVAL", 0)
-    monkeypatch.setattr("django_outbox.pauses.state.INTERVAL", 0)
+    monkeypatch.setattr("django_outbox.models.paused.INTERVAL", 0)
     monkeypatch.setattr(compat, "queue_length", lambda *args: LARGE)
     task = durable.task("shop.pay", **{"max_rate": "1/h"} if backlog == "limited" else {})(book)
     for amount in range(3):

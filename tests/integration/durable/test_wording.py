@@ -8,7 +8,7 @@ from django.core.management import CommandError
 from django.utils import timezone
 from django.utils.html import strip_tags
 
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.transports.handling import log_dead_letter

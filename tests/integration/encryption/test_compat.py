@@ -27,7 +27,7 @@ from django.utils.module_loading import import_string
 from django_outbox.encryption import autocomplete, compat
 from django_outbox.encryption.autodetector import Autodetector
 from django_outbox.encryption.models import KeyMove
-from django_outbox.libraries.compat import insert_statement
+from django_outbox.foundation.libraries.compat import insert_statement
 from tests.encryptionapp.models import Customer, Order
 
 pytestmark = pytest.mark.canary

@@ -9,8 +9,8 @@ from django.template import Context, Template
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone, translation
 
+from django_outbox.consumers.history.figures import ANY_TASK, IDLE, RELAYS, TOTAL, Figures, Series
 from django_outbox.databases.clock import EPOCH
-from django_outbox.history.figures import ANY_TASK, IDLE, RELAYS, TOTAL, Figures, Series
 from django_outbox.models import Destination
 from django_outbox.operations.monitoring import charts
 from django_outbox.operations.monitoring.charts import history_of, round_number, round_seconds

@@ -11,13 +11,21 @@ from django.db import connection, connections, transaction
 from django.db.backends.utils import CursorWrapper
 
 from django_outbox import enqueue
+from django_outbox.consumers.history import recorder
+from django_outbox.consumers.history.figures import (
+    ANY_TASK,
+    IDLE,
+    RELAYS,
+    TOTAL,
+    UNKNOWN,
+    Figures,
+    Series,
+)
+from django_outbox.consumers.history.recorder import Recorder
+from django_outbox.consumers.history.table import DAY
 from django_outbox.consumers.registry import consumer, isolated_registry
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.exceptions import PostponeMessage
-from django_outbox.history import recorder
-from django_outbox.history.figures import ANY_TASK, IDLE, RELAYS, TOTAL, UNKNOWN, Figures, Series
-from django_outbox.history.recorder import Recorder
-from django_outbox.history.table import DAY
 from django_outbox.models import Delivery, HistoryInterval, OutboxMessage
 from django_outbox.operations.monitoring import measuring
 from django_outbox.operations.monitoring.measuring import measure

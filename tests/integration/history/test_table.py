@@ -4,11 +4,11 @@ from datetime import timedelta
 
 import pytest
 
+from django_outbox.consumers.history import table
+from django_outbox.consumers.history.figures import IDLE, TOTAL, UNKNOWN, Figures, Series
+from django_outbox.consumers.history.recorder import Recorder
+from django_outbox.consumers.history.table import DAY, HOUR, Batch, MinuteRows, read
 from django_outbox.databases.clock import EPOCH
-from django_outbox.history import table
-from django_outbox.history.figures import IDLE, TOTAL, UNKNOWN, Figures, Series
-from django_outbox.history.recorder import Recorder
-from django_outbox.history.table import DAY, HOUR, Batch, MinuteRows, read
 from django_outbox.models import HistoryInterval
 from django_outbox.operations.monitoring.running_times import running_times
 from tests.support.databases import on_every_database_and_mongodb

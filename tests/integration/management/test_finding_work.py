@@ -11,6 +11,7 @@ from django.db import transaction
 from django.utils import timezone
 
 from django_outbox import cancel, enqueue
+from django_outbox.deliveries.recovery.marks import REVOKED
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import (
     Delivery,
@@ -22,7 +23,6 @@ from django_outbox.models import (
 )
 from django_outbox.operations.messages.outcomes import MessageOutcome
 from django_outbox.operations.requeue import requeue
-from django_outbox.recovery.marks import REVOKED
 from tests.support.celery_shop import shop
 from tests.support.databases import (
     on_every_database,

@@ -8,9 +8,9 @@ from django.db import transaction
 
 from django_outbox import enqueue, webhooks
 from django_outbox.databases import outbox_alias
+from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.prune import prune
-from django_outbox.orm.tenancy import configured
 from django_outbox.webhooks.models import Attempt
 from tests.support.webhook_receiver import Receiver
 from tests.support.webhooks import event_types

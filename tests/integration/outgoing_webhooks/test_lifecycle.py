@@ -11,8 +11,8 @@ from django_outbox.databases.claims import Lease
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, OutboxMessage
+from django_outbox.models.paused import PauseWatch
 from django_outbox.operations.pauses import pause, resume
-from django_outbox.pauses.state import PauseWatch
 from django_outbox.relay.loop import Relay
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.models import Endpoint

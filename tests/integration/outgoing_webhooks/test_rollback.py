@@ -3,7 +3,7 @@
 import pytest
 from django.core.management import call_command
 
-from django_outbox.migrating.rollback import RollbackRefused
+from django_outbox.foundation.migrating.rollback import RollbackRefused
 
 APP = "django_outbox_webhooks"
 

@@ -41,7 +41,7 @@ LOCAL = {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}
 @pytest.fixture(autouse=True)
 def project(database, outbox_settings, monkeypatch):
     outbox_settings(**SETTINGS)
-    monkeypatch.setattr("django_outbox.pauses.state.INTERVAL", 0.02)
+    monkeypatch.setattr("django_outbox.models.paused.INTERVAL", 0.02)
     with isolated_registry():
         yield
 

@@ -16,10 +16,10 @@ from django.db import transaction
 from prometheus_client import CollectorRegistry
 
 from django_outbox.brokers.celery import state
-from django_outbox.brokers.celery.calls import bypass, once
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.contrib import prometheus
 from django_outbox.contrib.celery import OutboxCelery, OutboxTask, send_through_outbox
+from django_outbox.durable.calls import bypass, once
 from django_outbox.models import OutboxMessage
 from tests.support.celery_apps import no_app_stays
 

@@ -9,9 +9,9 @@ import pytest
 from django.db import transaction
 
 from django_outbox import enqueue, tasks
+from django_outbox.consumers.history.figures import RELAYS, TOTAL
 from django_outbox.contrib.health.views import HealthView
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.history.figures import RELAYS, TOTAL
 from django_outbox.models import RelayProcess
 from django_outbox.operations.diagnoses import Level, diagnose
 from django_outbox.operations.monitoring.stats import collect_stats

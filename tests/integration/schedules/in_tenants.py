@@ -5,9 +5,9 @@ from django.db import connection, connections
 
 from django_outbox.consumers import consumer
 from django_outbox.databases import outbox_alias
+from django_outbox.foundation.orm.tenancy import detected
 from django_outbox.models import OutboxMessage, Schedule, ScheduleTiming
 from django_outbox.operations.schedules.status import schedules_seen
-from django_outbox.orm.tenancy import detected
 from tests.integration.tenants.scenarios import run, take_notes, tenant
 
 

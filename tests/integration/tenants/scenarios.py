@@ -20,6 +20,7 @@ from django.utils import timezone
 from django_outbox import enqueue
 from django_outbox.consumers import consumer, process_once
 from django_outbox.consumers.failures import traceback_in
+from django_outbox.consumers.history.figures import RELAYS, TOTAL
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.claims import Lease
@@ -28,7 +29,7 @@ from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption import rotation as keys
 from django_outbox.encryption.exceptions import StillInUse
-from django_outbox.history.figures import RELAYS, TOTAL
+from django_outbox.foundation.orm.tenancy import detected
 from django_outbox.idempotency.http import idempotent_request
 from django_outbox.models import (
     AuditedMessage,
@@ -46,7 +47,6 @@ from django_outbox.operations.dead_letters.queues import dead_letter_queues
 from django_outbox.operations.messages.states import with_state
 from django_outbox.operations.messages.story import story_of
 from django_outbox.operations.monitoring.charts import history_of
-from django_outbox.orm.tenancy import detected
 from django_outbox.publishers import locmem
 from django_outbox.tenants import TENANT_HEADER, UnknownTenant, claiming, scoped_id
 from tests.support.history import recorded

@@ -3,7 +3,7 @@ import pytest
 from django_outbox.celery_workers.passes import consuming, running
 from django_outbox.databases.base import Database
 from django_outbox.deliveries import dispatch
-from django_outbox.pauses import state
+from django_outbox.models import paused as state
 from django_outbox.relay import health, unroutable
 from tests.support.celery_shop import shop
 

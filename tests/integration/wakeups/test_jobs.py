@@ -147,7 +147,7 @@ def test_a_task_sent_through_the_outbox_runs_and_wake_ups_are_neither_stored_nor
 
 @pytest.mark.usefixtures("no_hurry")
 def test_beat_does_not_wake_a_paused_consumer_until_it_is_resumed(shop, monkeypatch):
-    monkeypatch.setattr("django_outbox.pauses.state.INTERVAL", 0)
+    monkeypatch.setattr("django_outbox.models.paused.INTERVAL", 0)
     shop.task()(book)
     call_command("outbox_consumers", "--store", stdout=StringIO())
     call_command("outbox_pause", "--consumer", "ledger", "--reason", "test", stdout=StringIO())

@@ -12,7 +12,7 @@ from django_outbox.consumers import consumer
 from django_outbox.deliveries.dispatch import Claimer
 from django_outbox.exceptions import PostponeConsumer
 from django_outbox.models import Delivery, OutboxMessage
-from django_outbox.pauses import state
+from django_outbox.models import paused as state
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.relay.loop import Relay
 from tests.support.databases import on_every_database, on_postgresql_and_mysql

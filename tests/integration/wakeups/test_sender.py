@@ -7,7 +7,6 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from django_outbox.background.agenda import agenda
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.connecting import BrokerBlocked, abandon, connect
 from django_outbox.brokers.celery.names import PRUNE_TASK, WAKE_UP_TASK
@@ -16,6 +15,7 @@ from django_outbox.brokers.celery.wakeups.jobs import Job, Work
 from django_outbox.brokers.celery.wakeups.pacing import LONGEST_PAUSE, Pacing
 from django_outbox.celery_workers import prefetching
 from django_outbox.celery_workers.passes.pruning import send_prune_task
+from django_outbox.foundation.background.agenda import agenda
 from tests.support import services
 from tests.support.proxy import TcpProxy
 from tests.support.threads import wait_until

@@ -4,7 +4,7 @@ from datetime import timedelta
 
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.lifecycle import FailedAttempt, Settled
-from django_outbox.logs.text import LAST_ERROR_LENGTH
+from django_outbox.foundation.logs.text import LAST_ERROR_LENGTH
 from django_outbox.messages.batches import Dead, Published, Released, Retry
 
 

@@ -11,7 +11,7 @@ from django.core.management import (
     load_command_class,
 )
 
-from django_outbox.libraries.commands import Tuning
+from django_outbox.foundation.libraries.commands import Tuning
 
 pytestmark = pytest.mark.canary
 

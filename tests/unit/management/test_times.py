@@ -3,7 +3,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from django_outbox.logs.times import duration, in_words, moment_or_age
+from django_outbox.foundation.logs.times import duration, in_words, moment_or_age
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 from celery.concurrency.prefork import TaskPool
 
-from django_outbox.background.agenda import Lane, agenda
 from django_outbox.brokers.celery.compat import guard_forks
+from django_outbox.foundation.background.agenda import Lane, agenda
 from tests.support.threads import PATIENCE, wait_until
 
 
@@ -53,7 +53,7 @@ def test_a_thread_is_woken_only_for_a_job_that_is_due_soon(monkeypatch):
 
 
 def test_only_urgent_jobs_start_while_a_fork_waits(slow_job, monkeypatch):
-    monkeypatch.setattr("django_outbox.background.agenda._TURN", PATIENCE)
+    monkeypatch.setattr("django_outbox.foundation.background.agenda._TURN", PATIENCE)
     renewed, searched = threading.Event(), threading.Event()
     assert not agenda.pause(0.001)
     agenda.plan(searched.set, lane=Lane("other"))
@@ -68,7 +68,7 @@ def test_only_urgent_jobs_start_while_a_fork_waits(slow_job, monkeypatch):
 
 
 def test_a_fork_that_stops_asking_loses_its_turn(slow_job, monkeypatch):
-    monkeypatch.setattr("django_outbox.background.agenda._TURN", 0.01)
+    monkeypatch.setattr("django_outbox.foundation.background.agenda._TURN", 0.01)
     assert not agenda.pause(0)
     agenda.plan((ran := threading.Event()).set, lane=Lane("other"))
     assert ran.wait(PATIENCE)

@@ -1,4 +1,4 @@
-from django_outbox.logs import forget_frames
+from django_outbox.foundation.logs import forget_frames
 
 
 def test_the_error_that_a_caller_is_handling_keeps_its_traceback():

@@ -2,7 +2,7 @@ import threading
 
 import pytest
 
-from django_outbox.background.agenda import agenda
+from django_outbox.foundation.background.agenda import agenda
 from django_outbox.runtime.ticker import Ticker
 from tests.support.threads import PATIENCE, wait_until
 
@@ -33,7 +33,9 @@ def test_a_block_ends_although_no_thread_can_start(monkeypatch, interval):
     def refuse(thread):
         raise RuntimeError("can't create new thread at interpreter shutdown")
 
-    monkeypatch.setattr("django_outbox.background.agenda.register_at_fork", lambda **_: None)
+    monkeypatch.setattr(
+        "django_outbox.foundation.background.agenda.register_at_fork", lambda **_: None
+    )
     monkeypatch.setattr("django_outbox.runtime.ticker.agenda", type(agenda)())
     monkeypatch.setattr(threading.Thread, "start", refuse)
     calls = []

@@ -28,9 +28,9 @@ from django_outbox.conf import (
 from django_outbox.consumers.registry import InvalidConsumer, all_consumers, registry_problems
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.foundation.startup.parts import has_celery_publisher
 from django_outbox.messages.routing import EVENT_KINDS, covers, matches, overlap
 from django_outbox.publishers.registry import all_brokers, is_own_transport
-from django_outbox.startup.parts import has_celery_publisher
 
 _CURE: Final = (
     "set OUTBOX['CELERY']['APP'], call add_periodic_tasks(app), give each consumer task its topics,"

@@ -25,7 +25,6 @@ from celery.app.utils import find_app
 from kombu import Exchange, Queue
 from kombu.utils.url import parse_url
 
-from django_outbox.brokers.celery.calls.storing import encoded
 from django_outbox.brokers.celery.events.format import task_for, to_celery
 from django_outbox.brokers.celery.events.queues import is_on_rabbitmq
 from django_outbox.brokers.celery.kombu_sender import KombuTaskSender
@@ -56,6 +55,7 @@ from django_outbox.conf import (
     text,
     valid,
 )
+from django_outbox.durable.calls.storing import encoded
 from django_outbox.exceptions import UnsendableMessage
 from django_outbox.messages import Message
 from django_outbox.messages.amqp import PERSISTENT

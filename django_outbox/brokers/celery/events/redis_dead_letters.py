@@ -27,8 +27,8 @@ from django_outbox.brokers.celery.events.format import from_task_message
 from django_outbox.brokers.celery.events.publisher import address_of, configured_publishers
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import DeadLettersUnavailable
-from django_outbox.logs import class_name
-from django_outbox.logs.safety import get_logger
+from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.transports.dead_letters import (
     DeadLetter,
     Decision,

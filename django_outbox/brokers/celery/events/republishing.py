@@ -25,7 +25,7 @@ from django_outbox.brokers.celery.state import is_from_broker, resending
 from django_outbox.brokers.rabbitmq.topology import WorkQueue, topology
 from django_outbox.causes import Cause
 from django_outbox.exceptions import RejectMessage
-from django_outbox.logs import class_name
+from django_outbox.foundation.logs import class_name
 from django_outbox.messages.amqp import OWN_PREFIX, is_broker_header
 from django_outbox.transports.headers import (
     POISON,

@@ -58,10 +58,10 @@ from django_outbox.consumers.policy import (
 )
 from django_outbox.consumers.registry import Consumer
 from django_outbox.exceptions import MalformedMessage, RejectMessage, is_interrupt
-from django_outbox.logs import class_name
-from django_outbox.logs.error_details import error_message, error_summary
-from django_outbox.logs.safety import get_logger
-from django_outbox.logs.text import printable
+from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.logs.error_details import error_message, error_summary
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.logs.text import printable
 from django_outbox.messages import Message
 from django_outbox.transports.headers import still_to_wait
 from django_outbox.transports.wire import refuse_too_large

@@ -16,8 +16,8 @@ from django_outbox.conf import DATABASE_PUBLISHER, celery_app_path, outbox_setti
 from django_outbox.consumers.registry import registry_problems
 from django_outbox.deliveries.destinations import routed_consumers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.startup.lazy import on_use
-from django_outbox.startup.parts import has_celery_publisher, has_events_in_celery
+from django_outbox.foundation.startup.lazy import on_use
+from django_outbox.foundation.startup.parts import has_celery_publisher, has_events_in_celery
 
 
 def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:

@@ -12,14 +12,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.durable import consumer as durable
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.conf import has_durable_inbox, has_durable_setting, has_receive_setting
 from django_outbox.consumers.registry import Consumer, InvalidConsumer
+from django_outbox.durable import consumer as durable
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.logs import class_name, raised_at
+from django_outbox.foundation.logs import class_name, raised_at
 
 
 @dataclass(slots=True)

@@ -14,7 +14,7 @@ from django_outbox.brokers.celery.names import RELAY_TASK, ROUTING_OPTIONS, WAKE
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of, task_of
 from django_outbox.conf import outbox_settings
-from django_outbox.logs import class_name, raised_at
+from django_outbox.foundation.logs import class_name, raised_at
 
 #: The seconds for which a handler may take to return after its own time limit has interrupted it.
 _GRACE: Final = 3.0

@@ -21,8 +21,6 @@ from uuid import uuid4
 
 from celery import signals
 
-from django_outbox.background import register_at_fork
-from django_outbox.background.agenda import Lane, agenda
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.connecting import abandon, connect, refuse_if_blocked
 from django_outbox.brokers.celery.log import logger
@@ -33,7 +31,9 @@ from django_outbox.brokers.celery.wakeups.other_apps import name_project
 from django_outbox.brokers.celery.wakeups.pacing import Pacing
 from django_outbox.brokers.celery.wakeups.routes import Routing, WakeUpRoute, routing_of
 from django_outbox.conf import outbox_settings
-from django_outbox.logs import class_name
+from django_outbox.foundation.background import register_at_fork
+from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.logs import class_name
 from django_outbox.observers import untraced
 
 #: Commits wake a job at most this many times in this many seconds. Further commits share the next wake-up.

@@ -13,7 +13,7 @@ from django_outbox.encryption.masking import opened_values, stored_values
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.survey import locations_of
 from django_outbox.encryption.subjects.keys import active_tenant
-from django_outbox.orm.tenancy import detected
+from django_outbox.foundation.orm.tenancy import detected
 
 _KEYS = SubjectKey._meta.label_lower
 

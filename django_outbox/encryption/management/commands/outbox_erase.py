@@ -32,8 +32,8 @@ from django_outbox.encryption.scanning.locations import every_tenant, in_tenant
 from django_outbox.encryption.shards import in_shard
 from django_outbox.encryption.subjects import Subject
 from django_outbox.encryption.subjects.keys import databases_with_keys, key_rows
-from django_outbox.libraries.commands import StrictCommand
-from django_outbox.orm.tenancy import detected
+from django_outbox.foundation.libraries.commands import StrictCommand
+from django_outbox.foundation.orm.tenancy import detected
 
 #: The maximum number of persons to list for another database.
 _NAMED = 20

@@ -15,7 +15,7 @@ from django_outbox.encryption.management import (
     errors_in_words,
 )
 from django_outbox.encryption.subjects import Subject
-from django_outbox.libraries.commands import StrictCommand
+from django_outbox.foundation.libraries.commands import StrictCommand
 
 
 class Command(StrictCommand):

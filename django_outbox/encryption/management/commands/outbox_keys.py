@@ -30,7 +30,7 @@ from django_outbox.encryption.management import (
 from django_outbox.encryption.models import ExportedKey
 from django_outbox.encryption.scanning.inventory import not_counted, unseen_places
 from django_outbox.encryption.subjects import dumps, topic_subjects
-from django_outbox.libraries.commands import StrictCommand, SubcommandParser
+from django_outbox.foundation.libraries.commands import StrictCommand, SubcommandParser
 
 _COST_OF_DESTROYING = (
     "After this key is destroyed, backups that were taken while it was in use cannot be decrypted"

@@ -11,7 +11,7 @@ from django.core.management.base import CommandError
 
 from django_outbox.databases import database_for
 from django_outbox.deliveries.runners import run_together
-from django_outbox.libraries.commands import Tuning
+from django_outbox.foundation.libraries.commands import Tuning
 from django_outbox.management.arguments import database_errors_in_words, outbox_errors_in_words
 from django_outbox.management.outboxes import Outboxes, add_databases_argument, served_aliases
 from django_outbox.management.process import (

@@ -17,7 +17,7 @@ from django.conf import settings
 from django.db import DatabaseError, InterfaceError
 from kombu.utils.compat import detect_environment
 
-from django_outbox.brokers.celery.durable.envelopes import Envelope
+from django_outbox.durable.envelopes import Envelope
 from tests.faults.seeded.options import MARKER, REMOVED_TASK, RETRIES
 from tests.faults.seeded.shop.celery import app
 from tests.faults.seeded.shop.models import Booking, Call

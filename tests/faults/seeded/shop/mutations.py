@@ -6,13 +6,13 @@ Each function patches the package in every process of a schedule that names it i
 import itertools
 
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
-from django_outbox.celery_workers.durable import attempt, settling
-from django_outbox.celery_workers.durable.atomic import TaskTransaction
-from django_outbox.celery_workers.durable.line import Line
 from django_outbox.celery_workers.events.reader import QueueReader
 from django_outbox.databases import database_for
 from django_outbox.deliveries import fan_out
 from django_outbox.deliveries.source import DatabaseSource
+from django_outbox.durable.worker import attempt, settling
+from django_outbox.durable.worker.atomic import TaskTransaction
+from django_outbox.durable.worker.line import Line
 from django_outbox.webhooks.outgoing import publisher
 from django_outbox.webhooks.outgoing.declarations import OwnerKey
 

@@ -1,0 +1,249 @@
+"""System checks for durable tasks, and for the projects that would gain from them.
+
+They run only if ``OUTBOX["CELERY"]["APP"]`` is set. Importing this module does not import Celery.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from importlib.util import find_spec
+from inspect import iscoroutinefunction
+from typing import Any, Final
+
+from django.core import checks
+from django.core.checks import CheckMessage
+from django.db import connections
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import alias_for, outbox_alias
+from django_outbox.databases.features import uses_sql
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.messages.routing import matches
+from django_outbox.models import ProcessedMessage
+
+#: The options that an ordinary task has only if it is durable.
+_OPTIONS: Final = ("atomic", "max_concurrency", "max_rate", "outage_on")
+#: The options that only a consumer task has, each with what Celery offers instead.
+_OF_CONSUMERS: Final = {
+    "max_attempts": "max_retries",
+    "retry_on": "autoretry_for",
+    "fail_on": "dont_autoretry_for",
+    "retry_schedule": "retry_backoff",
+    "on_give_up": "on_failure()",
+}
+_BUILT_IN: Final = ("celery.", "django_outbox.")
+_SETTING: Final = "OUTBOX['CELERY']['DURABLE']"
+
+
+def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Check the database, the patterns, the queues, and the options of the ordinary tasks."""
+    patterns = outbox_settings().celery.durable
+    if patterns is not None:
+        yield from _check_database()
+    if (tasks := _ordinary_tasks()) is None:
+        return
+    from django_outbox.durable.consumer import read_options
+    from django_outbox.durable.matching import has_own_strategy, is_selected
+
+    for pattern in patterns or ():
+        if not any(matches(pattern, name) for name in tasks):
+            yield matches_no_task(pattern)
+    yield from check_globs(tasks)
+    if patterns:
+        yield from _check_queues()
+    for name, task in tasks.items():
+        if is_selected(name) and not has_own_strategy(task):
+            yield from _check_durable(task)
+            try:
+                read_options(task)
+            except ValueError as error:
+                yield invalid_option(name, str(error))
+        elif given := [each for each in _OPTIONS if _is_option(getattr(task, each, None))]:
+            yield options_without_effect(name, given)
+
+
+def check_globs(names: Collection[str]) -> Iterator[CheckMessage]:
+    """Warn of each pattern that misses one of these tasks, which it would match in ``task_routes``."""
+    settings = outbox_settings().celery
+    for key, patterns in {"DURABLE": settings.durable or (), "EXCLUDE": settings.exclude}.items():
+        missed = [
+            name
+            for name in names
+            if not name.startswith(_BUILT_IN)
+            and not any(matches(each, name) for each in (*patterns, *settings.exclude))
+        ]
+        for pattern in patterns:
+            if meant := [name for name in missed if fnmatchcase(name, pattern)]:
+                yield not_a_glob(key, pattern, min(meant))
+
+
+def _check_queues() -> Iterator[CheckMessage]:
+    from django_outbox.brokers.celery.project import project_app
+    from django_outbox.durable.broker_options import ignored_settings
+
+    app = project_app()
+    for name, queue in sorted(app.amqp.queues.items()):
+        for setting, advice in ignored_settings(queue):
+            if _may_get_durable_calls(app, name):
+                yield queue_setting_ignored(name, setting, advice)
+
+
+def _may_get_durable_calls(app: Any, queue: str) -> bool:
+    """Return False if only other tasks are routed to the queue. If none is, any call may name it."""
+    from django_outbox.brokers.celery.wakeups.routes import destination_of
+    from django_outbox.durable.matching import durable_tasks
+
+    routed = set()
+    for name, task in app.tasks.items():
+        with suppress(Exception):  # A router may return anything, and the call then reports that.
+            if not name.startswith(_BUILT_IN) and destination_of(task, {})[0] == queue:
+                routed.add(name)
+    return not routed or not routed.isdisjoint(durable_tasks(app))
+
+
+def _check_durable(task: Any) -> Iterator[CheckMessage]:
+    from django_outbox.brokers.celery.compat import function_of
+
+    for option, instead in _OF_CONSUMERS.items():
+        if getattr(task, option, None) is not None:
+            yield option_of_consumers(task.name, option, instead)
+    # A __call__ of the project's class may await the function.
+    if iscoroutinefunction(function_of(task)):
+        callers = (each for each in type(task).__mro__ if "__call__" in vars(each))
+        if all(each.__module__.startswith(_BUILT_IN) for each in callers):
+            yield never_awaited(task.name)
+
+
+def check_relay_queue(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Warn if ``OutboxCelery`` makes the calls of other queues wait for the tasks of the relay's queue."""
+    if (tasks := _ordinary_tasks()) is None:
+        return
+    from django_outbox.brokers.celery.project import project_app
+    from django_outbox.brokers.celery.wakeups.routes import destination_of, queue_names
+    from django_outbox.durable.calls.bypass import is_excluded
+    from django_outbox.durable.calls.task_classes import uses_outbox
+    from django_outbox.durable.matching import is_selected
+
+    if not uses_outbox(project_app()):
+        return
+    own = {name: task for name, task in tasks.items() if not name.startswith(_BUILT_IN)}
+    queues, of_relay = {name: destination_of(it, {})[0] for name, it in own.items()}, queue_names()
+    waiting = [
+        name
+        for name, queue in queues.items()
+        if queue not in of_relay and not (is_selected(name) or is_excluded(name))
+    ]
+    if waiting and not set(of_relay).isdisjoint(queues.values()):
+        yield waits_for_relay(waiting[0], queues[waiting[0]], of_relay[0])
+
+
+def _ordinary_tasks() -> dict[str, Any] | None:
+    """Return the app's tasks except for consumer tasks, or None if another check has a problem with them."""
+    if not find_spec("celery"):
+        return None
+    from django_outbox.brokers.celery.project import project_app
+    from django_outbox.brokers.celery.wakeups.discovery import project_tasks
+    from django_outbox.durable.matching import is_ordinary
+
+    try:
+        if project_tasks().problems:
+            return None
+    except ImproperlyConfiguredOutbox:
+        return None
+    return {name: task for name, task in sorted(project_app().tasks.items()) if is_ordinary(task)}
+
+
+def _is_option(value: object) -> bool:
+    """Return whether an attribute looks like one of our options, and not like a method of the task."""
+    return bool(value) and (isinstance(value, type) or not callable(value))
+
+
+def _check_database() -> Iterator[CheckMessage]:
+    alias = outbox_alias()
+    if alias in connections and not uses_sql(connections[alias]):
+        yield unsuitable_database("the outbox is on MongoDB", f"Remove {_SETTING}.")
+    elif (inbox := alias_for(ProcessedMessage)) != alias:
+        yield unsuitable_database(
+            f"the outbox is in the database {alias!r}, and the inbox in {inbox!r}",
+            "Make the routers put all models of django_outbox into one database.",
+        )
+
+
+def unsuitable_database(problem: str, hint: str) -> checks.Error:
+    return checks.Error(
+        f"Tasks cannot be durable, because {problem}.", hint=hint, id="django_outbox.E305"
+    )
+
+
+def invalid_option(task: str, problem: str) -> checks.Error:
+    return checks.Error(
+        f"The durable task {task!r} is invalid: {problem}",
+        hint="Until you fix it, the task runs without its limits and without outage_on.",
+        id="django_outbox.E306",
+    )
+
+
+def options_without_effect(task: str, options: list[str]) -> checks.Warning:
+    return checks.Warning(
+        f"The Celery task {task!r} has {' and '.join(options)}, which has no effect because the task"
+        " is not durable.",
+        hint=f"Add the task to {_SETTING} and remove it from EXCLUDE, or remove the option. A task"
+        " with its own Strategy cannot be durable.",
+        id="django_outbox.W307",
+    )
+
+
+def matches_no_task(pattern: str) -> checks.Warning:
+    return checks.Warning(
+        f"The pattern {pattern!r} in {_SETTING} matches no ordinary task of the Celery app.",
+        hint="Use a task's full name. '*' stands for one word of a name, and '#' for any number of words.",
+        id="django_outbox.W308",
+    )
+
+
+def waits_for_relay(task: str, queue: str, of_relay: str) -> checks.Warning:
+    return checks.Warning(
+        f"The task {task!r} has the queue {queue!r}, but its calls wait while the queue {of_relay!r} is"
+        " busy, because the relay that sends them runs there.",
+        hint=f"Add the task to {_SETTING}. Or give 'django_outbox.tasks.relay' a queue and a worker of"
+        " its own in task_routes.",
+        id="django_outbox.W309",
+    )
+
+
+def not_a_glob(key: str, pattern: str, task: str) -> checks.Warning:
+    return checks.Warning(
+        f"The pattern {pattern!r} in OUTBOX['CELERY'][{key!r}] does not match the task {task!r},"
+        " although it would in Celery's task_routes.",
+        hint=f"Here, '*' stands for exactly one word. Write {pattern.replace('*', '#')!r} for any number"
+        " of words, or list the full names.",
+        id="django_outbox.W320",
+    )
+
+
+def never_awaited(task: str) -> checks.Warning:
+    return checks.Warning(
+        f"The durable task {task!r} is an async function, which Celery does not await. Its calls can"
+        " count as done although its code has not run.",
+        hint="Make the task an ordinary function that calls async_to_sync().",
+        id="django_outbox.W321",
+    )
+
+
+def option_of_consumers(task: str, option: str, instead: str) -> checks.Warning:
+    return checks.Warning(
+        f"The durable task {task!r} has {option}, which only a consumer task uses.",
+        hint=f"Use Celery's {instead}. If the attribute is your own, rename it or silence this check.",
+        id="django_outbox.W322",
+    )
+
+
+def queue_setting_ignored(queue: str, setting: str, advice: str) -> checks.Warning:
+    return checks.Warning(
+        f"The Celery queue {queue!r} has {setting}, which does not remove the calls of durable tasks."
+        " If the broker drops the message of such a call, it is sent again.",
+        hint=f"{advice}, or list the queue's tasks in OUTBOX['CELERY']['EXCLUDE'].",
+        id="django_outbox.W324",
+    )
