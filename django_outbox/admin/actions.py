@@ -33,9 +33,10 @@ from django_outbox.admin.confirming import (
 from django_outbox.admin.links import Links
 from django_outbox.admin.lists import query_string, selection_in
 from django_outbox.databases import database_for
-from django_outbox.databases.base import chunks
+from django_outbox.databases.bounded import has_none
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.deliveries.lifecycle import State, has_none
+from django_outbox.databases.rows import chunks
+from django_outbox.deliveries.lifecycle import State
 from django_outbox.messages.routing import fitting_topic
 from django_outbox.models import AuditEntry, Delivery, OutboxMessageQuerySet, Status
 from django_outbox.operations.bulk import SELECTION, Step

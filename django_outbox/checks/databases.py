@@ -26,7 +26,7 @@ from django_outbox.databases import (
     outbox_alias,
     set_to,
 )
-from django_outbox.databases.base import AUTOCOMMIT_IS_OFF
+from django_outbox.databases.transactions import AUTOCOMMIT_IS_OFF
 from django_outbox.foundation.logs.times import in_words
 from django_outbox.foundation.orm.tables import database_identity
 from django_outbox.foundation.orm.tenancy import detected

@@ -31,7 +31,7 @@ from django_outbox.consumers.outages import IN_A_ROW, pause_by_age, waiting
 from django_outbox.consumers.policy import Disposition, Failed, Failure, GiveUp, Processed, Result
 from django_outbox.consumers.registry import Consumer
 from django_outbox.consumers.sessions import end_spoiled_sessions
-from django_outbox.databases.base import INBOX_LOCK_TIMEOUT
+from django_outbox.databases.transactions import INBOX_LOCK_TIMEOUT
 from django_outbox.event_types.reading import read_message
 from django_outbox.exceptions import HandlerStopped, MessageInProgress, is_interrupt
 from django_outbox.foundation.logs import class_name

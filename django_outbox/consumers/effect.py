@@ -27,7 +27,7 @@ from django_outbox.consumers.policy import Processed
 from django_outbox.consumers.registry import Consumer, Mode
 from django_outbox.context import HandlingContext, InContext, context, uncommitted_consumer
 from django_outbox.databases import database_for, set_to
-from django_outbox.databases.base import INBOX_LOCK_TIMEOUT
+from django_outbox.databases.transactions import INBOX_LOCK_TIMEOUT
 from django_outbox.encryption.exceptions import is_about_erased
 from django_outbox.event_types.reading import read_message
 from django_outbox.foundation.logs.safety import get_logger

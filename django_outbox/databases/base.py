@@ -1,30 +1,31 @@
-"""The base class for the outbox's database operations. Each database vendor has a subclass."""
+"""The base class for the outbox's database operations. Each database vendor has a subclass.
+
+``transactions`` has the methods for transactions and the connection, which ``Database`` inherits.
+``rows`` has the values that it inserts.
+"""
 
 from __future__ import annotations
 
 import json
-import random
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from abc import abstractmethod
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import cached_property
-from time import monotonic, sleep
-from typing import Any, ClassVar, NamedTuple, TypeVar
+from time import monotonic
+from typing import TYPE_CHECKING, Any, ClassVar
 from uuid import UUID
-from weakref import WeakKeyDictionary
 
 from django.apps import apps
 from django.conf import settings
 from django.db import Error as DatabaseError
-from django.db import InterfaceError, NotSupportedError, connections, transaction
-from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db import NotSupportedError, connections
 from django.db.backends.utils import CursorWrapper
 from django.db.models import Model, Q, QuerySet
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import bounded, compat, lifecycle
+from django_outbox.databases import bounded, lifecycle
 from django_outbox.databases.bounded import Group, ScalarQuery
 from django_outbox.databases.claims import (
     DUE_SINCE,
@@ -37,21 +38,19 @@ from django_outbox.databases.claims import (
     claimed_rows,
     selected,
 )
-from django_outbox.databases.clock import as_model_value, as_stored
-from django_outbox.databases.connecting import notice_lost_server, refresh
-from django_outbox.databases.errors import (
-    ReadOnlyServer,
-    is_lock_timeout,
-    is_retryable,
-    refuses_writes,
-)
+from django_outbox.databases.clock import as_stored
+from django_outbox.databases.errors import is_lock_timeout
 from django_outbox.databases.parking import FIRST_PARKED, PARKED_WORDS
-from django_outbox.databases.watchdog import is_watched, patience
-from django_outbox.exceptions import EffectUndone, ImproperlyConfiguredOutbox, MessageInProgress
+from django_outbox.databases.rows import Inserted, NewMessage, chunks
+from django_outbox.databases.transactions import INBOX_LOCK_TIMEOUT, Transactions
+from django_outbox.exceptions import MessageInProgress
 from django_outbox.foundation.logs.safety import get_logger
-from django_outbox.foundation.orm import inserting, transactions
+from django_outbox.foundation.orm import inserting
 from django_outbox.messages.batches import Batch, Limits, Settlement
-from django_outbox.messages.routing import Kind, Ordering, TopicSelection
+from django_outbox.messages.routing import Ordering, TopicSelection
+
+if TYPE_CHECKING:
+    from django_outbox.databases.listening import WorkListener
 
 logger = get_logger("django_outbox.databases.base")
 
@@ -78,97 +77,13 @@ _NO_OTHER_PAUSE = (
 _ONLY = "id IN ({ids}) AND available_at <= (SELECT max(available_at) FROM {table} WHERE id IN ({ids})) AND "
 
 
-#: How often a transaction is attempted before a deadlock or lock timeout is raised to the caller.
-TRANSACTION_ATTEMPTS = 5
 #: How many seconds a claim waits for another relay's claim, which normally takes milliseconds.
 CLAIM_LOCK_TIMEOUT = 10
-#: How many seconds the inbox waits for another worker that is handling the same message, or a
-#: message of the same aggregate.
-INBOX_LOCK_TIMEOUT = 5.0
 #: The lock timeout in seconds for a message whose inbox lock has already timed out once. It is
 #: short, so that the worker does not wait for the same message again.
 _NEXT_LOCK_TIMEOUT = 0.1
 #: The maximum number of message ids that are remembered so that they get ``_NEXT_LOCK_TIMEOUT``.
 _MAX_LOCKED_IDS = 1000
-#: The maximum seconds between two checks of whether the server has become read-only.
-_ROLE_INTERVAL = 5.0
-#: The maximum number of rows and message bytes in one INSERT. MariaDB closes the connection if a
-#: statement exceeds 16 MiB, and escaping the quotes in JSON makes a statement larger.
-ROWS_PER_STATEMENT = 1000
-BYTES_PER_STATEMENT = 4 * 1024 * 1024
-
-#: The error message for a connection whose autocommit is off. Producers may manage their
-#: transactions manually, but all other outbox operations need autocommit.
-AUTOCOMMIT_IS_OFF = (
-    "DATABASES[{alias!r}]['AUTOCOMMIT'] is off, or set_autocommit(False) was called. The "
-    "relay's changes would never be committed, so every message would be published again. "
-    "Turn autocommit on."
-)
-
-T = TypeVar("T")
-
-
-class NewMessage(NamedTuple):
-    """A validated and encoded outbox row that is ready to be inserted.
-
-    ``payload`` and ``headers`` are JSON text. The first fields match ``NEW_COLUMNS`` and are
-    written unchanged. This is a named tuple because one is created for every event, and a frozen
-    dataclass would be slower.
-    """
-
-    message_id: UUID
-    topic: str
-    schema_version: int
-    aggregate_type: str
-    aggregate_id: str
-    sequence: int | None
-    payload: str
-    headers: str
-    correlation_id: str
-    causation_id: str
-    size: int
-    index_tag: str = ""
-    """The blind index tag by which a person's messages can be found, or an empty string."""
-    kind: str = Kind.EVENT.value
-    niceness: int | None = None
-    available_at: datetime | None = None
-    """When the message is due. None means the database's current time plus ``delay``."""
-    delay: timedelta = timedelta(0)
-    is_fresh: bool = False
-    """True if the message id was just generated, so no check for duplicates is needed."""
-
-    @property
-    def values(self) -> tuple[Any, ...]:
-        """Return the values for ``NEW_COLUMNS``, in the same order."""
-        return self[: len(NEW_COLUMNS)]
-
-
-class Column(NamedTuple):
-    """The type and default value of a column that is written when a message is inserted."""
-
-    type: str
-    """The name of the column's type in PostgreSQL."""
-    default: object = ...
-    """The column's default value in the database, or ``...`` if it has none."""
-
-
-NEW_COLUMNS = {
-    "message_id": Column("uuid"),
-    "topic": Column("text"),
-    "schema_version": Column("smallint", 1),
-    "aggregate_type": Column("text", ""),
-    "aggregate_id": Column("text", ""),
-    "sequence": Column("bigint", None),
-    "payload": Column("jsonb"),
-    "headers": Column("jsonb", "{}"),
-    "correlation_id": Column("text", ""),
-    "causation_id": Column("text", ""),
-    "size": Column("integer"),
-    "index_tag": Column("text", ""),
-    "kind": Column("text", Kind.EVENT.value),
-    "niceness": Column("smallint", None),
-}
-
 
 # Change data capture. Debezium's event router sends every INSERT that it sees. If the database
 # cannot filter its log by row, the messages for Debezium are copied into a separate table that
@@ -183,46 +98,7 @@ INSERT INTO {captured} ({columns}) SELECT {values} FROM {listed} ORDER BY id
 """
 
 
-class Inserted(NamedTuple):
-    """The values that the database generated for a newly inserted message."""
-
-    row_id: int
-    available_at: datetime
-    created_at: datetime
-
-
-class _RolledBack(Exception):
-    """Raised internally to roll back a transaction."""
-
-
-class Retries:
-    """A context manager for a loop that repeats a transaction after a deadlock or a similar conflict.
-
-    If the transaction may be repeated, it waits briefly and suppresses the error.
-    """
-
-    def __init__(self, database: Database) -> None:
-        self._database, self._conflicts = database, 0
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
-        longest = None if error is None else self._longest_pause(error)
-        if longest is not None:
-            sleep(random.uniform(0, longest))  # noqa: S311 - spreads load, hides nothing
-        return longest is not None
-
-    def _longest_pause(self, error: BaseException) -> float | None:
-        """Return the maximum seconds to wait before the next try, or None if there is no next try."""
-        if not isinstance(error, DatabaseError) or not is_retryable(error):
-            return None
-        self._conflicts += 1
-        is_last = self._conflicts == TRANSACTION_ATTEMPTS or self._database.is_in_transaction
-        return None if is_last else 0.01 * 2.0**self._conflicts
-
-
-class Database(ABC):
+class Database(Transactions):
     """The operations of the outbox and the inbox on one alias of ``DATABASES``.
 
     Every method uses the calling thread's Django connection. ``claim()`` and ``settle()`` open and
@@ -240,72 +116,8 @@ class Database(ABC):
     reads_by_page: ClassVar[bool] = False
 
     def __init__(self, alias: str) -> None:
-        self.alias = alias
+        super().__init__(alias)
         self._locked_elsewhere: set[tuple[str, object]] = set()
-        self._asks_role_at: WeakKeyDictionary[BaseDatabaseWrapper, float] = WeakKeyDictionary()
-
-    @property
-    def connection(self) -> BaseDatabaseWrapper:
-        """Return this thread's connection to the database."""
-        return connections[self.alias]
-
-    #: The name of the function that opens a transaction on this database, for use in error
-    #: messages.
-    atomic_name: ClassVar[str] = "transaction.atomic()"
-
-    def atomic(self) -> AbstractContextManager[object]:
-        """Return a context manager that opens a transaction, or joins the one that is open."""
-        return transactions.atomic(self.connection)
-
-    def durable(self) -> AbstractContextManager[object]:
-        """Return a context manager for a transaction that is committed when its block ends.
-
-        :raises RuntimeError: If another transaction is already open.
-        """
-        return transaction.atomic(using=self.alias, durable=True)
-
-    def savepoint(self) -> AbstractContextManager[object]:
-        """Return a context manager that undoes ``insert_messages()`` if its block raises an error.
-
-        Use it inside an open transaction.
-        """
-        return transactions.atomic(self.connection)
-
-    @contextmanager
-    def rolled_back(self) -> Iterator[None]:
-        """Run the block in a transaction, and roll back its changes even if it succeeds."""
-        with suppress(_RolledBack), self.atomic():
-            yield
-            raise _RolledBack
-
-    @property
-    def is_in_transaction(self) -> bool:
-        """Return whether a transaction is open or autocommit is off, without connecting."""
-        connection = self.connection
-        return compat.in_atomic_block(connection) or not compat.autocommits(connection)
-
-    @property
-    def must_roll_back(self) -> bool:
-        """Return whether a transaction is open that can no longer commit. Only after an error is that a query."""
-        if not self.is_in_transaction:
-            return False
-        connection = self.connection
-        if connection.connection is None:
-            return compat.in_atomic_block(connection)
-        return self._is_undone or (compat.had_errors(connection) and not self._is_connected)
-
-    def try_writing(self, write: Callable[[], object]) -> bool:
-        """Call ``write`` in the open transaction. If that is read-only, return False and keep it usable."""
-        __traceback_hide__ = True
-        try:
-            write()
-        except DatabaseError as error:
-            if not refuses_writes(error):
-                raise
-            if compat.in_atomic_block(self.connection):
-                self.connection.set_rollback(False)  # Only the statement has failed.
-            return False
-        return True
 
     @abstractmethod
     def insert_messages(self, rows: Sequence[NewMessage]) -> dict[UUID, Inserted]:
@@ -459,16 +271,6 @@ class Database(ABC):
         named = {"id_in_list": dialect.id_in_list, "failed": dialect.failed}
         return sql.format(table=self.table, changes=changes, ids=ids, **named)
 
-    def _transaction_for(self, statements: int) -> AbstractContextManager[CursorWrapper]:
-        """Return a context manager that yields a cursor and makes its statements one transaction.
-
-        ``statements`` is the number of statements that the caller will run.
-
-        A single statement runs in autocommit mode, which saves two round trips.
-        """
-        is_alone = statements == 1 and self.connection.get_autocommit()
-        return self.connection.cursor() if is_alone else self.transaction()
-
     def insert_new(
         self,
         consumer: str,
@@ -515,7 +317,7 @@ class Database(ABC):
             cursor.execute(_IS_PROCESSED.format(table=self.inbox_table), (consumer, message_id.hex))
             return cursor.fetchone() is not None
 
-    def prepare_inbox(self, *, is_on: bool) -> None:  # noqa: B027 - only PostgreSQL gains from it
+    def prepare_inbox(self, *, is_on: bool) -> None:
         """Turn the use of a prepared statement for the inbox's INSERT on or off, for this thread.
 
         A prepared statement is faster on PostgreSQL. On other databases, this method does nothing.
@@ -537,31 +339,6 @@ class Database(ABC):
         self, consumer: str, rows: Sequence[Mapping[str, object]], max_wait: float
     ) -> set[UUID]:
         """Do the work of ``insert_new()``, but raise the database's own error on a lock timeout."""
-
-    @contextmanager
-    def lock_timeout(self, max_wait: float = INBOX_LOCK_TIMEOUT) -> Iterator[None]:
-        """Raise ``MessageInProgress`` if a statement in the block times out waiting for a lock.
-
-        Use it inside an open transaction. ``max_wait`` is the timeout in seconds. MySQL, MariaDB
-        and SQLite ignore it and use their own timeouts.
-        """
-        try:
-            yield
-        except DatabaseError as error:
-            if not is_lock_timeout(error):
-                raise
-            raise MessageInProgress from error
-
-    def waiting_at_most(self, seconds: int) -> AbstractContextManager[None]:
-        """Do the same as ``lock_timeout()``, but on MySQL too. The connection must be this package's own."""
-        return self.lock_timeout(seconds)
-
-    @abstractmethod
-    def one_at_a_time(self, name: str) -> AbstractContextManager[bool]:
-        """Try to take a database-wide lock with this name, and yield whether that succeeded.
-
-        This never waits. The lock is held until the block ends, even across transactions.
-        """
 
     @property
     @abstractmethod
@@ -785,22 +562,6 @@ class Database(ABC):
         """Query the server, and return a (problem, hint) pair for each problem with its setup."""
         return []
 
-    def retrying(self, work: Callable[[], T]) -> T:
-        """Call ``work`` and return its result, retrying after a deadlock or a similar conflict.
-
-        ``work`` must open its own transaction. It is called up to ``TRANSACTION_ATTEMPTS`` times,
-        and the last error is raised. If the caller has a transaction open, ``work`` runs only once,
-        because the caller's earlier statements cannot be repeated here.
-        """
-        retries = self.retries()
-        while True:
-            with retries:
-                return work()
-
-    def retries(self) -> Retries:
-        """Return the context manager behind ``retrying()``, for callers that write the loop."""
-        return Retries(self)
-
     def warn_of_stuck_claim(self) -> None:
         """Log a warning that a claim timed out while it was waiting for a lock."""
         logger.warning(
@@ -809,86 +570,6 @@ class Database(ABC):
             CLAIM_LOCK_TIMEOUT,
             extra={"event": "claim_waits", "database": self.alias},
         )
-
-    @property
-    def is_read_only(self) -> bool:
-        """Return whether the server is read-only, as a replica is.
-
-        PostgreSQL, MySQL and MariaDB are queried. For other databases, the result is False.
-        """
-        return False
-
-    def sharing_write_lock(self) -> AbstractContextManager[object]:
-        """Return a context manager to put around a handler's transaction, so that others can write too.
-
-        Only SQLite needs this, because there a transaction locks the whole database.
-        """
-        return nullcontext()
-
-    def begin_effect(self) -> str | None:
-        """Prepare to detect whether the open transaction is rolled back while a handler runs.
-
-        A consumer's handler may catch a database error that has rolled its writes back. Call this
-        method before the handler, and pass the result to ``refuse_undone()`` afterwards. The result
-        is a savepoint id on MySQL and MariaDB, and None on other databases.
-        """
-        return None
-
-    def refuse_undone(self, effect: str | None) -> None:
-        """Raise ``EffectUndone`` if the writes of a consumer's handler cannot be committed.
-
-        This happens if the handler caught a database error that broke the transaction. Without this
-        check, Django would silently roll the writes back, or commit only the later ones. ``effect``
-        is the value that ``begin_effect()`` returned before the handler ran.
-        """
-        if self._is_undone:
-            raise EffectUndone(self.alias) from self.loss
-
-    @property
-    def loss(self) -> InterfaceError | None:
-        """Return an ``InterfaceError`` for the caller to raise if this thread's connection has broken.
-
-        Return None if the connection works, was never opened, or was closed by Django.
-        """
-        connection = self.connection
-        if (
-            connection.connection is None
-            or compat.was_closed_in_transaction(connection)
-            or self._is_connected
-        ):
-            return None
-        return InterfaceError(f"The connection to the database {self.alias!r} was lost.")
-
-    @property
-    def _is_connected(self) -> bool:
-        return self.connection.is_usable()
-
-    @property
-    def _is_undone(self) -> bool:
-        return compat.will_roll_back(self.connection)
-
-    @contextmanager
-    def transaction(self) -> Iterator[CursorWrapper]:
-        """Open a short transaction, and yield a cursor.
-
-        :raises ImproperlyConfiguredOutbox: If autocommit is off, because the transaction would
-            never be committed.
-        """
-        self.require_autocommit()
-        with self.atomic(), self.connection.cursor() as cursor:
-            yield cursor
-
-    def require_autocommit(self) -> None:
-        """Raise ``ImproperlyConfiguredOutbox`` if autocommit is off outside ``atomic()``.
-
-        Django also reports autocommit as off if the connection broke while Django was turning it on,
-        after connecting or after a transaction. That is an outage, so ``InterfaceError`` is raised.
-        """
-        connection = self.connection
-        if not compat.in_atomic_block(connection) and not connection.get_autocommit():
-            raise self.loss or ImproperlyConfiguredOutbox(
-                AUTOCOMMIT_IS_OFF.format(alias=self.alias)
-            )
 
     @contextmanager
     def transaction_between_claims(self) -> Iterator[CursorWrapper]:
@@ -902,7 +583,7 @@ class Database(ABC):
         with self.transaction() as cursor:
             yield cursor
 
-    def announce_locked_rows(self) -> None:  # noqa: B027 - only PostgreSQL's claim has to be told
+    def announce_locked_rows(self) -> None:
         """Tell relays that the open transaction is about to lock a pending, ordered message.
 
         Until the transaction ends, a claim that skips a locked message also skips the later
@@ -914,7 +595,7 @@ class Database(ABC):
         """Return a filter for the rows with these primary keys, of which there may be many."""
         return Q(pk__in=keys)
 
-    def walk_indexes(self, cursor: CursorWrapper) -> None:  # noqa: B027 - most need not be told
+    def walk_indexes(self, cursor: CursorWrapper) -> None:
         """Make PostgreSQL's planner prefer index scans for the rest of the transaction.
 
         The planner's statistics are unreliable for a queue table, whose contents change quickly.
@@ -922,43 +603,8 @@ class Database(ABC):
         On other databases, this method does nothing.
         """
 
-    def notice_lost_server(self) -> None:
-        """Make this thread's connection fail instead of hanging if the server stops answering.
-
-        Use this in long-running loops. It has no effect on SQLite and MongoDB.
-        """
-        notice_lost_server(self.connection)
-
-    def require_primary(self) -> None:
-        """Raise ``ReadOnlyServer`` if this thread is connected to a server that refuses writes.
-
-        A loop calls this while it is idle. It only reads then, so it would not notice that a
-        switchover has moved the work to another server. The server is asked every few seconds, and
-        only on a connection for which ``notice_lost_server()`` was called.
-        """
-        connection, now = self.connection, monotonic()
-        if not is_watched(connection) or now < self._asks_role_at.get(connection, 0.0):
-            return
-        if not compat.in_atomic_block(connection) and self.is_read_only:
-            raise ReadOnlyServer(f"The database {self.alias!r} is read-only.")
-        self._asks_role_at[connection] = now + min(patience(), _ROLE_INTERVAL)
-
-    def notice_lost_client(self) -> None:  # noqa: B027 - a setting of one server
-        """Make PostgreSQL end this thread's session soon if this machine stops responding.
-
-        Ending the session releases its locks. The method costs one query per connection. It has no
-        effect inside ``atomic()``, behind a connection pooler or on other databases.
-        """
-
-    def wake_relays(self) -> None:  # noqa: B027 - only PostgreSQL can
+    def wake_relays(self) -> None:
         """Wake sleeping relays after existing messages were made due, if the database can do that."""
-
-    def refresh_connection(self) -> None:
-        """Close this thread's connection if it is broken or too old, unless ``atomic()`` is open.
-
-        Long-running processes call this between loop iterations, as Django does between requests.
-        """
-        refresh(self.connection)
 
     @cached_property
     def table(self) -> str:
@@ -977,107 +623,3 @@ class Database(ABC):
     def quote(self, name: str) -> str:
         """Return the table or column name, quoted for this database."""
         return self.connection.ops.quote_name(name)
-
-
-def inserted(rows: Iterable[tuple[UUID | str, int, Any, Any]]) -> dict[UUID, Inserted]:
-    """Convert the rows that an INSERT returned to ``Inserted`` tuples, keyed by message id.
-
-    Each row has the message id, the row id, ``available_at`` and ``created_at``.
-    """
-    by_id = {}
-    for message_id, row_id, due, written in rows:
-        if not isinstance(message_id, UUID):
-            message_id = UUID(message_id)
-        by_id[message_id] = Inserted(row_id, as_model_value(due), as_model_value(written))
-    return by_id
-
-
-def processed_row(row: Mapping[str, Any]) -> tuple[UUID, str, str, str, int | None]:
-    """Return an inbox row's message id, topic, aggregate type, aggregate id and sequence.
-
-    A missing sequence becomes None, and a missing text becomes an empty string.
-    """
-    message_id = row["message_id"]
-    if not isinstance(message_id, UUID):
-        message_id = UUID(str(message_id))
-    return (
-        message_id,
-        row.get("topic", ""),
-        row.get("aggregate_type", ""),
-        row.get("aggregate_id", ""),
-        row.get("sequence"),
-    )
-
-
-def chunks(rows: Sequence[T]) -> Iterator[Sequence[T]]:
-    """Split the rows into chunks of at most ``ROWS_PER_STATEMENT`` rows."""
-    for start in range(0, len(rows), ROWS_PER_STATEMENT):
-        yield rows[start : start + ROWS_PER_STATEMENT]
-
-
-def message_chunks(rows: Sequence[NewMessage]) -> Iterator[Sequence[NewMessage]]:
-    """Split the messages into chunks whose number of rows and bytes fit into one statement.
-
-    A message that exceeds the byte limit gets a chunk of its own.
-    """
-    for chunk in chunks(rows):
-        start = size = 0
-        for position, row in enumerate(chunk):
-            if position > start and size + row.size > BYTES_PER_STATEMENT:
-                yield chunk[start:position]
-                start, size = position, 0
-            size += row.size
-        yield chunk[start:]
-
-
-class WorkListener(ABC):
-    """Let a relay sleep until new messages are enqueued.
-
-    A listener has its own database connection, and only one thread may use the listener at a time.
-    Errors of that connection are logged instead of raised, and the relay polls until the connection
-    is restored.
-    """
-
-    @abstractmethod
-    def prepare(self) -> bool:
-        """Ask producers to notify this relay of new messages, and return whether that succeeded.
-
-        If the result is True, check for due messages once more and then call ``wait()``. Producers
-        keep notifying until ``cancel()``, so a relay that wakes up and finds nothing can wait
-        again.
-
-        If the result is False, call ``wait()`` for no longer than the poll interval. Only one relay
-        at a time gets True, but the others receive the same notifications.
-        """
-
-    @abstractmethod
-    def wait(self, seconds: float, wake_fd: int | None = None) -> bool:
-        """Sleep until a notification of new messages arrives or ``seconds`` have passed.
-
-        The sleep also ends when the file descriptor ``wake_fd`` becomes readable. Nothing is read
-        from it. Return whether a notification arrived.
-        """
-
-    @abstractmethod
-    def queued_commits(self) -> int:
-        """Return how many commits are waiting for their turn to notify, on the whole server.
-
-        The server is asked only if a notification has arrived since the last call. Otherwise the
-        result is 0.
-        """
-
-    @abstractmethod
-    def take_payloads(self) -> list[str]:
-        """Return the texts of the notifications since the last call, without waiting.
-
-        An empty text means that there may be any new work, for example because notifications were
-        lost.
-        """
-
-    @abstractmethod
-    def cancel(self) -> None:
-        """Tell producers that this relay is awake and needs no notifications."""
-
-    @abstractmethod
-    def close(self) -> None:
-        """Close the connection. The listener reconnects if it is used again."""

@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet, Subquery
+from django.db.models.lookups import IsNull
 
 from django_outbox.databases import compat
 from django_outbox.databases.clock import sql_of_now
@@ -251,3 +252,11 @@ _ESTIMATES: dict[str, Callable[[BaseDatabaseWrapper, str, list[Any]], list[int]]
     "postgresql": _by_postgresql,
     "mysql": _by_mysql,
 }
+
+
+def has_none(related: QuerySet[Any]) -> Q:
+    """Return a filter like ``~Exists(related)``, for which each row is looked up in an index.
+
+    PostgreSQL turns NOT EXISTS into a join, and may then read all of the other table for each chunk.
+    """
+    return Q(IsNull(Subquery(related.order_by().values("pk")[:1]), True))

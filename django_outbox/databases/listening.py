@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import selectors
 import time
+from abc import ABC, abstractmethod
 from math import inf
 from typing import Any
 
@@ -21,7 +22,6 @@ from django.db import DatabaseError, InterfaceError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_outbox.databases import describe_database
-from django_outbox.databases.base import WorkListener
 from django_outbox.databases.connecting import leads_to_server, own_connection
 from django_outbox.databases.errors import ReadOnlyServer, is_transient
 from django_outbox.databases.round_trip import run_together
@@ -85,6 +85,59 @@ def is_read_only(connection: BaseDatabaseWrapper) -> bool:
     with connection.cursor() as cursor:
         cursor.execute("SHOW transaction_read_only")
         return bool(cursor.fetchone() == ("on",))
+
+
+class WorkListener(ABC):
+    """Let a relay sleep until new messages are enqueued.
+
+    A listener has its own database connection, and only one thread may use the listener at a time.
+    Errors of that connection are logged instead of raised, and the relay polls until the connection
+    is restored.
+    """
+
+    @abstractmethod
+    def prepare(self) -> bool:
+        """Ask producers to notify this relay of new messages, and return whether that succeeded.
+
+        If the result is True, check for due messages once more and then call ``wait()``. Producers
+        keep notifying until ``cancel()``, so a relay that wakes up and finds nothing can wait
+        again.
+
+        If the result is False, call ``wait()`` for no longer than the poll interval. Only one relay
+        at a time gets True, but the others receive the same notifications.
+        """
+
+    @abstractmethod
+    def wait(self, seconds: float, wake_fd: int | None = None) -> bool:
+        """Sleep until a notification of new messages arrives or ``seconds`` have passed.
+
+        The sleep also ends when the file descriptor ``wake_fd`` becomes readable. Nothing is read
+        from it. Return whether a notification arrived.
+        """
+
+    @abstractmethod
+    def queued_commits(self) -> int:
+        """Return how many commits are waiting for their turn to notify, on the whole server.
+
+        The server is asked only if a notification has arrived since the last call. Otherwise the
+        result is 0.
+        """
+
+    @abstractmethod
+    def take_payloads(self) -> list[str]:
+        """Return the texts of the notifications since the last call, without waiting.
+
+        An empty text means that there may be any new work, for example because notifications were
+        lost.
+        """
+
+    @abstractmethod
+    def cancel(self) -> None:
+        """Tell producers that this relay is awake and needs no notifications."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Close the connection. The listener reconnects if it is used again."""
 
 
 class PostgreSQLListener(WorkListener):

@@ -23,10 +23,14 @@ from django.db import DatabaseError, Error, IntegrityError, connections
 from django.db.backends.utils import CursorWrapper
 
 from django_outbox.databases import compat, lifecycle
-from django_outbox.databases.base import (
-    CLAIM_LOCK_TIMEOUT,
+from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT, Database
+from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Fragment, Lease
+from django_outbox.databases.clock import as_stored
+from django_outbox.databases.columns import exact_collation
+from django_outbox.databases.errors import is_duplicate_key, is_unknown_savepoint
+from django_outbox.databases.mysql_json import json_value
+from django_outbox.databases.rows import (
     NEW_COLUMNS,
-    Database,
     Inserted,
     NewMessage,
     chunks,
@@ -34,11 +38,6 @@ from django_outbox.databases.base import (
     message_chunks,
     processed_row,
 )
-from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Fragment, Lease
-from django_outbox.databases.clock import as_stored
-from django_outbox.databases.columns import exact_collation
-from django_outbox.databases.errors import is_duplicate_key, is_unknown_savepoint
-from django_outbox.databases.mysql_json import json_value
 from django_outbox.exceptions import EffectUndone
 from django_outbox.foundation.orm.inserting import on_conflict
 from django_outbox.messages.batches import Limits

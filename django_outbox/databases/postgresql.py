@@ -23,19 +23,7 @@ from django.db.transaction import atomic
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import compat, lifecycle
-from django_outbox.databases.base import (
-    CLAIM_LOCK_TIMEOUT,
-    INBOX_LOCK_TIMEOUT,
-    NEW_COLUMNS,
-    Database,
-    Inserted,
-    NewMessage,
-    WorkListener,
-    chunks,
-    inserted,
-    message_chunks,
-    processed_row,
-)
+from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT, Database
 from django_outbox.databases.bounded import ScalarQuery, id_lists, scalars_sql
 from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Lease
 from django_outbox.databases.clock import MICROSECONDS, as_aware, as_model_value, as_stored
@@ -44,13 +32,24 @@ from django_outbox.databases.errors import is_lock_timeout, is_serialization_fai
 from django_outbox.databases.listening import (
     CLAIM_LOCK,
     PostgreSQLListener,
+    WorkListener,
     channel_of,
     is_read_only,
     lock_key,
 )
 from django_outbox.databases.parking import POSTGRESQL_PARKED_WORDS
 from django_outbox.databases.round_trip import PreparedStatements, run_together, sending_first
+from django_outbox.databases.rows import (
+    NEW_COLUMNS,
+    Inserted,
+    NewMessage,
+    chunks,
+    inserted,
+    message_chunks,
+    processed_row,
+)
 from django_outbox.databases.sessions import TRANSACTION
+from django_outbox.databases.transactions import INBOX_LOCK_TIMEOUT
 from django_outbox.databases.watchdog import note_transaction
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages.batches import Limits

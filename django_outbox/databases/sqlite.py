@@ -18,9 +18,11 @@ from uuid import UUID
 from django.db import connections
 
 from django_outbox.databases import compat, lifecycle
-from django_outbox.databases.base import (
+from django_outbox.databases.base import Database
+from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Lease
+from django_outbox.databases.clock import as_stored
+from django_outbox.databases.rows import (
     NEW_COLUMNS,
-    Database,
     Inserted,
     NewMessage,
     chunks,
@@ -28,8 +30,6 @@ from django_outbox.databases.base import (
     message_chunks,
     processed_row,
 )
-from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Lease
-from django_outbox.databases.clock import as_stored
 from django_outbox.messages.batches import Limits
 
 if TYPE_CHECKING:

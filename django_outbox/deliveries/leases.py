@@ -18,10 +18,10 @@ from django.db import Error as DatabaseError
 from django.db.models import Q
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases.base import chunks
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connection_cache import in_background, shared_connection
 from django_outbox.databases.outboxes import OutboxTable
+from django_outbox.databases.rows import chunks
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.foundation.background import register_at_fork
 from django_outbox.foundation.background.agenda import Lane, agenda

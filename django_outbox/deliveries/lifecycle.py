@@ -49,23 +49,21 @@ from django.db.models import (
     Case,
     CharField,
     F,
-    Max,
     OuterRef,
     Q,
     QuerySet,
-    Subquery,
     TextField,
     Value,
     When,
 )
 from django.db.models.functions import Coalesce, Concat
-from django.db.models.lookups import IsNull
 
 from django_outbox.causes import Cause
-from django_outbox.databases.base import ROWS_PER_STATEMENT, chunks
+from django_outbox.databases.bounded import has_none
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.parking import is_parked, shifted
+from django_outbox.databases.rows import ROWS_PER_STATEMENT, chunks
 from django_outbox.deliveries.recovery.marks import remove_notes
 from django_outbox.deliveries.recovery.rules import Verb, may
 from django_outbox.deliveries.recovery.stages import Stage, in_stage
@@ -96,7 +94,6 @@ WAITS_FOR_CODE: Final = Q(
     available_at__gt=DatabaseNow(),
 )
 _BLOCKING: Final = Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
-_KEYS_PER_SCAN: Final = 10_000
 
 #: The ``last_error`` of a delivery that an operator has stopped.
 STOPPED: Final = "stopped by an operator"
@@ -161,29 +158,6 @@ def is_waiting_for_retry() -> Q:
     return State.RETRYING.condition | State.POSTPONED.condition
 
 
-def count_passed(deliveries: QuerySet[Delivery]) -> int:
-    """Count the deliveries of whose aggregate a later one has succeeded or is running.
-
-    Deliveries that have been pruned are not seen. No index lists the done deliveries of an aggregate,
-    so a subquery could scan the table once for each row. This scans it once for 10,000 rows.
-    """
-    columns = ("destination_id", "ordering_key")
-    rows = sorted(deliveries.exclude(ordering_key=None).values_list("id", *columns))
-    ahead = Delivery.objects.using(deliveries.db).filter(
-        State.DONE.condition | State.STARTED.condition
-    )
-    number = 0
-    for start in range(0, len(rows), _KEYS_PER_SCAN):
-        part = rows[start : start + _KEYS_PER_SCAN]
-        ids, destinations, keys = map(set, zip(*part, strict=True))
-        later = ahead.filter(
-            id__gt=min(ids), destination_id__in=destinations, ordering_key__in=keys
-        )
-        last = {row[:2]: row[2] for row in later.values_list(*columns).annotate(Max("id"))}
-        number += sum(pk < last.get((to, key), 0) for pk, to, key in part)
-    return number
-
-
 def concerned_by(outage: Outage) -> Q:
     """Return a filter for the deliveries that need the service of this outage."""
     of_topic = Q(topic=outage.topic) if outage.topic else Q()
@@ -205,14 +179,6 @@ def may_be_pruned() -> Q:
     same = {"message_id": OuterRef("message_id")}
     may_repeat = OutboxMessage.objects.filter(**same, status__in=(Status.PENDING, Status.DEAD))
     return has_none(may_repeat) & has_none(Delivery.objects.filter(_NEVER_STARTED, **same))
-
-
-def has_none(related: QuerySet[Any]) -> Q:
-    """Return a filter like ``~Exists(related)``, for which each row is looked up in an index.
-
-    PostgreSQL turns NOT EXISTS into a join, and may then read all of the other table for each chunk.
-    """
-    return Q(IsNull(Subquery(related.order_by().values("pk")[:1]), True))
 
 
 @dataclass(slots=True, eq=False)  # A frozen class is three times slower to create.

@@ -16,7 +16,7 @@ from django.db import Error as DatabaseError
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer
-from django_outbox.databases.base import WorkListener
+from django_outbox.databases.listening import WorkListener
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Claim, Claimer, lanes_served
 from django_outbox.deliveries.grace import EndedLeases

@@ -19,11 +19,11 @@ from uuid import UUID
 from django.db.backends.utils import CursorWrapper
 from django.db.models import Q, QuerySet
 
-from django_outbox.databases.base import ROWS_PER_STATEMENT
 from django_outbox.databases.claims import MESSAGE_COLUMNS, Lease, claimed_rows
 from django_outbox.databases.clock import as_aware, as_microseconds, as_moment, as_parameter
 from django_outbox.databases.lifecycle import PUBLISHED_WITHOUT_RELAY
 from django_outbox.databases.parking import PARKED_FROM, PARKED_UNTIL
+from django_outbox.databases.rows import ROWS_PER_STATEMENT
 from django_outbox.deliveries.lifecycle import ClaimedDelivery, Lifecycle
 from django_outbox.deliveries.table import FREE
 from django_outbox.messages import Message

@@ -15,8 +15,8 @@ from uuid import UUID
 from django.db.backends.utils import CursorWrapper
 
 from django_outbox.databases import Database
-from django_outbox.databases.base import WorkListener
 from django_outbox.databases.claims import MESSAGE_COLUMNS
+from django_outbox.databases.listening import WorkListener
 from django_outbox.foundation.orm.inserting import on_conflict
 from django_outbox.messages.received import RECEIVED_COLUMNS
 from django_outbox.messages.routing import DURABLE_TASKS

@@ -18,13 +18,14 @@ from django.db.backends.utils import CursorWrapper
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, compat, database_for, mysql, outbox_alias, sqlite
-from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT, WorkListener, processed_row
+from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import MICROSECONDS
 from django_outbox.databases.errors import is_void_plan
 from django_outbox.databases.lifecycle import PUBLISHED_WITHOUT_RELAY
-from django_outbox.databases.listening import PostgreSQLListener, channel_of
+from django_outbox.databases.listening import PostgreSQLListener, WorkListener, channel_of
 from django_outbox.databases.round_trip import PreparedStatements, run_together
+from django_outbox.databases.rows import processed_row
 from django_outbox.deliveries.lifecycle import (
     FINISH,
     FIRST_START,

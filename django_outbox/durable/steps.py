@@ -14,8 +14,8 @@ from uuid import UUID
 from django.db import connections
 from django.db.models import OuterRef, Q, QuerySet, Subquery
 
-from django_outbox.databases.base import chunks
 from django_outbox.databases.features import has_jsonb
+from django_outbox.databases.rows import chunks
 from django_outbox.deliveries.recovery.marks import REVOKED
 from django_outbox.deliveries.recovery.stages import HAS_REVOKE, Stage, in_stage
 from django_outbox.messages.routing import DURABLE_TASKS, Kind

@@ -30,23 +30,15 @@ from pymongo import ReturnDocument, UpdateOne
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import lifecycle
-from django_outbox.databases.base import (
-    CLAIM_LOCK_TIMEOUT,
-    INBOX_LOCK_TIMEOUT,
-    NEW_COLUMNS,
-    Database,
-    Inserted,
-    NewMessage,
-    Retries,
-    inserted,
-    processed_row,
-)
+from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT, Database
 from django_outbox.databases.bounded import Group, ScalarQuery
 from django_outbox.databases.capturing import log_class
 from django_outbox.databases.claims import CLAIMED_COLUMNS, EVERYTHING, Dialect, Fragment, Lease
 from django_outbox.databases.clock import as_aware, as_parameter, as_stored, read_clock
 from django_outbox.databases.errors import is_disconnect, is_retryable
 from django_outbox.databases.lifecycle import ALONE, EXPIRED_REASON, NOT_COUNTED, SUSPECT
+from django_outbox.databases.rows import NEW_COLUMNS, Inserted, NewMessage, inserted, processed_row
+from django_outbox.databases.transactions import INBOX_LOCK_TIMEOUT, Retries
 from django_outbox.exceptions import EffectUndone, MessageInProgress
 from django_outbox.messages.batches import Limits, first_within
 from django_outbox.messages.routing import Ordering, TopicSelection

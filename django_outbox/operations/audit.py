@@ -18,8 +18,8 @@ from django.utils.translation import gettext_lazy as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
-from django_outbox.databases.base import AUTOCOMMIT_IS_OFF
 from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
+from django_outbox.databases.transactions import AUTOCOMMIT_IS_OFF
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.foundation.logs.text import printable, shortened

@@ -14,8 +14,8 @@ from django.db.models import QuerySet
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias, set_to
-from django_outbox.databases.base import chunks
 from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
+from django_outbox.databases.rows import chunks
 from django_outbox.foundation.orm.tables import has_table
 from django_outbox.models import AuditedMessage, AuditEntry
 

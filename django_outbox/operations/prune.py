@@ -25,12 +25,13 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import inbox_alias
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import alias_for, database_for, outbox_alias
+from django_outbox.databases.bounded import has_none
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.outboxes import other_listed
 from django_outbox.databases.partitioning import Partitions, month_of, partitions_of
 from django_outbox.deliveries.destinations import has_deliveries
-from django_outbox.deliveries.lifecycle import has_none, may_be_pruned
+from django_outbox.deliveries.lifecycle import may_be_pruned
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption.scanning.locations import table_identity
 from django_outbox.foundation.logs.safety import get_logger

@@ -6,7 +6,7 @@ from django.db.models import QuerySet
 
 from django_outbox.consumers.inbox import BEFORE_FIRST, inbox_alias, inbox_name
 from django_outbox.consumers.registry import Consumer, consumer_named, is_registered
-from django_outbox.databases.base import ROWS_PER_STATEMENT
+from django_outbox.databases.rows import ROWS_PER_STATEMENT
 from django_outbox.models import AggregateCursor
 
 

@@ -19,8 +19,8 @@ from django_outbox.consumers.inbox import inbox_alias, inbox_name_in
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.context import current_context, fitted
 from django_outbox.databases import alias_for, database_for, lifecycle, outbox_alias
-from django_outbox.databases.base import ROWS_PER_STATEMENT
 from django_outbox.databases.clock import as_parameter, read_clock
+from django_outbox.databases.rows import ROWS_PER_STATEMENT
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutboxError

@@ -17,7 +17,7 @@ from operator import attrgetter
 from typing import Any, Literal, Unpack, overload
 from uuid import UUID
 
-from django_outbox.databases.base import BYTES_PER_STATEMENT, ROWS_PER_STATEMENT
+from django_outbox.databases.rows import BYTES_PER_STATEMENT, ROWS_PER_STATEMENT
 from django_outbox.event_types.adapters import EventInstance
 from django_outbox.exceptions import RefusedMessage
 from django_outbox.keys import Key

@@ -32,10 +32,10 @@ from django.utils.crypto import salted_hmac
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database
-from django_outbox.databases.base import NewMessage
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_utc
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.parking import is_parked, is_parked_time
+from django_outbox.databases.rows import NewMessage
 from django_outbox.deliveries.destinations import misses_a_subscriber
 from django_outbox.deliveries.recovery.marks import CANCELLED, REPLACED
 from django_outbox.deliveries.recovery.rules import Verb, allows

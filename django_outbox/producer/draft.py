@@ -15,7 +15,7 @@ from uuid import UUID
 
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
-from django_outbox.databases.base import NewMessage
+from django_outbox.databases.rows import NewMessage
 from django_outbox.encryption.exceptions import SubjectErased
 from django_outbox.encryption.subjects import Subject
 from django_outbox.encryption.wrapper import WRAPPER

@@ -14,8 +14,8 @@ from uuid import UUID
 
 from django_outbox.context import current_context
 from django_outbox.databases import Database
-from django_outbox.databases.base import NewMessage
 from django_outbox.databases.features import size_limit
+from django_outbox.databases.rows import NewMessage
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
 from django_outbox.encryption.keys.fingerprints import verify_for_writing

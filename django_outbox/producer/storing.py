@@ -10,7 +10,7 @@ from django.utils.asyncio import async_unsafe
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, compat
-from django_outbox.databases.base import NewMessage
+from django_outbox.databases.rows import NewMessage
 from django_outbox.exceptions import DuplicateMessageId, EffectUndone, NotInTransaction
 from django_outbox.keys import Key
 from django_outbox.messages import HeaderValue

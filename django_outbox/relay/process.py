@@ -13,7 +13,7 @@ from django.db import NotSupportedError
 
 from django_outbox.conf import OutboxSettings
 from django_outbox.databases import Database
-from django_outbox.databases.base import WorkListener
+from django_outbox.databases.listening import WorkListener
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages.policies import listening_interval

@@ -12,7 +12,7 @@ from django.db import connections
 
 from django_outbox import enqueue
 from django_outbox.databases import Database
-from django_outbox.databases.base import Inserted, NewMessage
+from django_outbox.databases.rows import Inserted, NewMessage
 from django_outbox.messages.batches import Limits
 
 #: A claim that takes whatever is due.

@@ -30,9 +30,9 @@ from django_outbox.brokers.celery.outgoing import Entity, entities_to_text
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context, uncommitted_consumer
 from django_outbox.databases import Database, database_for, outbox_alias, set_to
-from django_outbox.databases.base import NewMessage
 from django_outbox.databases.clock import as_utc
 from django_outbox.databases.parking import is_parked_time
+from django_outbox.databases.rows import NewMessage
 from django_outbox.durable.calls.bypass import reason_to_bypass, report_bypass
 from django_outbox.durable.calls.keys import KEY_OPTION, KeyedCall
 from django_outbox.durable.calls.origin import note_origin

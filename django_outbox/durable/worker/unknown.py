@@ -21,9 +21,9 @@ from django_outbox import tenants
 from django_outbox.brokers.celery.log import logger
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.celery_workers.turns import take_turn
-from django_outbox.databases.base import chunks
 from django_outbox.databases.clock import as_moment, read_clock
 from django_outbox.databases.outboxes import OutboxTable
+from django_outbox.databases.rows import chunks
 from django_outbox.deliveries.lifecycle import WAITS_FOR_CODE
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.durable.consumer import checksum_of

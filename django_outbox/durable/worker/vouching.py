@@ -8,9 +8,9 @@ from time import monotonic, time
 from django.db.models import Q
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases.base import chunks
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.outboxes import OutboxTable
+from django_outbox.databases.rows import chunks
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.durable.worker.held import HeldCall
 from django_outbox.models import Delivery

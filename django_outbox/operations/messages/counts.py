@@ -14,8 +14,7 @@ from typing import Any
 from django.db.models import BooleanField, ExpressionWrapper, OuterRef, Q, QuerySet, Subquery
 
 from django_outbox.databases import database_for
-from django_outbox.databases.bounded import ScalarQuery
-from django_outbox.deliveries.lifecycle import has_none
+from django_outbox.databases.bounded import ScalarQuery, has_none
 from django_outbox.models import (
     Delivery,
     DeliveryStatus,

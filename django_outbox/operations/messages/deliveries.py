@@ -9,8 +9,9 @@ from django.db.models import OuterRef, Q, QuerySet
 
 from django_outbox.consumers.inbox import remember, remembered
 from django_outbox.databases import outbox_alias
+from django_outbox.databases.bounded import has_none
 from django_outbox.deliveries.destinations import has_deliveries
-from django_outbox.deliveries.lifecycle import State, has_none, is_discardable, is_waiting_for_retry
+from django_outbox.deliveries.lifecycle import State, is_discardable, is_waiting_for_retry
 from django_outbox.deliveries.recovery.rules import may
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutboxError

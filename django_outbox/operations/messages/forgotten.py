@@ -24,13 +24,14 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import remembered
 from django_outbox.consumers.registry import Consumer, consumer_named, consumers_for, is_registered
+from django_outbox.databases.bounded import has_none
 from django_outbox.databases.clock import DatabaseNow, as_utc, read_clock
 from django_outbox.deliveries.destinations import (
     database_publishers,
     has_deliveries,
     stored_consumers,
 )
-from django_outbox.deliveries.lifecycle import State, has_none
+from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.recovery.rules import Verb, may
 from django_outbox.deliveries.replay import deliver_again
 from django_outbox.messages import Message

@@ -18,8 +18,9 @@ from django.utils.translation import gettext_lazy as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import is_on_mongodb, outbox_alias
+from django_outbox.databases.bounded import has_none
 from django_outbox.deliveries.destinations import uses_deliveries
-from django_outbox.deliveries.lifecycle import State, has_none
+from django_outbox.deliveries.lifecycle import State
 from django_outbox.messages.routing import TASK_CONSUMERS, Kind, TopicSelection
 from django_outbox.models import (
     DeadLetterStatus,

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from django.db.models import Q
 
-from django_outbox.databases.base import chunks
+from django_outbox.databases.rows import chunks
 from django_outbox.deliveries.recovery.stages import Stage, in_stage
 from django_outbox.durable.steps import canvas_in, leads_to_chord, steps_in
 from django_outbox.messages import Message

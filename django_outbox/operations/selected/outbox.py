@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from uuid import UUID
 
-from django_outbox.databases.base import chunks
+from django_outbox.databases.rows import chunks
 from django_outbox.models import OutboxMessageQuerySet
 from django_outbox.operations.messages.changes import Action, Changed
 from django_outbox.operations.messages.forgotten import Skipped

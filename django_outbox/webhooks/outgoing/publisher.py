@@ -12,9 +12,9 @@ from django.db import Error as DatabaseError
 from django.db import connections, router
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases.base import chunks
 from django_outbox.databases.clock import as_utc
 from django_outbox.databases.outboxes import has_tables_of
+from django_outbox.databases.rows import chunks
 from django_outbox.deliveries.fan_out import fan_out_alias, ordering_key
 from django_outbox.deliveries.table import NewDelivery
 from django_outbox.deliveries.vendors import store_for

@@ -11,8 +11,8 @@ from typing import Any, Final, NamedTuple
 
 from django.db.models import F
 
-from django_outbox.databases.base import ROWS_PER_STATEMENT
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.rows import ROWS_PER_STATEMENT
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.models import Delivery, DeliveryStatus

@@ -26,11 +26,11 @@ from django.db.models.signals import class_prepared, post_delete, post_save
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import compat, outbox_alias
-from django_outbox.databases.base import chunks
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, read_clock
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.outboxes import other_owner
 from django_outbox.databases.parking import is_parked
+from django_outbox.databases.rows import chunks
 from django_outbox.foundation.orm.tables import all_rows, has_table
 from django_outbox.foundation.orm.tenancy import UnknownTenant, configured
 from django_outbox.messages import Message

@@ -21,9 +21,9 @@ from typing import Final
 from django.db.models import Case, Exists, F, OuterRef, Q, QuerySet, Subquery, When
 from django.db.models.expressions import Combinable
 
-from django_outbox.databases.base import ROWS_PER_STATEMENT, chunks
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.rows import ROWS_PER_STATEMENT, chunks
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, DeliveryStatus, Destination

@@ -23,9 +23,10 @@ from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.history.figures import TOTAL
 from django_outbox.consumers.history.recorder import count_attempts
 from django_outbox.databases import describe_database, outbox_alias, serving
-from django_outbox.databases.base import WorkListener, chunks
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.errors import is_transient
+from django_outbox.databases.listening import WorkListener
+from django_outbox.databases.rows import chunks
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox

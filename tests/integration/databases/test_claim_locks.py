@@ -14,7 +14,7 @@ from typing import Any, Generic, TypeVar
 import pytest
 from django.db import connection, transaction
 
-from django_outbox.databases import Database, base, mysql, postgresql
+from django_outbox.databases import Database, base, mysql, postgresql, transactions
 from django_outbox.messages.batches import Batch, Limits, Published
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.messages.changes import DISCARD, REQUEUE
@@ -129,7 +129,7 @@ def test_a_claim_skips_locked_rows_without_waiting(database: Database) -> None:
 def test_a_claim_sees_the_leases_of_the_claim_it_waited_for(
     database: Database, isolation: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(base, "TRANSACTION_ATTEMPTS", 1)
+    monkeypatch.setattr(transactions, "TRANSACTION_ATTEMPTS", 1)
     write(database, new_message(aggregate=("t", "a"), payload='"a1"'))
     with held_claim(database) as (claiming, _running):
         write(

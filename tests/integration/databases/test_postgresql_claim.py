@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from django.db import connection, transaction
 
-from django_outbox.databases import Database, base, postgresql
+from django_outbox.databases import Database, postgresql, transactions
 from django_outbox.messages.batches import Batch, Limits, Published
 from django_outbox.messages.routing import EVERY_TOPIC
 from tests.support.bulk_rows import fill, text
@@ -176,7 +176,7 @@ def test_a_claim_that_times_out_on_a_table_lock_does_not_break_the_next_prepared
 ) -> None:
     outbox_settings(WAKEUP="notify")
     monkeypatch.setattr(postgresql, "CLAIM_LOCK_TIMEOUT", 1)
-    monkeypatch.setattr(base, "TRANSACTION_ATTEMPTS", 1)
+    monkeypatch.setattr(transactions, "TRANSACTION_ATTEMPTS", 1)
     locked, let_go = threading.Event(), threading.Event()
 
     def lock() -> None:

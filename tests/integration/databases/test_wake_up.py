@@ -17,7 +17,7 @@ from django.db import connection, transaction
 from django.db.backends.signals import connection_created
 
 from django_outbox.databases import Database, listening
-from django_outbox.databases.base import WorkListener
+from django_outbox.databases.listening import WorkListener
 from django_outbox.models import OutboxMessage
 from tests.support.aliases import set_up
 from tests.support.databases import on_postgresql
