@@ -1,8 +1,11 @@
 """The keeper, which does the database work of a Celery worker's main process in the background.
 
 It renews the worker's leases, stores what only the main process knows, and looks for due work. Its jobs
-share the process's few connections. Each database has its own lanes, so that an outage of one does not
+share the process's few connections. Each database has its own tracks, so that an outage of one does not
 delay the others, and leases have their own, so that a slow search does not delay them.
+
+Most jobs are added with ``run_in_outbox()``. A job that needs no database is added with ``set_timer()``,
+and one that chooses its connections itself with ``run_on_track()``. ``in_main_loop()`` leads back to Celery.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from django_outbox.databases.connection_cache import in_background, shared_conne
 from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.leases import Leases
-from django_outbox.foundation.background.agenda import AgendaJob, Lane, agenda
+from django_outbox.foundation.background.agenda import AgendaJob, Track, agenda
 from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.orm.tenancy import UnknownTenant
 from django_outbox.observers import untraced
@@ -55,53 +58,62 @@ class Keeper:
         self.failed_at = defaultdict[str, float](lambda: -inf)
         """The monotonic time at which each database was last unavailable."""
         self._warned_at = defaultdict[str, float](lambda: -inf)
-        self._lanes: set[Lane] = set()
+        self._tracks: set[Track] = set()
         self._endings: dict[OutboxTable, JobSeries] = {}
         self._is_stopped = False
         self._for_main_loop = deque[Callable[[], object]]()
         self._bell: tuple[socket.socket, socket.socket] | None = None
+        """The reading and the writing end of a socket that wakes Celery's event loop."""
 
-    def do(
-        self, outbox: OutboxTable, job: AgendaJob, after: float = 0.0, key: Hashable = None
+    def run_in_outbox(
+        self,
+        outbox: OutboxTable,
+        job: AgendaJob,
+        after: float = 0.0,
+        key: Hashable = None,
+        *,
+        on_failure: Callable[[], object] | None = None,
+        is_urgent: bool = False,
     ) -> None:
-        """Run the job in the outbox after this many seconds, and again until its database is available.
+        """Run the job with a connection to the outbox, and repeat it while the database is unavailable.
 
-        ``key`` is as for ``agenda.plan()``.
+        :param after: The seconds to wait first.
+        :param key: Of the outbox's waiting jobs with the same key, only the earliest runs.
+        :param on_failure: Is called in the main loop if the job raises anything but an outage.
+        :param is_urgent: Pass True for a quick job that must be punctual. It runs beside the others.
         """
-        work = partial(self._serve, outbox, job, is_urgent=False)
-        self.plan("keeper", outbox.database, work, after, key and (outbox, key))
-
-    def do_or(self, outbox: OutboxTable, job: AgendaJob, otherwise: Callable[[], object]) -> None:
-        """Do the same as ``do()``, and call ``otherwise`` in the main loop if the job has failed for good."""
 
         def work() -> float | None:
             try:
-                return self._serve(outbox, job, is_urgent=False)
+                return self._serve(outbox, job, is_urgent=is_urgent)
             except Exception as error:
-                if not _is_outage(error):
-                    self.in_main_loop(otherwise)
+                if on_failure and not _is_outage(error):
+                    self.in_main_loop(on_failure)
                 raise
 
-        self.plan("keeper", outbox.database, work, 0.0, None)
+        if key is not None:
+            key = (outbox, key)
+        track = "leases" if is_urgent else "keeper"
+        self.run_on_track(track, outbox.database, work, after, key)
+
+    def set_timer(self, seconds: float, job: AgendaJob, key: Hashable = None) -> None:
+        """Run a job after this many seconds. It must wait for no server, so that all timers are punctual."""
+        self.run_on_track("timers", "", job, seconds, key)
+
+    def run_on_track(
+        self, name: str, alias: str, job: AgendaJob, after: float, key: Hashable
+    ) -> None:
+        """Run a job on the named track of this database, without giving it a connection."""
+        if self._is_stopped:
+            return
+        track = Track(name, (self, alias), is_urgent=name == "leases")
+        self._tracks.add(track)
+        agenda.plan(partial(self._guarded, alias, job), after, key, track)
 
     def endings(self, outbox: OutboxTable) -> JobSeries:
         """Return the series of the jobs that end the outbox's calls outside the pool."""
-        return self._endings.setdefault(outbox, JobSeries(partial(self.do, outbox), _is_outage))
-
-    def after(self, seconds: float, job: AgendaJob, key: Hashable = None) -> None:
-        """Run a job that waits for no server, so that it is punctual during an outage."""
-        self.plan("timers", "", job, seconds, key)
-
-    def tend(self, outbox: OutboxTable, job: AgendaJob, after: float, key: Hashable) -> None:
-        """Do the same as ``do()`` for a quick job that must be punctual."""
-        work = partial(self._serve, outbox, job, is_urgent=True)
-        self.plan("leases", outbox.database, work, after, (outbox, key))
-
-    def plan(self, name: str, alias: str, job: AgendaJob, after: float, key: Hashable) -> None:
-        """Run a job that takes a connection itself, in the named lane of this database."""
-        if not self._is_stopped:
-            self._lanes.add(lane := Lane(name, (self, alias), is_urgent=name == "leases"))
-            agenda.plan(partial(self._guarded, alias, job), after, key, lane)
+        series = JobSeries(partial(self.run_in_outbox, outbox), _is_outage)
+        return self._endings.setdefault(outbox, series)
 
     def _serve(self, outbox: OutboxTable, job: AgendaJob, *, is_urgent: bool) -> float | None:
         if not is_urgent and monotonic() < self.failed_at[outbox.database] + _AGAIN / 2:
@@ -117,7 +129,8 @@ class Keeper:
             return None  # It has been deleted.
         except Exception as error:
             if _is_outage(error):
-                self.failed_at[alias] = now = monotonic()
+                now = monotonic()
+                self.failed_at[alias] = now
                 if now > self._warned_at[alias] + _WARN_EVERY:
                     self._warned_at[alias] = now
                     log_unavailable(alias, error)
@@ -131,22 +144,25 @@ class Keeper:
         """Note that the worker has connected to its broker. Call this in Celery's main thread."""
         if consumer.hub:
             self._bell = self._bell or socket.socketpair()
-            for each in self._bell:
-                each.setblocking(False)
-            consumer.hub.add_reader(self._bell[0], self._answer)
+            for end in self._bell:
+                end.setblocking(False)
+            consumer.hub.add_reader(self._bell[0], self._run_steps)
         self.consumer = consumer
-        self.in_main_loop(tuple)
+        self._wake_main_loop()  # Steps may have waited for the connection.
 
     def in_main_loop(self, step: Callable[[], object]) -> None:
         """Call ``step`` where Celery's own timers run, as soon as the worker is connected."""
         self._for_main_loop.append(step)
+        self._wake_main_loop()
+
+    def _wake_main_loop(self) -> None:
         if self._bell:
             with suppress(OSError):  # It is already ringing, or the worker has stopped.
                 self._bell[1].send(b"x")
         elif consumer := self.consumer:
-            consumer.timer.call_after(0, self._answer)
+            consumer.timer.call_after(0, self._run_steps)
 
-    def _answer(self) -> None:
+    def _run_steps(self) -> None:
         if self._bell:
             with suppress(OSError):
                 self._bell[0].recv(65536)
@@ -160,18 +176,24 @@ class Keeper:
         ends = monotonic() + patience
         while self.unsettled and monotonic() < ends:
             sleep(_AGAIN / 5)
-        self.consumer, ends = None, monotonic() + _LAST_JOBS
-        while any(it.is_busy for it in self._endings.copy().values()) and monotonic() < ends:
-            self._answer()  # Celery's main loop has ended.
+        self.consumer = None
+        ends = monotonic() + _LAST_JOBS
+        while self._is_ending_calls() and monotonic() < ends:
+            self._run_steps()  # Celery's main loop has ended.
             sleep(0.005)
-        self._is_stopped, ends = True, max(ends, monotonic() + _AGAIN)
-        for lane in self._lanes.copy():
-            agenda.finish(lane, ends - monotonic())
-            agenda.cancel(lane)
+        self._is_stopped = True
+        ends = max(ends, monotonic() + _AGAIN)
+        for track in self._tracks.copy():
+            agenda.finish(track, ends - monotonic())
+            agenda.cancel(track)
         self.leases.clear()
-        self._answer()
-        for end in self._bell or ():
-            end.close()
+        self._run_steps()
+        if self._bell:
+            for end in self._bell:
+                end.close()
+
+    def _is_ending_calls(self) -> bool:
+        return any(series.is_busy for series in self._endings.copy().values())
 
 
 def _is_outage(error: Exception) -> bool:

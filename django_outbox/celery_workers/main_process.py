@@ -6,7 +6,6 @@ Envelopes, markers and beat's ticks end here. Only the wake-ups for events go on
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import nullcontext
 from datetime import timedelta
 from functools import cached_property, partial
 from math import inf
@@ -33,7 +32,11 @@ from django_outbox.conf import has_durable_setting, outbox_settings
 from django_outbox.consumers.history.recorder import Recorder, writing
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import main_alias
-from django_outbox.databases.connection_cache import share_connections, shared_connection
+from django_outbox.databases.connection_cache import (
+    share_connections,
+    shared_connection,
+    tenants_connection,
+)
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes, by_database
 from django_outbox.deliveries.leases import KeptLease
 from django_outbox.durable.compat import pool_name
@@ -41,7 +44,6 @@ from django_outbox.durable.envelopes import ENVELOPE, MARKER, Envelope
 from django_outbox.durable.worker.attempt import PATIENCE
 from django_outbox.durable.worker.missing import log_missing
 from django_outbox.durable.worker.reception import Reception
-from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.tenants import claiming
@@ -133,7 +135,7 @@ class MainProcess:
         elif marker := kwargs.get(MARKER):
             # Other workers first get the time to say what they hold.
             after = _tick().total_seconds() / 2
-            self.keeper.do(
+            self.keeper.run_in_outbox(
                 outbox, lambda: self.reception.recovery(outbox).note_marker(marker), after
             )
         elif wake_up := WakeUp.read(kwargs):  # That of a countdown is dated to its end.
@@ -141,7 +143,7 @@ class MainProcess:
             if (after := wake_up.sent_at - time()) <= 0:
                 self.reception.receive_wake_up(wake_up, priority, offer, ack)
                 return True
-            self.keeper.do(outbox, offer, after)
+            self.keeper.run_in_outbox(outbox, offer, after)
         ack()
         return True
 
@@ -168,7 +170,7 @@ class MainProcess:
         """Search all outboxes, whether or not it is this worker's turn."""
         after = max(self._searched_at + _BETWEEN_SEARCHES - monotonic(), 0.0)
         job = partial(self._search_all, timedelta(0), is_from_beat)
-        self.keeper.plan("ticks", main_alias(), job, after, ("now", is_from_beat))
+        self.keeper.run_on_track("ticks", main_alias(), job, after, ("now", is_from_beat))
 
     def _tick(self) -> None:
         self._plan(self._tick, _tick().total_seconds())
@@ -180,7 +182,7 @@ class MainProcess:
         self._searched_at = monotonic()
         for own in self._outboxes().values():
             job = partial(self._search_in_turn, own, interval, is_from_beat)
-            self.keeper.do(own[0], job, key=("turn", interval, is_from_beat))
+            self.keeper.run_in_outbox(own[0], job, key=("turn", interval, is_from_beat))
 
     def _search_in_turn(
         self, outboxes: list[OutboxTable], interval: timedelta, is_from_beat: bool
@@ -190,7 +192,7 @@ class MainProcess:
             if not take_turn(outboxes[0].database, self._turn, interval) and interval:
                 return
         for each in outboxes:
-            self.keeper.do(
+            self.keeper.run_in_outbox(
                 each, partial(self._search, each, is_from_beat), key=("search", is_from_beat)
             )
 
@@ -198,7 +200,9 @@ class MainProcess:
         self._search_of(outbox).run(is_from_beat=is_from_beat)
         if outbox.tenant is None and self._measured.get(outbox) != (minute := int(time() // 60)):
             self._measured[outbox] = minute
-            self.keeper.plan("history", "", Recorder(outbox.database, measure).write, 0, outbox)
+            self.keeper.run_on_track(
+                "history", "", Recorder(outbox.database, measure).write, 0, outbox
+            )
 
     @cached_property
     def _turn(self) -> str:
@@ -208,7 +212,7 @@ class MainProcess:
         return f"search 2 {crc32(' '.join(sorted(names)).encode())}"
 
     def _outboxes(self) -> dict[str, list[OutboxTable]]:
-        with shared_connection(main_alias()) if configured() else nullcontext():
+        with tenants_connection():
             return by_database(sorted(all_outboxes(), key=lambda each: each.tenant or ""))
 
     def _search_of(self, outbox: OutboxTable) -> DueWorkSearch:
@@ -218,7 +222,7 @@ class MainProcess:
         return self._searches[outbox]
 
     def _plan(self, job: Callable[[], None], after: float) -> None:
-        self.keeper.plan("ticks", main_alias(), job, after, job)
+        self.keeper.run_on_track("ticks", main_alias(), job, after, job)
 
     # Pruning.
 

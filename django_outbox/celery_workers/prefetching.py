@@ -45,4 +45,4 @@ def passing_on_prefetched() -> Ticker:
                     replaced.add(key)
         waiting = held
 
-    return Ticker("outbox prefetching", look, _INTERVAL, timeout=1, lane=CHORES)
+    return Ticker("outbox prefetching", look, _INTERVAL, timeout=1, track=CHORES)

@@ -12,11 +12,15 @@ from django_outbox.foundation.background.agenda import AgendaJob
 class JobSeries:
     """Any thread may add a job. One that must be repeated joins the end of the series."""
 
-    def __init__(self, do: Callable[..., None], may_pass: Callable[[Exception], bool]) -> None:
-        """``do`` is ``Keeper.do()`` for one outbox. A job is repeated after an error that ``may_pass``."""
-        self._do, self._may_pass = do, may_pass
+    def __init__(
+        self, schedule: Callable[..., None], is_outage: Callable[[Exception], bool]
+    ) -> None:
+        """``schedule`` is ``Keeper.run_in_outbox()`` for one outbox. A job is repeated after an outage."""
+        self._schedule = schedule
+        self._is_outage = is_outage
         self._jobs = deque[AgendaJob]()
-        self._is_running = self._is_paused = False
+        self._is_running = False
+        self._is_paused = False
 
     @property
     def is_busy(self) -> bool:
@@ -29,7 +33,7 @@ class JobSeries:
             self._jobs.appendleft(job)
         else:
             self._jobs.append(job)
-        self._do(self._run_next, key=self)
+        self._schedule(self._run_next, key=self)
 
     def pause(self) -> None:
         """Start no further job until ``resume()``. Only the running job may call this."""
@@ -38,7 +42,7 @@ class JobSeries:
     def resume(self) -> None:
         """Continue with the next job."""
         self._is_paused = False
-        self._do(self._run_next, key=self)
+        self._schedule(self._run_next, key=self)
 
     def _run_next(self) -> float | None:
         if self._is_paused or not self._jobs:
@@ -46,13 +50,14 @@ class JobSeries:
         self._is_running = True
         job = self._jobs.popleft()
         try:
-            if (after := job()) is not None:
-                self._do(partial(self.add, job), after)
+            after = job()
+            if after is not None:
+                self._schedule(partial(self.add, job), after)
         except Exception as error:
-            if self._may_pass(error):
+            if self._is_outage(error):
                 self._jobs.append(job)
             else:
-                self._do(self._run_next, key=self)
+                self._schedule(self._run_next, key=self)
             raise
         finally:
             self._is_running = False

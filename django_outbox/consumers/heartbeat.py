@@ -21,7 +21,7 @@ from django_outbox.consumers.activity import SENDER, Activity, ActivityReport
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connection_cache import brief_connection
-from django_outbox.foundation.background.agenda import Lane
+from django_outbox.foundation.background.agenda import Track
 from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.foundation.logs.text import storable_text
@@ -84,9 +84,9 @@ class _Heartbeat:
         self._has_begun = False
         self._wake, self._due = threading.Event(), 0.0
         self.add(first)
-        last, lane = partial(self._beat, stopped=True), Lane("heartbeat", alias)
+        last, track = partial(self._beat, stopped=True), Track("heartbeat", alias)
         self.ticker = Ticker(
-            "outbox heartbeat", self._beat, 0, last=last, timeout=_LAST_BEAT_TIMEOUT, lane=lane
+            "outbox heartbeat", self._beat, 0, last=last, timeout=_LAST_BEAT_TIMEOUT, track=track
         )
 
     def add(self, activity: Activity) -> None:

@@ -22,7 +22,7 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import compat
+from django_outbox.databases import compat, main_alias
 from django_outbox.databases.connecting import (
     copy_of,
     may_have_ended,
@@ -35,7 +35,7 @@ from django_outbox.databases.sessions import SESSIONS
 from django_outbox.databases.watchdog import watching
 from django_outbox.foundation.background import register_at_fork
 from django_outbox.foundation.background.agenda import agenda
-from django_outbox.foundation.orm.tenancy import as_tenant
+from django_outbox.foundation.orm.tenancy import as_tenant, configured
 
 #: The seconds for which a shared connection may be idle, in a Celery worker and elsewhere.
 #: PostgreSQL waits five seconds for other sessions before it refuses to drop a test database.
@@ -235,6 +235,13 @@ def shared_connection(alias: str, *, is_urgent: bool = False, group: str = "") -
         finally:
             connections[alias] = own
             pool.give_back(shared, may_keep=may_keep)
+
+
+def tenants_connection() -> AbstractContextManager[None]:
+    """Return a block in which a background job can look up the tenants, if the project has any."""
+    if configured():
+        return shared_connection(main_alias())
+    return nullcontext()
 
 
 @contextmanager

@@ -41,7 +41,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import compat
 from django_outbox.databases.sessions import SESSIONS, Session
 from django_outbox.foundation.background import register_at_fork
-from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs.safety import get_logger
 
 logger = get_logger(__name__)
@@ -237,7 +237,7 @@ class _Watch:
         if not is_watched(self._connection) or _is_pooled(self._connection):
             return connect(params)
         if silence := self._silence:
-            agenda.plan(self._probe, key="probe", lane=Lane("watchdog", self._server))
+            agenda.plan(self._probe, key="probe", track=Track("watchdog", self._server))
             raise silence.error()
         self._link = self._open(connect, params)
         return self._link.driver
@@ -255,7 +255,7 @@ class _Watch:
     def _probe(self) -> None:
         with suppress(self._error), self._second_connection():
             pass
-        agenda.cancel(Lane("watchdog", self._server))  # This also answers the later requests.
+        agenda.cancel(Track("watchdog", self._server))  # This also answers the later requests.
 
     def _open(self, connect: Callable[[Any], Any], params: dict[str, Any]) -> _Link:
         __traceback_hide__ = True  # The parameters include the password.
@@ -414,7 +414,7 @@ class _Watch:
 
         # The session ends first, because a process that is stopping exits right after the cut.
         if self._silence or end_session():
-            agenda.plan(end_session, self._patience, lane=Lane("watchdog", link))
+            agenda.plan(end_session, self._patience, track=Track("watchdog", link))
         link.cut()
 
     def _end_session(self, session: Session) -> bool:
@@ -436,9 +436,9 @@ class _Watch:
         seconds = min(_CONNECT_TIMEOUTS) if is_forking else self._connect_timeout
         params = {**other.get_connection_params(), "connect_timeout": seconds}
         link = self._open(other.get_new_connection, params)
-        deadline = Lane("watchdog", link, is_urgent=True)
+        deadline = Track("watchdog", link, is_urgent=True)
         with closing(link.driver):
-            agenda.plan(link.cut, seconds, lane=deadline)
+            agenda.plan(link.cut, seconds, track=deadline)
             try:
                 yield link.driver
             finally:
@@ -463,14 +463,14 @@ class _Watchdog:
 
     def start(self) -> None:
         self.looks_until = monotonic() + _FIRST_LOOK - _TICK
-        agenda.plan(self._look, _FIRST_LOOK, self, Lane("watchdog", is_urgent=True))
+        agenda.plan(self._look, _FIRST_LOOK, self, Track("watchdog", is_urgent=True))
 
     def _look(self) -> float | None:
         self.looks_until = -inf
         for watched, wait in (waits := self.waits.copy()).items():
             if watched.is_overdue(wait):
-                wait.since, lane = inf, Lane("watchdog", wait, is_urgent=True)
-                agenda.plan(partial(watched.examine, wait), lane=lane)
+                wait.since, track = inf, Track("watchdog", wait, is_urgent=True)
+                agenda.plan(partial(watched.examine, wait), track=track)
         return _TICK if waits else None
 
 

@@ -24,7 +24,7 @@ from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.databases.rows import chunks
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.foundation.background import register_at_fork
-from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.foundation.orm.tenancy import UnknownTenant
@@ -70,9 +70,9 @@ class Leases:
     def keep(self, lease: KeptLease) -> None:
         """Renew a lease until it is dropped."""
         self._kept[lease.token], outbox = lease, lease.outbox
-        lane = Lane("leases", outbox.database, is_urgent=True)
+        track = Track("leases", outbox.database, is_urgent=True)
         after = _at_most(_REVIEW_INTERVAL if lease.review else _QUERY_INTERVAL)
-        agenda.plan(partial(self._tend, outbox), after, (self, outbox), lane)
+        agenda.plan(partial(self._tend, outbox), after, (self, outbox), track)
 
     def drop(self, token: UUID) -> None:
         """Stop renewing a lease."""

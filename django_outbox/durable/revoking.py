@@ -206,7 +206,7 @@ def hear_revokes() -> None:
                 monotonic(),
                 terminate=terminate and not signal,
             )
-            main.keeper.do(OutboxTable(outbox_alias()), job)
+            main.keeper.run_in_outbox(OutboxTable(outbox_alias()), job)
         with set_to(is_without_signal, not signal):
             return untyped.revoke(state, task_id, terminate=terminate, signal=signal, **kwargs)
 

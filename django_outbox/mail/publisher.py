@@ -23,7 +23,7 @@ from django_outbox.encryption.exceptions import (
     KeyringError,
 )
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageTooLarge
-from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs import Traceback, class_name
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.foundation.startup.parts import DEFAULT_MAILER
@@ -83,7 +83,7 @@ class MailPublisher(InProcessPublisher):
         self._connection: Connection | None = None
         self._connected_for: tuple[str, str | None] | None = None
         """The mailer and the tenant of the connection. A backend may choose its server by the tenant."""
-        self._closing = Lane("mail", object())
+        self._closing = Track("mail", object())
         self._refusals = Refusals()
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
@@ -101,7 +101,7 @@ class MailPublisher(InProcessPublisher):
                 receipts.append(receipt)
             agenda.cancel(self._closing)
             if self._connection is not None:
-                agenda.plan(self.close, _IDLE_SECONDS, lane=self._closing)
+                agenda.plan(self.close, _IDLE_SECONDS, track=self._closing)
         return receipts
 
     def probe(self) -> str:

@@ -12,7 +12,7 @@ from math import inf
 from time import monotonic
 
 from django_outbox import signals
-from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages.routing import EVERY_TOPIC, Routes, TopicSelection, server_of
 from django_outbox.publishers.base import Outcome, Publisher, Receipt
@@ -41,12 +41,12 @@ class Probe:
         self.answer: str | None = None
         """None while the probe runs. Then an empty string if the broker is up, or else the error.
         """
-        self._publisher, self._lane = publisher, Lane(f"probe {alias}", self, is_urgent=True)
-        agenda.plan(self._run, lane=self._lane)
+        self._publisher, self._track = publisher, Track(f"probe {alias}", self, is_urgent=True)
+        agenda.plan(self._run, track=self._track)
 
     def wait(self, seconds: float = inf) -> None:
         """Wait until the probe has finished, or for at most ``seconds``."""
-        agenda.finish(self._lane, seconds)
+        agenda.finish(self._track, seconds)
 
     def _run(self) -> None:
         try:

@@ -1,6 +1,6 @@
 """Repeat a job in the background, such as renewing a lease or writing a heartbeat.
 
-By default, each job has a lane of its own, so a slow job never delays another one.
+By default, each job has a track of its own, so a slow job never delays another one.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, Final, Self
 
-from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs import class_name, raised_at
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.observers import untraced
@@ -32,7 +32,7 @@ class Ticker:
         *,
         last: Callable[[], object] | None = None,
         timeout: float = inf,
-        lane: Lane | None = None,
+        track: Track | None = None,
     ) -> None:
         """Prepare to call ``job`` every ``interval`` seconds. It may return a new interval.
 
@@ -41,8 +41,8 @@ class Ticker:
         in the background too, and the caller waits up to ``timeout`` seconds for that.
         """
         self._name, self._job, self._interval = name, job, interval
-        self._last, self._timeout, self._shares_lane = last, timeout, lane is not None
-        self._lane = lane or Lane(name.removeprefix("outbox "), object(), is_urgent=True)
+        self._last, self._timeout, self._shares_track = last, timeout, track is not None
+        self._track = track or Track(name.removeprefix("outbox "), object(), is_urgent=True)
         self._is_due, self._is_ending = interval == 0, False
         self._process: int | None = None
 
@@ -56,18 +56,18 @@ class Ticker:
     def start(self) -> None:
         """Begin to call the job. A ticker can be started only once."""
         self._process = os.getpid()
-        agenda.plan(self._tick, self._interval, self, self._lane)
+        agenda.plan(self._tick, self._interval, self, self._track)
 
     def stop(self) -> None:
         """Stop calling the job, and wait for the end of its current call."""
         if self._process != os.getpid():
             return
         self._is_ending = True
-        if self._is_due or self._last or self._shares_lane:
-            agenda.plan(self._tick, 0, self, self._lane)
+        if self._is_due or self._last or self._shares_track:
+            agenda.plan(self._tick, 0, self, self._track)
         else:  # This needs no thread, and the relay does it after every batch.
-            agenda.cancel(self._lane)
-        agenda.finish(self._lane, self._timeout)
+            agenda.cancel(self._track)
+        agenda.finish(self._track, self._timeout)
 
     def _tick(self) -> float | None:
         if self._is_due or not self._is_ending:

@@ -33,9 +33,8 @@ APP = '    "CELERY": {"APP": "shop.celery:app"},\n'
 NAME = 'name="ledger.book_invoice"'
 TOPICS = 'topics=["invoice.*"]'
 SHORT_GRACE = """
-from django_outbox.celery_workers.passes import searching
 from django_outbox.deliveries import grace
-grace.GRACE = searching.GRACE = 3.0
+grace.GRACE = 3.0
 """
 REMINDER = """
 class Reminder(models.Model):

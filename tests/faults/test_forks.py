@@ -14,7 +14,7 @@ from django_outbox.brokers.celery.names import RELAY_TASK
 from django_outbox.celery_workers import forking
 from django_outbox.databases import watchdog
 from django_outbox.databases.connecting import own_connection
-from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.models import OutboxMessage
 from tests.support.databases import on_databases, on_postgresql
 from tests.support.observed import open_site, site, stored_statuses, wait_until
@@ -95,7 +95,7 @@ def finishes_before_a_fork(alias, sql):
                 finished.set()
 
     began, finished = Event(), Event()
-    agenda.plan(search, lane=Lane("search"))
+    agenda.plan(search, track=Track("search"))
     assert began.wait(PATIENCE)
     is_paused = agenda.pause(PATIENCE)
     agenda.resume()
@@ -136,7 +136,7 @@ def test_a_pool_without_an_event_loop_waits_for_a_job_and_logs_that(monkeypatch,
     forking.ForksSafely(worker).create(worker)
     pool = worker.pool.BlockingPool(1, maxtasksperchild=1)
     try:
-        agenda.plan(job, lane=Lane("stuck"))
+        agenda.plan(job, track=Track("stuck"))
         assert began.wait(PATIENCE)
         assert len({pool.apply_async(os.getpid).get(PATIENCE) for _ in range(2)}) == 2
     finally:

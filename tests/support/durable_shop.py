@@ -1,6 +1,7 @@
 """A project with durable tasks, whose wake-ups the test runs itself."""
 
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from celery.backends.cache import _DUMMY_CLIENT_CACHE
@@ -9,6 +10,7 @@ from celery.worker import state
 from django_outbox.conf import outbox_settings, with_durable_route
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connection_cache import share_connections
+from django_outbox.deliveries.grace import GRACE
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.durable import matching
 from django_outbox.durable.calls import bypass, once
@@ -92,6 +94,9 @@ def durable(shop, settings, monkeypatch):
         "django_outbox.celery_workers.passes.answering._SHORTEST_SPACING", float("inf")
     )
     # run_jobs() does not wait, so only the delay of the keeper's job stands for the grace period.
+    monkeypatch.setattr(
+        "django_outbox.celery_workers.passes.searching.grace", SimpleNamespace(GRACE=GRACE)
+    )
     monkeypatch.setattr("django_outbox.deliveries.grace.GRACE", 0.0)
     _DUMMY_CLIENT_CACHE.clear()
     monkeypatch.setattr("celery._state._tls.current_app", shop.app, raising=False)

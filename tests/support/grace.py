@@ -1,6 +1,5 @@
 """A short grace period for child processes whose tests only wait for a dead worker's lease."""
 
-import sys
 from contextlib import suppress
 
 SHORT_GRACE = 3.0
@@ -12,5 +11,3 @@ def shorten_grace(seconds: float = SHORT_GRACE) -> None:
         from django_outbox.deliveries import grace
 
         grace.GRACE = seconds
-    if searching := sys.modules.get("django_outbox.celery_workers.passes.searching"):
-        searching.GRACE = seconds  # It has imported the name.

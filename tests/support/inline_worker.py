@@ -39,7 +39,7 @@ class InlineWorker:
         self.outbox_heartbeats = SimpleNamespace(activities={})
         self.main, self.jobs = MainProcess(self), {}
         self.has_started = False
-        self.main.keeper.plan = self._plan
+        self.main.keeper.run_on_track = self._plan
         self.main.keeper.leases.keep = lambda lease: None  # It would outlive the worker's "death".
         self.main.keeper.consumer = self.consumer = Consumer(
             controller=self,
@@ -77,9 +77,9 @@ class InlineWorker:
                 if (after := job()) is not None:
                     self._plan("", "", job, after, key)
 
-    def _plan(self, thread, alias, job, after, key):
+    def _plan(self, track, alias, job, after, key):
         key = key or object()
-        if thread != "history" and (key not in self.jobs or after < self.jobs[key][0]):
+        if track != "history" and (key not in self.jobs or after < self.jobs[key][0]):
             self.jobs[key] = after, job
 
     def _call_after(self, after, step):

@@ -21,7 +21,7 @@ from pika.adapters.utils.nbio_interface import (
 from pika.adapters.utils.selector_ioloop_adapter import SelectorIOServicesAdapter
 
 from django_outbox.brokers.rabbitmq.frames import DeliveryReader, RawDelivery
-from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.background.agenda import Track, agenda
 
 
 def on_close_ok(connection: Any, callback: Callable[[], object]) -> None:
@@ -86,7 +86,7 @@ class IOServices(SelectorIOServicesAdapter):
             self.add_callback_threadsafe(lambda: None if handle.cancelled() else on_done(found))
 
         handle = Future[None]()
-        agenda.plan(look_up, lane=Lane("addresses", handle, is_urgent=True))
+        agenda.plan(look_up, track=Track("addresses", handle, is_urgent=True))
         return handle
 
     def create_streaming_connection(

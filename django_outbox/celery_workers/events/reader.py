@@ -8,7 +8,6 @@ has a reader, and all but one stand by. See docs/decisions/durable-inbox.md.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from math import inf
 from time import monotonic
@@ -30,14 +29,17 @@ from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import RELAY_READER, ReaderState
 from django_outbox.databases import main_alias
-from django_outbox.databases.connection_cache import in_background, shared_connection
+from django_outbox.databases.connection_cache import (
+    in_background,
+    shared_connection,
+    tenants_connection,
+)
 from django_outbox.databases.errors import is_transient, is_unfit_value, is_unmigrated
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes, outbox_for_tenant
 from django_outbox.deliveries.receiving import Arrival, DurableInbox
 from django_outbox.exceptions import InvalidPayload, MalformedMessage, OutboxError
-from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs import class_name, raised_at
-from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.messages.batches import first_within
 from django_outbox.models import ConsumerProcess
 from django_outbox.observers import untraced
@@ -82,7 +84,7 @@ class QueueReader:
         self._watched = WatchedQueue(topology(), topology().work_queue(queue))
         self._tasks = tasks
         self._on_state = on_state
-        self._lane = Lane("reader", self)
+        self._track = Track("reader", self)
         self._republisher = Republisher(configured_connection(), topology())
         self._subscription: SoleSubscription | None = None
         self._inboxes: dict[OutboxTable, DurableInbox] = {}
@@ -99,15 +101,15 @@ class QueueReader:
     def plan(self) -> None:
         """Take the next step as soon as possible. Any thread may call this."""
         if not self._is_stopped:
-            agenda.plan(self._run, 0.0, "step", self._lane)
+            agenda.plan(self._run, 0.0, "step", self._track)
 
     def stop(self) -> None:
         """Finish the running step, and leave the queue to another worker."""
         if self._is_stopped:
             return
         self._is_stopped = True
-        agenda.cancel(self._lane)
-        agenda.finish(self._lane, _LAST_STEP)
+        agenda.cancel(self._track)
+        agenda.finish(self._track, _LAST_STEP)
         if self._subscription:
             self._subscription.close()
         self._republisher.close()
@@ -173,7 +175,7 @@ class QueueReader:
 
     def _ask_for_lease(self, subscription: SoleSubscription) -> None:
         """Begin to read, unless another reader is doing so. This also proves that the database is up."""
-        with _tenants_connection():
+        with tenants_connection():
             outbox = min(all_outboxes(), key=_shared_first)
         deadline = monotonic() + LEASE.total_seconds()
         with shared_connection(outbox.database), outbox.served(), claiming():
@@ -214,7 +216,7 @@ class QueueReader:
         __traceback_hide__ = True
         tenant = tenant_of(self._unstored[0].arrival.message)
         batch = self._batch_of(tenant)
-        with _tenants_connection():
+        with tenants_connection():
             outbox = outbox_for_tenant(tenant)
         if outbox is None:
             self._refuse(batch, _NO_OUTBOX)
@@ -317,11 +319,6 @@ def _refuse_older_workers(alias: str) -> None:
 
 def _shared_first(outbox: OutboxTable) -> tuple[str, bool]:
     return outbox.tenant or "", outbox.database != main_alias()
-
-
-def _tenants_connection() -> AbstractContextManager[None]:
-    """Return a block in which the tenants can be looked up."""
-    return shared_connection(main_alias()) if configured() else nullcontext()
 
 
 def _cause_of(error: Exception) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from time import monotonic
@@ -16,12 +15,14 @@ from django_outbox.brokers.rabbitmq.topology import (
     configured_connection,
     declare,
 )
-from django_outbox.databases import main_alias
-from django_outbox.databases.connection_cache import in_background, shared_connection
+from django_outbox.databases.connection_cache import (
+    in_background,
+    shared_connection,
+    tenants_connection,
+)
 from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.outboxes import all_outboxes
-from django_outbox.foundation.background.agenda import Lane, agenda
-from django_outbox.foundation.orm.tenancy import configured
+from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.observers import untraced
 from django_outbox.operations.monitoring.recreated_queues import (
     Sighting,
@@ -33,7 +34,7 @@ from django_outbox.publishers.broker import Finding
 
 #: The seconds after which a sighting is stored again, if the database was down or not migrated yet.
 _AGAIN: Final = 5.0
-_LANE: Final = Lane("queue sightings")
+_TRACK: Final = Track("queue sightings")
 
 
 class WatchedQueue:
@@ -60,7 +61,7 @@ class WatchedQueue:
             for sighting in sightings_of(self.queue, findings, began_at):
                 if sighting.was_created or sighting.name not in self._seen:
                     self._seen.add(sighting.name)
-                    agenda.plan(partial(_store, sighting), lane=_LANE)
+                    agenda.plan(partial(_store, sighting), track=_TRACK)
         return findings
 
 
@@ -73,7 +74,7 @@ def _store(sighting: Sighting, *, has_failed: bool = False) -> None:
         if not has_failed:
             log_not_recorded(sighting, error)
         if is_transient(error) or is_unmigrated(error):
-            agenda.plan(partial(_store, sighting, has_failed=True), _AGAIN, lane=_LANE)
+            agenda.plan(partial(_store, sighting, has_failed=True), _AGAIN, track=_TRACK)
         return
     if was_deleted:
         logger.error(
@@ -85,7 +86,7 @@ def _store(sighting: Sighting, *, has_failed: bool = False) -> None:
 
 
 def _note_in_each_outbox(sighting: Sighting) -> bool:
-    with shared_connection(main_alias()) if configured() else nullcontext():
+    with tenants_connection():
         outboxes = all_outboxes()
     was_deleted = False
     for outbox in outboxes:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -27,12 +27,11 @@ from django_outbox.celery_workers.prefetching import passing_on_prefetched
 from django_outbox.consumers.activity import Activity
 from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.history.recorder import writing
-from django_outbox.databases import main_alias
 from django_outbox.databases.connecting import without_pools
-from django_outbox.databases.connection_cache import shared_connection
+from django_outbox.databases.connection_cache import tenants_connection
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes
 from django_outbox.foundation.background.agenda import agenda
-from django_outbox.foundation.orm.tenancy import UnknownTenant, configured
+from django_outbox.foundation.orm.tenancy import UnknownTenant
 from django_outbox.runtime.ticker import Ticker, call_logged
 
 #: The seconds between two searches for the outboxes of new tenants, and after a failed one.
@@ -116,10 +115,7 @@ class WritesHeartbeats(bootsteps.StartStopStep):
     def _follow_outboxes(self) -> float:
         """Start and stop heartbeats to match the outboxes. Return the seconds until the next call."""
         try:
-            with (
-                without_pools(),
-                shared_connection(main_alias()) if configured() else nullcontext(),
-            ):
+            with without_pools(), tenants_connection():
                 outboxes = set(all_outboxes())
                 for each in outboxes - self.activities.keys():
                     with each.served():

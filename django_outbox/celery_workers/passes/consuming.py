@@ -30,8 +30,7 @@ from django_outbox.deliveries.limits import is_limited
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.store import Lane, LaneKey
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.foundation.background.agenda import Lane as AgendaLane
-from django_outbox.foundation.background.agenda import agenda
+from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.runtime.ticker import call_logged
 from django_outbox.tenants import claiming
 from django_outbox.transports import Worker
@@ -239,4 +238,4 @@ class RouteWorker(ClaimObserver):
             return _RELEASE_INTERVAL if gate.has_unreleased and monotonic() < ends else None
 
         job = partial(call_logged, "outbox release", release)
-        agenda.plan(job, _RELEASE_INTERVAL, self, AgendaLane("release", self._job.database))
+        agenda.plan(job, _RELEASE_INTERVAL, self, Track("release", self._job.database))

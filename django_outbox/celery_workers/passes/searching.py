@@ -20,7 +20,8 @@ from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings, with_durable
 from django_outbox.consumers.history.recorder import Recorder, recording_in
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.outboxes import OutboxTable
-from django_outbox.deliveries.grace import GRACE, EndedLeases
+from django_outbox.deliveries import grace
+from django_outbox.deliveries.grace import EndedLeases
 from django_outbox.deliveries.lanes import full_survey
 from django_outbox.deliveries.receiving import DurableInbox
 from django_outbox.deliveries.store import Lane
@@ -41,7 +42,7 @@ _SLICE: Final = 0.25
 
 
 class DueWorkSearch(Passes):
-    """The tick of one outbox, with only the database's publisher. Use it in the keeper's lane."""
+    """The tick of one outbox, with only the database's publisher. Use it in the keeper's track."""
 
     _search_share = 5  # Only one worker searches.
 
@@ -73,13 +74,13 @@ class DueWorkSearch(Passes):
                 pauses=self.waker.pauses,
             )
             self._relays.append(relay)
-            reception.keeper.do(outbox, reception.unknown(outbox).adopt_holds)
+            reception.keeper.run_in_outbox(outbox, reception.unknown(outbox).adopt_holds)
 
     def run(self, *, is_from_beat: bool) -> None:
         """Publish, and wake the workers for all due work. Only beat's ticks start the schedules."""
         self._database.require_primary()
         if outbox_settings().celery.receive_from and uses_sql(self._database.connection):
-            self._reception.keeper.do(self._outbox, self._release_waiting, key="release")
+            self._reception.keeper.run_in_outbox(self._outbox, self._release_waiting, key="release")
         self.tick(_SLICE, runs_schedules=is_from_beat)
         if self._has_work_for_pool():  # The relay then counts as running once the pool has done it.
             wake_in_background(self._relay.on_same_outbox(Work.TICK))
@@ -113,7 +114,9 @@ class DueWorkSearch(Passes):
         with recording_in(self.recorder):
             published = publishing.publish_due(self._relays, seconds)
         if publishing.is_behind:
-            self._reception.keeper.do(self._outbox, self._publish_and_wake, key="publish")
+            self._reception.keeper.run_in_outbox(
+                self._outbox, self._publish_and_wake, key="publish"
+            )
         if runs_schedules and has_due_schedules(self._outbox.database):
             wake_in_background(self._relay.on_same_outbox(Work.TICK, SCHEDULES))
         return published
@@ -139,7 +142,7 @@ class DueWorkSearch(Passes):
             return None
 
         if (ended := EndedLeases(store_for(alias), lane)).found:
-            keeper.do(self._outbox, take_over, GRACE, ("take over", lane.key))
+            keeper.run_in_outbox(self._outbox, take_over, grace.GRACE, ("take over", lane.key))
 
     def _has_work_for_pool(self) -> bool:
         """Return whether a publisher that may run any code, or connect to any server, has due work."""

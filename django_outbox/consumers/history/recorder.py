@@ -26,7 +26,7 @@ from django_outbox.databases import database_for, outbox_alias, serving, set_to
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.connection_cache import brief_connection
 from django_outbox.foundation.background import register_at_fork
-from django_outbox.foundation.background.agenda import Lane
+from django_outbox.foundation.background.agenda import Track
 from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.foundation.logs.text import printable
@@ -173,8 +173,10 @@ def writing(recorders: Collection[Recorder], *, at_once: bool = False) -> Ticker
         return 60 - (time() - second) % 60
 
     first, last = 0 if at_once else FIRST_WRITE, partial(write, is_last=True)
-    lane = Lane("history", write)
-    return Ticker("outbox history", write, first, last=last, timeout=_LAST_WRITE_TIMEOUT, lane=lane)
+    track = Track("history", write)
+    return Ticker(
+        "outbox history", write, first, last=last, timeout=_LAST_WRITE_TIMEOUT, track=track
+    )
 
 
 @lru_cache(maxsize=MOST_SERIES)

@@ -19,12 +19,12 @@ from django.db import connections
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connection_cache import in_background, shared_connection
 from django_outbox.databases.features import uses_sql
-from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.orm.tenancy import same_tenant
 
 T = TypeVar("T")
 
-_LANE: Final = Lane("calls", is_urgent=True)
+_TRACK: Final = Track("calls", is_urgent=True)
 #: The seconds for which a caller waits. Behind PgBouncer, the callers themselves may hold all connections.
 _PATIENCE: Final = 10.0
 
@@ -91,7 +91,7 @@ def on_side_connection(work: Callable[[], T], may_leave: Callable[[], bool] = la
         except BaseException as error:  # It is raised in the caller.
             answer.set_exception(error)
 
-    agenda.plan(partial(copy_context().run, job), lane=_LANE)
+    agenda.plan(partial(copy_context().run, job), track=_TRACK)
     if not wait([answer], _PATIENCE).done and may_leave():
         raise SideConnectionBusy
     return answer.result()

@@ -201,7 +201,9 @@ class HeldCall:
             self._on_error(report if isinstance(report, ExceptionInfo) else None)
         elif report.unsettled:
             self._keeper.unsettled.add(self.offer.token)
-            self._keeper.do(self.offer.outbox, partial(self._store_for_pool, *report.unsettled))
+            self._keeper.run_in_outbox(
+                self.offer.outbox, partial(self._store_for_pool, *report.unsettled)
+            )
             self._report(self.request, report)
         elif report.is_lost:
             self._on_error(None)
@@ -346,7 +348,7 @@ class HeldCall:
         except BaseException:
             finish()  # The lease ends as it does after a crash.
             raise
-        self._keeper.do_or(self.offer.outbox, store, finish)
+        self._keeper.run_in_outbox(self.offer.outbox, store, on_failure=finish)
 
     def _store_end(self, request: Any, attempt: DurableAttempt, ended: Ended) -> None:
         if claiming.settle(attempt, ended):
@@ -426,7 +428,7 @@ class HeldCall:
         def job() -> None:
             work()
 
-        self._keeper.do(self.offer.outbox, job)
+        self._keeper.run_in_outbox(self.offer.outbox, job)
 
     def _keep_lease(self) -> None:
         offer = self.offer

@@ -50,14 +50,14 @@ class MissingCalls:
         for each in calls:
             if UUID(each.id) not in found:
                 envelope = Envelope(niceness=0, payload=None, headers={}, **each._asdict())
-                self._keeper.do(self._outbox, partial(self.report, envelope))
+                self._keeper.run_in_outbox(self._outbox, partial(self.report, envelope))
 
     def report(self, envelope: Envelope) -> None:
         """Log the call and count it for the status, unless pruning explains why it is gone."""
         if not self._is_pruned(envelope):
             log_missing(envelope, self._outbox.database)
             self._unwritten[envelope.task] += 1
-            self._keeper.do(self._outbox, self._write, key="missing calls")
+            self._keeper.run_in_outbox(self._outbox, self._write, key="missing calls")
 
     def _is_pruned(self, envelope: Envelope) -> bool:
         alias = self._outbox.database

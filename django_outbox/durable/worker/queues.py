@@ -108,7 +108,7 @@ class Queues:
     def _measure(self, route: Route) -> Backlog:
         if self._connection is None:
             self._connection = connect(project_app(), _TIMEOUT)
-            self._keeper.plan("broker", "", self._close_if_idle, _IDLE, "close")
+            self._keeper.run_on_track("broker", "", self._close_if_idle, _IDLE, "close")
         urgent, equal = compat.count_by_priority(self._connection, route.queue, route.priority)
         if not equal:
             return Backlog.NONE

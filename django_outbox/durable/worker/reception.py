@@ -169,7 +169,7 @@ class Reception:
 
         def read_rows() -> None:
             offer()
-            self.keeper.do(job.outbox, share_progress, _SHARE, ("progress", route))
+            self.keeper.run_in_outbox(job.outbox, share_progress, _SHARE, ("progress", route))
 
         lanes = [Lane(*each[:4], due_in=0.0) for each in wake_up.hints.lanes]
         ticket = Ticket(job.outbox, route, read_rows, [each.key for each in lanes])
@@ -199,7 +199,7 @@ class Reception:
             self._next_look = now + _LOOK
             if outboxes := list(self._recoveries):
                 outbox = outboxes[self._looks % len(outboxes)]
-                self.keeper.do(outbox, self._recoveries[outbox].look, _LOOK / 2, "look")
+                self.keeper.run_in_outbox(outbox, self._recoveries[outbox].look, _LOOK / 2, "look")
         self.line.wait_for_room()
 
     def _hold(self, held: HeldCall) -> bool:
@@ -207,16 +207,18 @@ class Reception:
         outbox = held.offer.outbox
         if not self._calls.add_unless_duplicate(held):
             return False
-        self.keeper.tend(outbox, partial(self._vouch, outbox), vouching_interval(), "vouch")
+        self.keeper.run_in_outbox(
+            outbox, partial(self._vouch, outbox), vouching_interval(), "vouch", is_urgent=True
+        )
         if held.envelope.made_at:
             pass_on = partial(self._pass_on_if_stuck, held, monotonic())
-            self.keeper.plan("broker", "", pass_on, _STUCK, None)
+            self.keeper.run_on_track("broker", "", pass_on, _STUCK, None)
         return True
 
     def _advance_in(self, seconds: float) -> None:
         advance = partial(self.keeper.in_main_loop, self.line.advance)
         if seconds:
-            self.keeper.after(seconds, advance, "advance")
+            self.keeper.set_timer(seconds, advance, "advance")
         else:
             advance()
 

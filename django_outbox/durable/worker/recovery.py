@@ -50,7 +50,7 @@ class Recovery:
     def __init__(self, reception: Taker, outbox: OutboxTable) -> None:
         self._outbox, self._store = outbox, store_for(outbox.database)
         self._rows = Delivery.objects.using(outbox.database)
-        self._later = partial(reception.keeper.do, outbox)
+        self._later = partial(reception.keeper.run_in_outbox, outbox)
         self._pauses = PauseWatch(outbox.database)
         self._taking = Taking(reception, outbox, self.watch)
         self._offering = Offering(outbox, self._pauses, self._taking)

@@ -139,7 +139,7 @@ class Tickets:
         if self._try_for_slot(ticket, enter):
             self._read_rows(ticket)
         else:
-            self._keeper.after(_PATIENCE, partial(self._read_rows_if_waiting, ticket))
+            self._keeper.set_timer(_PATIENCE, partial(self._read_rows_if_waiting, ticket))
 
     def _try_for_slot(self, ticket: Ticket, enter: Callable[[Place], None]) -> bool:
         ticket.place.start = partial(self._start, ticket)
@@ -150,7 +150,7 @@ class Tickets:
 
     def _read_rows_if_waiting(self, ticket: Ticket) -> None:
         if ticket in self._in_line:
-            self._keeper.do(ticket.outbox, ticket.read_rows)
+            self._keeper.run_in_outbox(ticket.outbox, ticket.read_rows)
 
     # The time with a slot.
 
@@ -164,7 +164,7 @@ class Tickets:
                 return False
             self._in_line.remove(ticket)
             self._with_slot.append(ticket)
-        self._keeper.after(_LONGEST_LOAN, partial(self._return_slot, ticket))
+        self._keeper.set_timer(_LONGEST_LOAN, partial(self._return_slot, ticket))
         return True
 
     def _read_rows(self, ticket: Ticket) -> None:
@@ -172,7 +172,7 @@ class Tickets:
             ticket.read_rows()
             self._plan_return(ticket)
 
-        self._keeper.do(ticket.outbox, job)
+        self._keeper.run_in_outbox(ticket.outbox, job)
 
     def _plan_return(self, ticket: Ticket) -> None:
         """Return the slot after the keeper's jobs that are due, unless one of them uses or keeps it."""
@@ -184,7 +184,7 @@ class Tickets:
             self._return_slot(ticket)
             return None
 
-        self._keeper.do(ticket.outbox, job)
+        self._keeper.run_in_outbox(ticket.outbox, job)
 
     def with_slot(self, outbox: OutboxTable, lane: LaneKey, route: Route) -> list[Ticket]:
         """Return the tickets that have a slot for a call of this lane."""

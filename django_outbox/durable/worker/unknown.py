@@ -78,7 +78,7 @@ class UnknownTasks:
             with tenants.claiming():
                 return job()
 
-        self._keeper.do(self._outbox, in_own_tables, after, key)
+        self._keeper.run_in_outbox(self._outbox, in_own_tables, after, key)
 
     # Calls that arrive.
 

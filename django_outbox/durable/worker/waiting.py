@@ -30,8 +30,10 @@ class DatabaseWaits:
     def begin(self, held: HeldCall, job: Callable[[], None]) -> None:
         """Run the job in the keeper. If it fails or ``end()`` does not follow in time, give the call back."""
         self._since[held] = monotonic()
-        self._keeper.do_or(held.offer.outbox, job, partial(self._give_back, held))
-        self._keeper.after(PATIENCE, self._end_long_waits, "patience")
+        self._keeper.run_in_outbox(
+            held.offer.outbox, job, on_failure=partial(self._give_back, held)
+        )
+        self._keeper.set_timer(PATIENCE, self._end_long_waits, "patience")
 
     def end(self, held: HeldCall) -> None:
         """Note that the call is not waiting for its database."""
@@ -43,8 +45,10 @@ class DatabaseWaits:
             outbox, alias = held.offer.outbox, held.offer.outbox.database
             if since <= long_ago and alias not in self.down:
                 self.down.add(alias)
-                self._keeper.do_or(
-                    outbox, partial(self._probe, alias), partial(self.down.discard, alias)
+                self._keeper.run_in_outbox(
+                    outbox,
+                    partial(self._probe, alias),
+                    on_failure=partial(self.down.discard, alias),
                 )
             if alias in self.down:
                 self._keeper.in_main_loop(partial(self._give_back, held))

@@ -18,7 +18,7 @@ from typing import Generic, TypeVar
 
 from django_outbox.encryption.exceptions import EncryptionError, provider_outage
 from django_outbox.foundation.background import reset_after_fork
-from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.libraries.loggers import lasting_logger
 
 logger = lasting_logger("django_outbox.encryption")
@@ -147,9 +147,9 @@ class LoadedKeys(Generic[Keys]):
                 return self._reloading
             done = self._reloading = threading.Event()
             self._due = monotonic() + self._interval
-        lane = Lane("keys", done, is_urgent=True)
-        if self._local or not agenda.plan(partial(self._run, done), lane=lane):
-            agenda.cancel(lane)
+        track = Track("keys", done, is_urgent=True)
+        if self._local or not agenda.plan(partial(self._run, done), track=track):
+            agenda.cancel(track)
             self._run(done)
         return done
 

@@ -1,6 +1,6 @@
 """Run the background jobs of this process at their times, but never during a fork.
 
-The jobs of one lane run one after the other, and lanes do not wait for each other. A lane has a thread
+The jobs of one track run one after the other, and tracks do not wait for each other. A track has a thread
 only while one of its jobs runs, and Django's connections in that thread are closed after the job.
 
 A child inherits every lock that is held during its fork, and nothing would release it. So a fork waits
@@ -44,18 +44,18 @@ _TURN: Final = 0.5
 _LONGEST_WAIT: Final = 2.0
 
 
-class Lane(NamedTuple):
+class Track(NamedTuple):
     """Names a series of jobs that run one at a time."""
 
     name: str
     of: Hashable = None
-    """What tells lanes of one name apart, such as the alias of a database."""
+    """What tells tracks of one name apart, such as the alias of a database."""
     is_urgent: bool = False
     """Whether its jobs also start while a fork is waiting for another job."""
 
 
-#: The lane for the jobs that never wait for a server.
-CHORES: Final = Lane("chores", is_urgent=True)
+#: The track for the jobs that never wait for a server.
+CHORES: Final = Track("chores", is_urgent=True)
 
 
 class _Agenda:
@@ -68,11 +68,11 @@ class _Agenda:
     def _forget(self) -> None:
         self._lock = threading.RLock()
         self._planned, self._calmer = (threading.Condition(self._lock) for _ in range(2))
-        self._jobs: dict[tuple[Lane, Hashable], tuple[float, AgendaJob]] = {}
-        self._queues: dict[Lane, list[tuple[float, int, Hashable]]] = {}
+        self._jobs: dict[tuple[Track, Hashable], tuple[float, AgendaJob]] = {}
+        self._queues: dict[Track, list[tuple[float, int, Hashable]]] = {}
         self._numbers, self._spare = count(), set[object]()
-        self._busy: dict[Lane, bool] = {}
-        """The lanes with a running job, and whether that job may be repeated."""
+        self._busy: dict[Track, bool] = {}
+        """The tracks with a running job, and whether that job may be repeated."""
         self._working: dict[int, float] = {}
         """When each thread began the work that it is doing."""
         self._forking: list[int] = []
@@ -81,57 +81,57 @@ class _Agenda:
         """The monotonic time at which the latest fork began to wait."""
 
     def plan(
-        self, job: AgendaJob, after: float = 0.0, key: Hashable = None, lane: Lane = CHORES
+        self, job: AgendaJob, after: float = 0.0, key: Hashable = None, track: Track = CHORES
     ) -> bool:
-        """Run the job in ``after`` seconds. Of a lane's waiting jobs with one key, the earliest is kept.
+        """Run the job in ``after`` seconds. Of a track's waiting jobs with one key, the earliest is kept.
 
         Return False if it must wait for a thread, because none can be started.
         """
         with self._lock:
-            self._add(job, after, object() if key is None else key, lane)
+            self._add(job, after, object() if key is None else key, track)
         return self._provide_thread()
 
     def run(self, name: str, job: Callable[[], None], seconds: float) -> None:
         """Run the job at once, and wait up to ``seconds`` for it. After that, it goes on alone."""
-        self.plan(job, lane=(lane := Lane(name, object(), is_urgent=True)))
-        self.finish(lane, seconds)
+        self.plan(job, track=(track := Track(name, object(), is_urgent=True)))
+        self.finish(track, seconds)
 
-    def _add(self, job: AgendaJob, after: float, key: Hashable, lane: Lane) -> None:
-        if (due_at := monotonic() + after) < self._jobs.get((lane, key), (inf,))[0]:
+    def _add(self, job: AgendaJob, after: float, key: Hashable, track: Track) -> None:
+        if (due_at := monotonic() + after) < self._jobs.get((track, key), (inf,))[0]:
             # In the other order, a time limit between these lines would block the key forever.
-            heappush(self._queues.setdefault(lane, []), (due_at, next(self._numbers), key))
-            self._jobs[lane, key] = due_at, job
-            if lane not in self._busy and after < _LINGER:
+            heappush(self._queues.setdefault(track, []), (due_at, next(self._numbers), key))
+            self._jobs[track, key] = due_at, job
+            if track not in self._busy and after < _LINGER:
                 self._planned.notify()
 
-    def _first_due(self, lane: Lane) -> float:
-        """Return the time of the lane's first job, and drop the entries before it that have no job."""
-        while queue := self._queues.get(lane):
+    def _first_due(self, track: Track) -> float:
+        """Return the time of the track's first job, and drop the entries before it that have no job."""
+        while queue := self._queues.get(track):
             due_at, _, key = queue[0]
-            if self._jobs.get((lane, key), (inf,))[0] == due_at:
+            if self._jobs.get((track, key), (inf,))[0] == due_at:
                 return due_at
             heappop(queue)
-        self._queues.pop(lane, None)
+        self._queues.pop(track, None)
         return inf
 
-    def cancel(self, lane: Lane) -> None:
-        """Drop the lane's waiting jobs, and do not repeat its running one."""
+    def cancel(self, track: Track) -> None:
+        """Drop the track's waiting jobs, and do not repeat its running one."""
         with self._lock:
-            if lane in self._busy:
-                self._busy[lane] = False
-            for _, _, key in self._queues.get(lane, ()):
-                self._jobs.pop((lane, key), None)
-            self._queues.pop(lane, None)
+            if track in self._busy:
+                self._busy[track] = False
+            for _, _, key in self._queues.get(track, ()):
+                self._jobs.pop((track, key), None)
+            self._queues.pop(track, None)
             self._planned.notify_all()
 
-    def finish(self, lane: Lane, seconds: float = inf) -> bool:
-        """Wait up to ``seconds`` for the lane's running and due jobs, and return whether they have ended."""
+    def finish(self, track: Track, seconds: float = inf) -> bool:
+        """Wait up to ``seconds`` for the track's running and due jobs, and return whether they have ended."""
         now = monotonic()
 
         def is_done() -> bool:
-            return lane not in self._busy and self._first_due(lane) > now
+            return track not in self._busy and self._first_due(track) > now
 
-        if not self._provide_thread() and lane not in self._busy:
+        if not self._provide_thread() and track not in self._busy:
             seconds = min(seconds, _LONGEST_WAIT if self._busy else 0)
         with self._lock:
             return self._calmer.wait_for(is_done, None if seconds == inf else seconds)
@@ -167,40 +167,40 @@ class _Agenda:
     def _run_next(self, thread: threading.Thread) -> bool:
         ends, again = monotonic() + _LINGER, None
         with self._lock:
-            while not isinstance(lane := self._next(), Lane):
+            while not isinstance(track := self._next(), Track):
                 if len(self._spare) > _SPARE or (not self._queues and monotonic() >= ends):
                     return False
-                self._planned.wait(min(lane, _LINGER))
-            _, _, key = heappop(self._queues[lane])
-            _, job = self._jobs.pop((lane, key))
-            self._first_due(lane)
+                self._planned.wait(min(track, _LINGER))
+            _, _, key = heappop(self._queues[track])
+            _, job = self._jobs.pop((track, key))
+            self._first_due(track)
             self._spare.discard(thread)
-            self._busy[lane] = True
+            self._busy[track] = True
             self._working[threading.get_ident()] = monotonic()
-            if isinstance(following := self._next(), Lane) or following < _LINGER:
+            if isinstance(following := self._next(), Track) or following < _LINGER:
                 self._planned.notify()  # Another thread must wait for that job now.
         try:
             self._provide_thread()
-            thread.name = f"outbox {lane.name}"
+            thread.name = f"outbox {track.name}"
             again = Context().run(job)
         finally:
             _forget_connections()
             thread.name = "outbox"
             with self._lock:
-                if self._busy.pop(lane, False) and again is not None:
-                    self._add(job, again, key, lane)
+                if self._busy.pop(track, False) and again is not None:
+                    self._add(job, again, key, track)
                 self._spare.add(thread)
                 self._end_work()
         return True
 
-    def _next(self) -> Lane | float:
-        """Return a lane whose first job may start, or else the seconds after which to look again."""
+    def _next(self) -> Track | float:
+        """Return a track whose first job may start, or else the seconds after which to look again."""
         now, seconds = monotonic(), inf
-        for lane in list(self._queues):
-            if lane not in self._busy:
-                due_at = self._first_due(lane)
-                if due_at <= now and self._may_start(lane.is_urgent, due_at):
-                    return lane
+        for track in list(self._queues):
+            if track not in self._busy:
+                due_at = self._first_due(track)
+                if due_at <= now and self._may_start(track.is_urgent, due_at):
+                    return track
                 seconds = min(seconds, due_at - now if due_at > now else _HEAD_START)
         return seconds
 
@@ -243,7 +243,7 @@ class _Agenda:
         thread = threading.get_ident()
 
         def is_quiet() -> bool:
-            return self._working.keys() <= {thread} and not isinstance(self._next(), Lane)
+            return self._working.keys() <= {thread} and not isinstance(self._next(), Track)
 
         with self._lock:
             if (now := monotonic()) > self._wanted_until:

@@ -18,7 +18,7 @@ from datetime import timedelta
 from time import monotonic
 from typing import Final, TypeAlias
 
-from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs import package_loggers
 from django_outbox.foundation.logs.times import in_words
 
@@ -237,7 +237,7 @@ def counting_repeats() -> Iterator[None]:
 
     It is meant for unattended processes, such as relays and consumers.
     """
-    repeats, lane = Repeats(), Lane("logs", object())
+    repeats, track = Repeats(), Track("logs", object())
 
     def write_due() -> float:
         add_filter()  # Modules that were imported later have new loggers.
@@ -249,12 +249,12 @@ def counting_repeats() -> Iterator[None]:
             logger.addFilter(repeats)
 
     add_filter()
-    agenda.plan(write_due, _DUE_INTERVAL, lane=lane)
+    agenda.plan(write_due, _DUE_INTERVAL, track=track)
     try:
         yield
     finally:
-        agenda.cancel(lane)
-        agenda.finish(lane)
+        agenda.cancel(track)
+        agenda.finish(track)
         for logger in package_loggers():
             logger.removeFilter(repeats)
         _write(repeats.due(at_the_end=True))

@@ -19,7 +19,7 @@ from django.core.signals import setting_changed
 from django_outbox.conf import outbox_settings
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
-from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs import class_name
 from django_outbox.messages.routing import CELERY_TASKS
 from django_outbox.operations.dead_letters.own_transports import dead_letter_queue_of
@@ -156,8 +156,8 @@ class _Watched:
         with self._lock:
             if self._answer is None or self._answer.done():
                 self._answer = Future()
-                lane = Lane("monitor", self, is_urgent=True)  # Another job may be waiting for it.
-                agenda.plan(partial(self._read, self._answer), lane=lane)
+                track = Track("monitor", self, is_urgent=True)  # Another job may be waiting for it.
+                agenda.plan(partial(self._read, self._answer), track=track)
             return self._answer
 
     def close(self) -> None:

@@ -13,7 +13,7 @@ from django_outbox.databases.connection_cache import share_connections
 from django_outbox.deliveries import leases
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.durable.worker import executing
-from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.models import (
     Delivery,
     DeliveryStatus,
@@ -45,7 +45,7 @@ def claim(message, *, starts=True):
 
 
 CHANGES = {
-    "change_lane": lambda store, call: store.change_lane(call, "other", 1),
+    "change_track": lambda store, call: store.change_track(call, "other", 1),
     "end": lambda store, call: store.end(call, DeliveryStatus.DEAD, 1, "failed"),
     "release": lambda store, call: store.release([call]),
     "renew": lambda store, call: store.renew(Delivery.objects.all(), [call.token], MINUTE * 2),
@@ -126,7 +126,7 @@ def watcher(durable, monkeypatch):
     monkeypatch.setattr(leases, "_REVIEW_INTERVAL", 0.02)
     monkeypatch.setattr(leases, "_QUERY_INTERVAL", 0.02)
     yield
-    agenda.finish(Lane("leases", "default", is_urgent=True))
+    agenda.finish(Track("leases", "default", is_urgent=True))
 
 
 def outlast_the_lease():

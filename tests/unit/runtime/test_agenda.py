@@ -7,7 +7,7 @@ import pytest
 from celery.concurrency.prefork import TaskPool
 
 from django_outbox.brokers.celery.compat import guard_forks
-from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.background.agenda import Track, agenda
 from tests.support.threads import PATIENCE, wait_until
 
 
@@ -20,20 +20,20 @@ def slow_job():
         began.set()
         ends.wait(PATIENCE)
 
-    agenda.plan(job, lane=Lane("search"))
+    agenda.plan(job, track=Track("search"))
     assert began.wait(PATIENCE)
     yield ends
     ends.set()
     agenda.resume()
 
 
-def test_a_lane_keeps_its_order_and_the_earliest_job_of_a_key(slow_job):
-    ran, lane = [], Lane("search")
+def test_a_track_keeps_its_order_and_the_earliest_job_of_a_key(slow_job):
+    ran, track = [], Track("search")
     for name, after, key in [("late", 3600, "key"), ("first", 0, "key"), ("second", 0, None)]:
-        agenda.plan(lambda name=name: ran.append(name), after, key, lane)
-    assert not agenda.finish(lane, 0)
+        agenda.plan(lambda name=name: ran.append(name), after, key, track)
+    assert not agenda.finish(track, 0)
     slow_job.set()
-    assert agenda.finish(lane, PATIENCE)
+    assert agenda.finish(track, PATIENCE)
     assert ran == ["first", "second"]
 
 
@@ -47,7 +47,7 @@ def test_a_thread_is_woken_only_for_a_job_that_is_due_soon(monkeypatch):
     monkeypatch.setattr(agenda._planned, "notify", note)
     for after, expected in (0.01, 1), (1, 0):
         notifiers.clear()
-        agenda.plan((ran := threading.Event()).set, after, lane=Lane("test", ran))
+        agenda.plan((ran := threading.Event()).set, after, track=Track("test", ran))
         assert ran.wait(PATIENCE)
         assert notifiers.count(threading.get_ident()) == expected
 
@@ -56,12 +56,12 @@ def test_only_urgent_jobs_start_while_a_fork_waits(slow_job, monkeypatch):
     monkeypatch.setattr("django_outbox.foundation.background.agenda._TURN", PATIENCE)
     renewed, searched = threading.Event(), threading.Event()
     assert not agenda.pause(0.001)
-    agenda.plan(searched.set, lane=Lane("other"))
-    agenda.plan(renewed.set, lane=Lane("leases", is_urgent=True))
+    agenda.plan(searched.set, track=Track("other"))
+    agenda.plan(renewed.set, track=Track("leases", is_urgent=True))
     assert renewed.wait(PATIENCE)
     slow_job.set()
     assert agenda.pause(PATIENCE)
-    agenda.plan(renewed.clear, lane=Lane("leases", is_urgent=True))
+    agenda.plan(renewed.clear, track=Track("leases", is_urgent=True))
     assert (searched.wait(0.05), renewed.is_set()) == (False, True)
     agenda.resume()
     wait_until(lambda: searched.is_set() and not renewed.is_set(), "both jobs have run")
@@ -70,7 +70,7 @@ def test_only_urgent_jobs_start_while_a_fork_waits(slow_job, monkeypatch):
 def test_a_fork_that_stops_asking_loses_its_turn(slow_job, monkeypatch):
     monkeypatch.setattr("django_outbox.foundation.background.agenda._TURN", 0.01)
     assert not agenda.pause(0)
-    agenda.plan((ran := threading.Event()).set, lane=Lane("other"))
+    agenda.plan((ran := threading.Event()).set, track=Track("other"))
     assert ran.wait(PATIENCE)
 
 
@@ -98,7 +98,7 @@ def test_jobs_run_while_the_callers_clock_is_frozen(monkeypatch):
     def frozen():  # Like freezegun, which replaces every reference, and spares other threads.
         return 1.7e9 if threading.current_thread() is caller else time.monotonic()
 
-    module, caller = sys.modules[Lane.__module__], threading.current_thread()
+    module, caller = sys.modules[Track.__module__], threading.current_thread()
     for name in [name for name, value in vars(module).items() if value is time.monotonic]:
         monkeypatch.setattr(module, name, frozen)
     agenda.plan((ran := threading.Event()).set)

@@ -32,7 +32,7 @@ from django_outbox.brokers.celery.wakeups.pacing import Pacing
 from django_outbox.brokers.celery.wakeups.routes import Routing, WakeUpRoute, routing_of
 from django_outbox.conf import outbox_settings
 from django_outbox.foundation.background import register_at_fork
-from django_outbox.foundation.background.agenda import Lane, agenda
+from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs import class_name
 from django_outbox.observers import untraced
 
@@ -50,7 +50,7 @@ _BUFFER, _OVERHEAD = 128_000_000, 1000
 _BATCH, _BATCH_SECONDS = 100, 0.01
 #: A wake-up that names more calls is split, so that every broker accepts its size.
 _CALLS_PER_WAKE_UP: Final = 200
-_LANE: Final = Lane("sender")
+_TRACK: Final = Track("sender")
 
 
 def send_wake_up(
@@ -152,7 +152,7 @@ class _Sender:
                 if new.was_refused or not new.is_paced:
                     known.not_before, known.was_refused = new.not_before, new.was_refused
         agenda.plan(
-            partial(self._run, job), max(known.send_at - monotonic(), 0.0), (self, job), _LANE
+            partial(self._run, job), max(known.send_at - monotonic(), 0.0), (self, job), _TRACK
         )
 
     def add_parcel(self, parcel: Parcel) -> None:
@@ -165,7 +165,7 @@ class _Sender:
             self._parcels[job].append((monotonic(), parcel))
             self.size += parcel.size + _OVERHEAD
             self._pending.setdefault(job, _Pending(monotonic()))
-        agenda.plan(partial(self._run, job), 0.0, (self, job), _LANE)
+        agenda.plan(partial(self._run, job), 0.0, (self, job), _TRACK)
 
     def _remove_parcel(self, job: Job) -> None:
         with self._changed:
@@ -317,7 +317,7 @@ class _Sender:
                 self._down_until = monotonic() + _RECONNECT_AFTER
                 raise
             self._producer, self._options = self._connection.Producer(auto_declare=False), {}
-            agenda.plan(self._close_if_idle, _IDLE, self, _LANE)
+            agenda.plan(self._close_if_idle, _IDLE, self, _TRACK)
         return self._connection
 
     def _disconnect(self) -> None:
