@@ -73,7 +73,7 @@ def ours(names: str) -> set[str]:
 
 #: What a project needs only if it has configured it.
 OPTIONAL = ours(
-    "brokers celery_workers contrib django_tasks encryption event_types.sealing idempotency.http mail"
+    "brokers celery_workers contrib django_tasks encryption event_types.sealing idempotency mail"
     " mongodb operations.personal_data tasks testing webhooks"
 ) | {
     "aiohttp",

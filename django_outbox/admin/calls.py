@@ -1,6 +1,7 @@
 """The admin pages for external calls, which are the requests made with ``once_outside``.
 
-If the outcome of a call is unknown, an operator can record whether the call took effect.
+If the outcome of a call is unknown, an operator can record whether the call took effect. That page
+is in idempotency/admin.py. The list is here, because every project registers it at start-up.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import Any, cast
 from django.contrib import admin
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
-from django.urls import NoReverseMatch, reverse
+from django.urls import NoReverseMatch, URLPattern, reverse
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
@@ -18,6 +19,8 @@ from django.utils.translation import gettext_lazy as _
 from django_outbox.admin.inbox import ByMessageId
 from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet
+
+_resolve_page = on_use("idempotency.admin.resolve_page")
 
 
 class CallStateFilter(admin.SimpleListFilter):
@@ -69,7 +72,10 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
     readonly_fields = ("message", "idempotency_key")
     actions = ("resolve_selected",)
     change_form_template = "admin/django_outbox/externalcall/call.html"
-    extra_pages = (("resolve/", "call_resolution.resolve_page", "resolve"),)
+
+    def get_urls(self) -> list[URLPattern]:
+        """Return the URL of the page for recording outcomes, and then Django's."""
+        return [self.extra_path("resolve/", _resolve_page, "resolve"), *super().get_urls()]
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[ExternalCall]:
         """Return the external calls without loading their stored outcomes."""
@@ -127,5 +133,5 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
     @admin.action(description=_("Record the outcome of selected calls…"), permissions=["resolve"])
     def resolve_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:
         """Show the page for recording the outcome of the selected external calls."""
-        page: HttpResponse = on_use("admin.call_resolution.resolve_page")(self, request, queryset)
+        page: HttpResponse = _resolve_page(self, request, queryset)
         return page

@@ -44,7 +44,7 @@ _WITH_VALID_SETTINGS: Final = (
     "checks.durable_inbox.check_queues",
     "checks.durable_inbox.check_databases",
     "checks.settings.check_debezium",
-    "checks.idempotency.check_sealing",
+    "idempotency.checks.check_sealing",
     "checks.dead_letters.check_table",
     "checks.dead_letters.check_own_transports",
     "brokers.celery.checks.check_calls",
@@ -109,6 +109,7 @@ _OF_ONE: Final = (
 )
 #: The checks in these modules are skipped unless the function returns something true.
 _ONLY_IF: Final[Mapping[str, Callable[[], object]]] = {
+    "idempotency.checks": parts.encrypts_stored_answers,
     "brokers.celery.checks": parts.uses_celery,
     "brokers.celery.wakeups.checks": celery_app_path,
     "durable.checks": celery_app_path,

@@ -154,7 +154,8 @@ class Source(Protocol):
         ...
 
 
-_registered: dict[str, Source] = {}
+#: The functions that return the registered ``Source`` objects, in the order of registration.
+_registered: dict[object, Callable[[], Iterable[Source]]] = {}
 #: Functions that return additional ``Source`` objects. ``subject_rotation`` adds one for the fields
 #: that use per-person keys.
 source_finders: set[Callable[[], Iterable[Source]]] = set()
@@ -167,7 +168,12 @@ def register_source(source: Source) -> None:
 
     :param source: The object that holds the values. It replaces any source with the same name.
     """
-    _registered[source.name] = source
+    _registered[source.name] = lambda: [source]
+
+
+def register_sources(find: Callable[[], Iterable[Source]]) -> None:
+    """Register the sources that ``find`` returns. It is not called before they are needed."""
+    _registered[find] = find
 
 
 def sources() -> list[Source]:
@@ -182,7 +188,8 @@ def sources() -> list[Source]:
     columns.sort(
         key=lambda each: isinstance(each, FieldSource) and is_filled_by_trigger(each.field)
     )
-    return [*columns, *_registered.values()]
+    registered = {source.name: source for find in _registered.values() for source in find()}
+    return [*columns, *registered.values()]
 
 
 def is_on(source: Source, alias: str) -> bool:

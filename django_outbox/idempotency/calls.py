@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -18,18 +18,17 @@ from uuid import UUID, uuid4, uuid5
 
 from django.core.serializers.json import DjangoJSONEncoder
 from django.db import Error as DatabaseError
-from django.db import IntegrityError, router
+from django.db import IntegrityError
 from django.db.models import F, Model, Q, QuerySet
 
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.inbox import database_answers, inbox_alias
+from django_outbox.consumers.inbox import database_answers
 from django_outbox.consumers.outages import Requests, current_requests
-from django_outbox.consumers.registry import all_consumers, is_registered
+from django_outbox.consumers.registry import is_registered
 from django_outbox.context import current_context
 from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.mysql_json import is_short
-from django_outbox.databases.outboxes import listed_aliases, other_listed
 from django_outbox.exceptions import (
     CallInProgress,
     CallOfOtherConsumer,
@@ -42,10 +41,10 @@ from django_outbox.exceptions import (
 )
 from django_outbox.foundation.logs.error_details import error_summary
 from django_outbox.foundation.logs.text import shortened
-from django_outbox.foundation.orm.tables import has_table, is_configured
-from django_outbox.idempotency.sealing import ENCRYPTED, Binding, token_in, verify_key
+from django_outbox.idempotency.sealing import outcome_binding
 from django_outbox.messages import Message, original_id
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet, ProcessedMessage
+from django_outbox.models.encrypted_json import ENCRYPTED, token_in, verify_key
 from django_outbox.producer.validation import MAX_DEPTH
 from django_outbox.tenants import current_tenant, restoring_tenant, scope_of, scoped_id
 
@@ -354,7 +353,7 @@ class _CallReservation:
             "name": name,
         }
         self.key = idempotency_key(message_id, name)
-        self.binding = Binding.of_outcome(message_id, name)
+        self.binding = outcome_binding(message_id, name)
         self.encrypts = outbox_settings().seal_outcomes
         self.lease = lease
         self.token = uuid4()
@@ -589,28 +588,12 @@ def outcome_in(call: ExternalCall) -> Any:
     __traceback_hide__ = True
     outcome: Any = call.outcome
     if token := token_in(outcome):
-        return json.loads(Binding.of_outcome(call.message_id, call.name).decrypt(token))
+        return json.loads(outcome_binding(call.message_id, call.name).decrypt(token))
     is_text = isinstance(outcome, dict) and [*outcome] == [_AS_TEXT]
     return json.loads(outcome[_AS_TEXT]) if is_text else outcome
 
 
-# Listing external calls whose outcome is unknown, and resolving them by hand.
-
-
-def unresolved_calls(*, without: Collection[str] = ()) -> Iterator[ExternalCallQuerySet]:
-    """Yield the external requests whose outcome is unknown, as one queryset for each database.
-
-    The databases in ``without`` are skipped.
-    """
-    aliases = {alias_for(ExternalCall), *map(inbox_alias, all_consumers())}
-    for alias in sorted({*aliases, *listed_aliases()} - {*other_listed(), *without}):
-        # While a tenant is active, django-tenants allows no migration of a table that tenants share.
-        if router.allow_migrate_model(alias, ExternalCall) or (
-            is_configured(alias) and has_table(ExternalCall, alias)
-        ):
-            # The redundant condition on the state lets the planner use the index.
-            states = (CallState.RESERVED, CallState.UNKNOWN)
-            yield ExternalCall.objects.using(alias).unresolved().filter(state__in=states)
+# Resolving external calls whose outcome is unknown.
 
 
 def resolve(
@@ -636,6 +619,6 @@ def resolve(
     verify_key(calls.db)
     text, resolved = json.dumps(outcome, cls=DjangoJSONEncoder), 0
     for pk, message_id, name in list(unresolved.values_list("pk", "message_id", "name")):
-        encrypted = Binding.of_outcome(message_id, name).encrypt(text)
+        encrypted = outcome_binding(message_id, name).encrypt(text)
         resolved += unresolved.filter(pk=pk).update(**columns, outcome=encrypted)
     return resolved

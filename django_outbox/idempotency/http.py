@@ -39,8 +39,9 @@ from django_outbox.idempotency.identity import (
     identify,
     parse_key,
 )
-from django_outbox.idempotency.sealing import encrypted_response, response_in, verify_key
+from django_outbox.idempotency.sealing import encrypted_response, response_in
 from django_outbox.models import StoredResponse
+from django_outbox.models.encrypted_json import verify_key
 from django_outbox.tenants import current_tenant
 
 # Reserving an idempotency key, storing the response and replaying it.

@@ -35,11 +35,10 @@ def install() -> None:
 
 def _install_encryption() -> None:
     from django_outbox.encryption.audit import action_starting
-    from django_outbox.encryption.rotation import register_source
+    from django_outbox.encryption.rotation import register_source, register_sources
     from django_outbox.encryption.scanning.inventory import messaging
     from django_outbox.encryption.shards import shards
     from django_outbox.operations.personal_data import erasure
-    from django_outbox.operations.personal_data.answer_reencryption import SOURCES
     from django_outbox.operations.personal_data.reencryption import PayloadSource
 
     shards.listed = lambda: () if settings_problems() else outbox_settings().databases
@@ -47,7 +46,7 @@ def _install_encryption() -> None:
     messaging.uses_broker = on_use("operations.receivers.uses_broker")
     messaging.sends_to_others = on_use("operations.receivers.sends_to_others")
     register_source(PayloadSource())
-    for source in SOURCES:
-        register_source(source)
+    register_sources(on_use("idempotency.reencryption.sources"))
+    register_sources(on_use("operations.personal_data.answer_reencryption.sources"))
     erasure.install()
     action_starting.connect(on_use("operations.audit.record_report"))

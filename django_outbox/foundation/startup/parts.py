@@ -57,6 +57,11 @@ def outbox_mailers() -> list[str]:
     return aliases or ([DEFAULT_MAILER] if is_wanted else [])
 
 
+def encrypts_stored_answers() -> bool:
+    """Return whether idempotent views or ``once_outside()`` encrypt what they store."""
+    return outbox_settings().seal_responses or outbox_settings().seal_outcomes
+
+
 def has_celery_publisher() -> bool:
     """Return whether a publisher sends events to Celery tasks. This does not import Celery."""
     return any("TASKS" in each.options for each in outbox_settings().publishers.values())

@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from django_outbox.brokers.celery.events.format import decompressed
 from django_outbox.consumers.failures import has_keyring
-from django_outbox.idempotency.sealing import Binding, token_in
 from django_outbox.models import StoredDeadLetter
+from django_outbox.models.encrypted_json import Binding, token_in
 from django_outbox.transports.dead_letters import RawLetter
 
 #: A compact JWE. Its first part is a JSON object in Base64.

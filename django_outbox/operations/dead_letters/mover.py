@@ -35,9 +35,9 @@ from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.foundation.logs.text import printable, storable_text
 from django_outbox.foundation.orm.tables import has_table
 from django_outbox.foundation.orm.tenancy import UnknownTenant, configured
-from django_outbox.idempotency.sealing import verify_key
 from django_outbox.messages import original_id
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
+from django_outbox.models.encrypted_json import verify_key
 from django_outbox.operations.dead_letters.actions import read
 from django_outbox.operations.dead_letters.content import content_of
 from django_outbox.operations.dead_letters.inboxes import message_in

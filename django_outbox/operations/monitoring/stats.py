@@ -8,29 +8,34 @@ estimate.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any, TypeAlias
 
-from django.db import connections
+from django.db import connections, router
 from django.db.models import BooleanField, Case, Min, Q, QuerySet, When
 from django.db.models import Count as CountOf
 from django.db.models.functions import Left
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import database_for, outbox_alias
+from django_outbox.consumers.inbox import inbox_alias
+from django_outbox.consumers.registry import all_consumers
+from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.bounded import ScalarQuery, estimated_rows
 from django_outbox.databases.capturing import ConnectorState
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter
-from django_outbox.databases.outboxes import listed_aliases
+from django_outbox.databases.outboxes import listed_aliases, other_listed
 from django_outbox.databases.parking import PARKED_FROM
 from django_outbox.databases.vacuum import VacuumHolder
-from django_outbox.idempotency.calls import unresolved_calls
+from django_outbox.foundation.orm.tables import has_table, is_configured
 from django_outbox.messages.routing import MAIL, Kind, TopicSelection
 from django_outbox.models import (
     BEAT_RELAY,
+    CallState,
+    ExternalCall,
+    ExternalCallQuerySet,
     IsBlocked,
     OutboxMessage,
     OutboxMessageQuerySet,
@@ -755,6 +760,22 @@ def _count_as_paused(
         counts[state] = replace(counts[state], number=max(counts[state].number + change, 0))
     free = (row for row in rows if row.id not in held)
     return min((max(row.due, row.requeued_at or row.due) for row in free), default=None)
+
+
+def unresolved_calls(*, without: Collection[str] = ()) -> Iterator[ExternalCallQuerySet]:
+    """Yield the external requests whose outcome is unknown, as one queryset for each database.
+
+    The databases in ``without`` are skipped.
+    """
+    aliases = {alias_for(ExternalCall), *map(inbox_alias, all_consumers())}
+    for alias in sorted({*aliases, *listed_aliases()} - {*other_listed(), *without}):
+        # While a tenant is active, django-tenants allows no migration of a table that tenants share.
+        if router.allow_migrate_model(alias, ExternalCall) or (
+            is_configured(alias) and has_table(ExternalCall, alias)
+        ):
+            # The redundant condition on the state lets the planner use the index.
+            states = (CallState.RESERVED, CallState.UNKNOWN)
+            yield ExternalCall.objects.using(alias).unresolved().filter(state__in=states)
 
 
 def _open_calls(alias: str, now: datetime) -> OpenCalls:

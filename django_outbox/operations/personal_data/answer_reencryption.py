@@ -1,13 +1,11 @@
-"""Let ``outbox_keys`` and ``outbox_reencrypt`` process stored responses, outcomes, dead letters and tracebacks.
+"""Let ``outbox_keys`` and ``outbox_reencrypt`` process dead letters and tracebacks.
 
-Encrypted rows are always counted and re-encrypted. Plaintext rows are encrypted only while their
-setting, ``SEAL_RESPONSES`` or ``SEAL_OUTCOMES``, is on. Dead letters and tracebacks have no such
-setting, and are encrypted if the project has a keyring.
+Encrypted rows are always counted and re-encrypted. Plaintext rows are encrypted if the project has
+a keyring. ``JsonColumnSource`` does the same for the JSON columns of other parts.
 """
 
 from __future__ import annotations
 
-import json
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -18,7 +16,6 @@ from django.db.models import Model, Q, TextField
 from django.db.models.functions import Cast
 from django.db.models.lookups import Contains
 
-from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import encrypted_traceback, has_keyring, traceback_in
 from django_outbox.databases import database_for
 from django_outbox.encryption.conf import DEFAULT, encryption_settings, keyring
@@ -28,23 +25,12 @@ from django_outbox.encryption.keys.fingerprints import key_problem, known_finger
 from django_outbox.encryption.rotation import Census, Step, Task, UnchangedRow
 from django_outbox.encryption.scanning.locations import databases_with
 from django_outbox.foundation.orm.tables import all_rows
-from django_outbox.idempotency.calls import outcome_in
-from django_outbox.idempotency.sealing import (
-    ENCRYPTED,
-    Binding,
-    encrypted_response,
-    response_in,
-    token_in,
-    verify_key,
-)
 from django_outbox.models import (
-    CallState,
     DeadLetterStatus,
-    ExternalCall,
     StoredDeadLetter,
     StoredFailure,
-    StoredResponse,
 )
+from django_outbox.models.encrypted_json import ENCRYPTED, token_in, verify_key
 from django_outbox.operations.dead_letters.content import (
     content_of,
     raw_in,
@@ -66,7 +52,7 @@ from django_outbox.operations.personal_data.tokens import (
 _CHUNK = 100
 
 
-class _AnswerSource(ABC):
+class JsonColumnSource(ABC):
     """Lets the key management commands count, test and re-encrypt the values of one JSON column."""
 
     model: type[Model]
@@ -194,46 +180,7 @@ class _AnswerSource(ABC):
         return end, [(pk, kid_of(token or "")) for pk, token in tokens if token or is_on]
 
 
-class ResponseSource(_AnswerSource):
-    """Lets the key management commands process the responses that ``@idempotent_request`` has
-    stored.
-    """
-
-    model, column, finished = StoredResponse, "headers", Q(status_code__isnull=False)
-    read = staticmethod(response_in)
-
-    def is_on(self) -> bool:
-        """Return whether stored responses should be encrypted, which ``OUTBOX["SEAL_RESPONSES"]``
-        decides.
-        """
-        return outbox_settings().seal_responses
-
-    def encrypted(self, row: Any) -> dict[str, Any]:
-        """Encrypt the response with the current key, and return the new values of ``headers`` and
-        ``body``.
-        """
-        return encrypted_response(row.key_digest, *self.read(row))
-
-
-class OutcomeSource(_AnswerSource):
-    """Lets the key management commands process the results that ``once_outside`` has stored."""
-
-    model, column, finished = ExternalCall, "outcome", Q(state=CallState.SUCCEEDED)
-    read = staticmethod(outcome_in)
-
-    def is_on(self) -> bool:
-        """Return whether stored outcomes should be encrypted, which ``OUTBOX["SEAL_OUTCOMES"]``
-        decides.
-        """
-        return outbox_settings().seal_outcomes
-
-    def encrypted(self, row: Any) -> dict[str, Any]:
-        """Encrypt the stored result with the current key, and return the new value of ``outcome``."""
-        binding = Binding.of_outcome(row.message_id, row.name)
-        return {"outcome": binding.encrypt(json.dumps(self.read(row)))}
-
-
-class DeadLetterSource(_AnswerSource):
+class DeadLetterSource(JsonColumnSource):
     """Lets the key management commands process the dead letters that are stored in the database."""
 
     model, column, finished = StoredDeadLetter, "content", Q(status=DeadLetterStatus.DEAD)
@@ -309,7 +256,7 @@ def _needs_own_key(token: str, topic: str, unusable: dict[str, EncryptionError])
     return isinstance(why, KeyDisabled) or topic not in encryption_settings().topic_providers
 
 
-class TracebackSource(_AnswerSource):
+class TracebackSource(JsonColumnSource):
     """Lets the key management commands process the stored tracebacks of failed handlers."""
 
     model, column, finished = StoredFailure, "traceback", Q(traceback__isnull=False)
@@ -324,4 +271,6 @@ class TracebackSource(_AnswerSource):
         return {"traceback": encrypted_traceback(row, self.read(row))}
 
 
-SOURCES = (ResponseSource(), OutcomeSource(), DeadLetterSource(), TracebackSource())
+def sources() -> list[JsonColumnSource]:
+    """Return the columns of dead letters and tracebacks for key rotation."""
+    return [DeadLetterSource(), TracebackSource()]

@@ -16,7 +16,6 @@ from django_outbox.databases import outbox_alias, serving
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
 from django_outbox.foundation.orm.tables import has_table
-from django_outbox.idempotency.calls import unresolved_calls
 from django_outbox.messages.routing import Kind
 from django_outbox.models import Status, StoredDeadLetter
 from django_outbox.operations.dead_letters.queues import broker_queues
@@ -25,6 +24,7 @@ from django_outbox.operations.messages.changes import Action
 from django_outbox.operations.messages.pasted import unwrapped
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.task_names import is_call
+from django_outbox.operations.monitoring.stats import unresolved_calls
 from django_outbox.operations.selected.base import Consent, Selected
 from django_outbox.operations.selected.letters import SelectedLetters
 

@@ -66,7 +66,7 @@ def test_several_calls_had_no_effect(browse):
 def test_of_more_calls_than_a_page_takes_only_the_shown_and_logged_ones_are_resolved(
     browse, monkeypatch
 ):
-    monkeypatch.setattr("django_outbox.admin.call_resolution.MOST", 2)
+    monkeypatch.setattr("django_outbox.idempotency.admin.MOST", 2)
     form = {"_selected_action": [unknown().pk for _ in range(3)]}
     client = browse("view_externalcall", "resolve_externalcall")
     assert "first 2" in client.post(RESOLVE, form).content.decode()

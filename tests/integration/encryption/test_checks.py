@@ -99,7 +99,7 @@ def test_every_check_is_registered():
 
 def test_every_id_has_its_line_and_every_line_its_id():
     package = Path(check_models.__code__.co_filename).parent
-    paths = [*package.rglob("*.py"), package.parent / "checks/idempotency.py"]
+    paths = [*package.rglob("*.py"), package.parent / "idempotency/checks.py"]
     code = "".join(path.read_text("utf-8") for path in paths)
     used = set(re.findall(r'"((?:E|W)\d{3})"', code))
     used |= set(re.findall(r"django_outbox_encryption\.((?:E|W)\d{3})\b", code))

@@ -17,10 +17,10 @@ from django_outbox.admin.choosing import ReasonForm, chosen_ids
 from django_outbox.exceptions import OutboxError
 from django_outbox.foundation.orm.tenancy import confined_tenant
 from django_outbox.idempotency.calls import idempotency_key, resolve
+from django_outbox.idempotency.requeuing import requeue_for, resolution
 from django_outbox.models import ExternalCall, ExternalCallQuerySet
 from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.dead_letters.actions import shortfall
-from django_outbox.operations.dead_letters.calls import requeue_for, resolution
 
 #: The maximum number of external requests whose outcome an operator can record at once.
 MOST = 500

@@ -1,0 +1,66 @@
+"""Let ``outbox_keys`` and ``outbox_reencrypt`` process stored responses and outcomes.
+
+Encrypted rows are always counted and re-encrypted. Plaintext rows are encrypted only while their
+setting, ``SEAL_RESPONSES`` or ``SEAL_OUTCOMES``, is on.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from django.db.models import Q
+
+from django_outbox.conf import outbox_settings
+from django_outbox.idempotency.calls import outcome_in
+from django_outbox.idempotency.sealing import encrypted_response, outcome_binding, response_in
+from django_outbox.models import CallState, ExternalCall, StoredResponse
+from django_outbox.operations.personal_data.answer_reencryption import JsonColumnSource
+
+
+class ResponseSource(JsonColumnSource):
+    """Lets the key management commands process the responses that ``@idempotent_request`` has
+    stored.
+    """
+
+    model = StoredResponse
+    column = "headers"
+    finished = Q(status_code__isnull=False)
+    read = staticmethod(response_in)
+
+    def is_on(self) -> bool:
+        """Return whether stored responses should be encrypted, which ``OUTBOX["SEAL_RESPONSES"]``
+        decides.
+        """
+        return outbox_settings().seal_responses
+
+    def encrypted(self, row: Any) -> dict[str, Any]:
+        """Encrypt the response with the current key, and return the new values of ``headers`` and
+        ``body``.
+        """
+        return encrypted_response(row.key_digest, *self.read(row))
+
+
+class OutcomeSource(JsonColumnSource):
+    """Lets the key management commands process the results that ``once_outside`` has stored."""
+
+    model = ExternalCall
+    column = "outcome"
+    finished = Q(state=CallState.SUCCEEDED)
+    read = staticmethod(outcome_in)
+
+    def is_on(self) -> bool:
+        """Return whether stored outcomes should be encrypted, which ``OUTBOX["SEAL_OUTCOMES"]``
+        decides.
+        """
+        return outbox_settings().seal_outcomes
+
+    def encrypted(self, row: Any) -> dict[str, Any]:
+        """Encrypt the stored result with the current key, and return the new value of ``outcome``."""
+        binding = outcome_binding(row.message_id, row.name)
+        return {"outcome": binding.encrypt(json.dumps(self.read(row)))}
+
+
+def sources() -> list[JsonColumnSource]:
+    """Return the columns of this package for key rotation."""
+    return [ResponseSource(), OutcomeSource()]
