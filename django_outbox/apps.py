@@ -21,6 +21,7 @@ from django_outbox.conf import (
     excluded_modules,
     has_durable_setting,
     has_receive_setting,
+    outbox_settings,
     task_backends,
 )
 from django_outbox.encryption.query_caches import exclude_from_query_caches
@@ -30,7 +31,9 @@ from django_outbox.foundation.migrating.receiver import install as install_migra
 from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.foundation.startup.parts import MAIL_SETTINGS, outbox_mailers
 from django_outbox.messages.policies import PublisherConfig
-from django_outbox.messages.routing import Route
+from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER, Kind, Route
+from django_outbox.messages.task_kinds import add_task_kind
+from django_outbox.operations.monitoring.extensions import add_condition, add_reading
 from django_outbox.signals import message_enqueued
 
 
@@ -57,7 +60,8 @@ class OutboxConfig(AppConfig):
         from django_outbox.operations import installation
 
         log_safety.install()
-        derive_routes(_mail_routes, *MAIL_SETTINGS)
+        _register_mail()
+        _register_task_kinds()
         register_checks()
         install_migration_rules()
         post_migrate.connect(on_use("operations.stored_consumers.store_and_compare"), sender=self)
@@ -84,12 +88,40 @@ class OutboxConfig(AppConfig):
         setting_changed.connect(_install_durable_tasks)
 
 
+def _register_mail() -> None:
+    """Register the routes and the status of e-mail. A project without mail imports neither."""
+    derive_routes(_mail_routes, *MAIL_SETTINGS)
+    add_reading(
+        on_use("mail.status.with_refusing_mailers"),
+        only_if=lambda: outbox_settings().routes.of_kind(Kind.MAIL).routes,
+    )
+    add_condition(
+        on_use("mail.status.mail_refused"),
+        before="broker_unreachable",
+        only_if=lambda stats: stats.refusing_mailers,
+    )
+
+
 def _mail_routes() -> dict[Route, PublisherConfig]:
     if not outbox_mailers():
         return {}
     from django_outbox.mail.mailers import mail_routes
 
     return mail_routes()
+
+
+def _register_task_kinds() -> None:
+    """Register what operators see of tasks, whatever the settings are, because stored calls outlive them."""
+    add_task_kind(TASK_CONSUMER, on_use("django_tasks.kind.DjangoTasks"))
+    add_task_kind(DURABLE_CONSUMER, on_use("durable.operations.kind.CeleryCalls"))
+    add_reading(
+        on_use("durable.operations.status.with_missing_calls"),
+        only_if=lambda: outbox_settings().celery.app,
+    )
+    add_condition(on_use("durable.operations.status.queue_unread"), before="missing_key")
+    add_condition(on_use("durable.operations.status.task_unknown"), before="events_unhandled")
+    add_condition(on_use("durable.operations.status.queue_behind"), before="at_limit")
+    add_condition(on_use("durable.operations.status.calls_missing"), before="dead")
 
 
 def _wake_on_commit(*, setting: str = "OUTBOX", **kwargs: object) -> None:
@@ -118,7 +150,6 @@ def _follow_tasks_setting(*, setting: str, **kwargs: object) -> None:
     """Add or remove the consumer that runs Django tasks when a test overrides ``TASKS``."""
     if setting == "TASKS" and not _register_task_consumer():
         from django_outbox.consumers.registry import unregister
-        from django_outbox.deliveries.dispatch import TASK_CONSUMER
 
         unregister(TASK_CONSUMER)
 

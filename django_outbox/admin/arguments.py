@@ -19,7 +19,8 @@ from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member
 from django_outbox.foundation.logs import class_name
 from django_outbox.messages import Message, read_json
-from django_outbox.messages.routing import CALL_PREFIXES, DJANGO_TASKS
+from django_outbox.messages.routing import CALL_PREFIXES, DJANGO_TASKS, DURABLE_CONSUMER
+from django_outbox.messages.task_kinds import task_kind
 from django_outbox.models import OutboxMessage
 
 #: The details of an audit log entry for a reveal that shows arguments.
@@ -60,9 +61,8 @@ def arguments_of(message: Message) -> Any:
     """Return the decrypted ``args`` and ``kwargs``. Unless they are JSON, each is Celery's text for logs."""
     __traceback_hide__ = True
     if message.topic.startswith(CALL_PREFIXES):
-        from django_outbox.durable.calls.storing import stored_call
-
-        return stored_call(message).arguments()
+        return task_kind(DURABLE_CONSUMER).arguments_of(message)
+    # A Django task is read here, so that it is shown even if its framework is no longer installed.
     stored = read_json(message.body)["arguments"]
     if not is_wrapper(stored):
         return stored

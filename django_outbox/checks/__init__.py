@@ -14,18 +14,18 @@ from typing import Any, Final
 from django.core import checks
 from django.core.checks import CheckMessage
 
-from django_outbox.conf import celery_app_path, settings_problems
+from django_outbox.conf import celery_app_path, settings_problems, task_backends
 from django_outbox.foundation.startup import parts
 from django_outbox.foundation.startup.lazy import on_use
 
 __all__ = ["register_checks"]
 
-_ALWAYS: Final = (
+_EVEN_WITH_INVALID_SETTINGS: Final = (
     "checks.settings.check_settings",
     "checks.settings.check_environment",
     "checks.settings.check_consumers",
     "checks.settings.check_personal_members",
-    "checks.settings.check_tasks",
+    "django_tasks.checks.check_options",
     "checks.tenants.check_hook",
     "foundation.libraries.secret_settings.check_secrets",
 )
@@ -53,8 +53,9 @@ _WITH_VALID_SETTINGS: Final = (
     "brokers.celery.checks.check_queues",
     "brokers.celery.events.checks.check_publishers",
     "brokers.celery.events.checks.check_consumers",
-    "checks.django_tasks.check_task_routes",
-    "checks.mail.check_backends",
+    "checks.settings.check_task_backend",
+    "django_tasks.checks.check_task_routes",
+    "mail.checks.check_backends",
     "brokers.rabbitmq.checks.check_partitions",
     "checks.retry_schedules.check_retry_schedules",
     "checks.schedules.check_schedules",
@@ -80,7 +81,7 @@ _FOR_DEPLOYMENT: Final = (
     "brokers.celery.events.checks.check_brokers",
     "durable.checks.check_relay_queue",
     "checks.arguments.check_encryption",
-    "checks.mail.check_encryption",
+    "mail.checks.check_encryption",
     "checks.sentry.check_app",
     "brokers.rabbitmq.checks.check_dead_letters",
 )
@@ -115,7 +116,8 @@ _ONLY_IF: Final[Mapping[str, Callable[[], object]]] = {
     "durable.checks": celery_app_path,
     "brokers.celery.events.checks": parts.uses_celery,
     "checks.durable_inbox": parts.uses_durable_inbox,
-    "checks.mail": parts.outbox_mailers,
+    "django_tasks.checks": task_backends,
+    "mail.checks": parts.outbox_mailers,
     "checks.schedules": lambda: parts.uses_schedules() or parts.undiscovered_schedules(),
     "brokers.kafka.checks": parts.uses_kafka,
     "brokers.rabbitmq.checks": parts.uses_topology,
@@ -124,9 +126,7 @@ _ONLY_IF: Final[Mapping[str, Callable[[], object]]] = {
 
 def register_checks() -> None:
     """Register all system checks of this package. Call this when the apps are ready."""
-    for path in _ALWAYS:
-        checks.register(on_use(path), "django_outbox")
-    for path in _WITH_VALID_SETTINGS:
+    for path in (*_EVEN_WITH_INVALID_SETTINGS, *_WITH_VALID_SETTINGS):
         checks.register(_if_it_applies(path), "django_outbox")
     for path in _FOR_DEPLOYMENT:
         checks.register(_if_it_applies(path), "django_outbox", deploy=True)
@@ -144,7 +144,7 @@ def register_checks() -> None:
 def _if_it_applies(path: str) -> Callable[..., list[CheckMessage]]:
     """Wrap a check so that it is skipped if its part is not in use, or if ``OUTBOX`` is invalid.
 
-    ``check_settings`` reports the invalid setting instead.
+    ``check_settings`` reports the invalid setting instead. It is among the checks that run all the same.
     """
     check = on_use(path)
     is_in_use = _ONLY_IF.get(path.rpartition(".")[0], lambda: True)
@@ -153,6 +153,8 @@ def _if_it_applies(path: str) -> Callable[..., list[CheckMessage]]:
 
     @wraps(check)
     def checked(**kwargs: Any) -> list[CheckMessage]:
-        return [] if settings_problems() or not is_in_use() else list(run(**kwargs))
+        if path not in _EVEN_WITH_INVALID_SETTINGS and settings_problems():
+            return []
+        return list(run(**kwargs)) if is_in_use() else []
 
     return checked

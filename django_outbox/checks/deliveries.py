@@ -21,7 +21,8 @@ from django_outbox.deliveries.destinations import (
     unstored_patterns,
 )
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.messages.routing import DJANGO_TASKS, fitting_topic
+from django_outbox.messages.routing import TASK_CONSUMER
+from django_outbox.messages.task_kinds import task_kind
 from django_outbox.models import DestinationKind
 
 if TYPE_CHECKING:
@@ -68,11 +69,8 @@ def _without_deliveries(
         if option(each.options_for(None)) and not each.has_outages_by_topic
     }
     if task_backends():
-        from django_outbox.django_tasks.options import tasks_with
-
-        for task in tasks_with(option):
-            topic = fitting_topic(DJANGO_TASKS, task.queue_name, task.module_path)
-            topics[f"task {task.module_path!r}"] = (topic,)
+        for name, topic in task_kind(TASK_CONSUMER).topics_with(option).items():
+            topics[f"task {name!r}"] = (topic,)
     for name, patterns in topics.items():
         if elsewhere := [each for each in patterns if not is_only_on_database(each)]:
             yield name, elsewhere

@@ -6,7 +6,7 @@ They cover the settings, publishers, event types, consumers, encryption and depl
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib.metadata import PackageNotFoundError, distribution
@@ -20,7 +20,7 @@ from django.db import connections
 
 from django_outbox.conf import (
     LOCAL_PUBLISHER,
-    OPTIONS_BY_TASK,
+    TASK_BACKEND,
     outbox_settings,
     settings_problems,
     task_backend_options,
@@ -400,24 +400,23 @@ def _named(topics: Sequence[str]) -> str:
     return f"Events of {', '.join(map(repr, topics[:5]))}{more}"
 
 
-# Checks of Django's task framework.
+# A route for Django's tasks. The other checks of tasks need their framework, which may not be installed.
 
 
-def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check the options of each backend in ``TASKS`` that uses the outbox."""
-    for alias, options in task_backends().items():
-        for problem, hint in task_backend_options(alias, options)[1]:
-            yield wrong_task_option(problem, hint)
-    if any(
-        isinstance(each, Mapping) and OPTIONS_BY_TASK in each for each in task_backends().values()
-    ):
-        from django_outbox.django_tasks.options import setting_problems
+def check_task_backend(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Warn about a route for Django's tasks if no backend in ``TASKS`` uses the outbox."""
+    if task_backends():
+        return
+    written = getattr(django_settings, "OUTBOX", {}).get("ROUTES", ())  # SEND_TO may imply more.
+    if any(pattern.startswith(f"{DJANGO_TASKS}.") for pattern, _ in written):
+        yield incomplete_task_set_up(
+            "OUTBOX['ROUTES'] has a route for Django's tasks, but no backend in TASKS uses the outbox.",
+            f"Set TASKS['default']['BACKEND'] to {TASK_BACKEND!r}, or remove the route.",
+        )
 
-        yield from (wrong_task_option(*each) for each in setting_problems())
 
-
-def wrong_task_option(problem: str, hint: str) -> Error:
-    return Error(problem, hint=hint or None, id="django_outbox.E043")
+def incomplete_task_set_up(problem: str, hint: str) -> checks.Warning:
+    return checks.Warning(problem, hint=hint, id="django_outbox.W074")
 
 
 # Installed distributions that conflict with this package.

@@ -2,6 +2,9 @@
 
 ``my_task.enqueue(…)`` then commits with the surrounding transaction. A module that defines tasks
 may be imported before the models are loaded, so code that needs models is imported lazily.
+
+``apps.py`` registers ``checks``, the consumer in ``running``, and ``kind``, which answers the core's
+questions about a task.
 """
 
 from __future__ import annotations

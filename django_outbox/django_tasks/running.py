@@ -406,7 +406,7 @@ def _decode_ahead(message: Message) -> _Call | None:
     return None
 
 
-def is_atomic(message: Message | OutboxMessage) -> bool:
+def is_atomic(message: Message) -> bool:
     """Return False for a ``@non_atomic`` task, and for one that cannot be imported."""
     try:
         function = import_string(message.payload["task"]).func

@@ -428,6 +428,13 @@ class Routes:
         return TopicSelection(rules, default=False)
 
 
+def django_task_path(topic: str, payload: Any) -> str | None:
+    """Return the import path of the Django task that a message calls, or None if it calls none."""
+    if topic.startswith(f"{DJANGO_TASKS}.") and isinstance(payload, dict):
+        return payload.get("task")
+    return None
+
+
 def niceness_of(call: Any) -> int:
     """Return the negated priority from the payload of a Django task, or 0 if it has no valid one.
 

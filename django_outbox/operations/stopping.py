@@ -28,8 +28,8 @@ from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutboxError, StopRefused
-from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.routing import Kind
+from django_outbox.messages.task_kinds import task_kind
 from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, OutboxMessage, Status
 from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.messages.story import as_received
@@ -200,14 +200,9 @@ def _outcome_of_handler(delivery: Delivery) -> StopOutcome:
     with in_tenant_of(message):  # A worker may have died between the commit and marking it as done.
         if inbox_for(inbox_alias(declared), declared.mode).contains(inbox_name(declared), message):
             return StopOutcome.FINISHED
-    is_rolled_back = declared.mode is not Mode.SEEN
-    if declared.is_django_task:
-        from django_outbox.django_tasks.running import is_atomic
-
-        is_rolled_back = is_atomic(row)
-    elif declared.is_durable:
-        task = on_use("durable.consumer.task_named_in")(
-            replace(message, body=json.dumps(row.payload))
-        )
-        is_rolled_back = getattr(task, "atomic", None) is True
+    if declared.runs_tasks:
+        call = replace(message, body=json.dumps(row.payload))
+        is_rolled_back = task_kind(declared.name).is_atomic(call)
+    else:
+        is_rolled_back = declared.mode is not Mode.SEEN
     return StopOutcome.ROLLED_BACK if is_rolled_back else StopOutcome.PARTLY_DONE

@@ -10,13 +10,9 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
-from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
-from django.utils.module_loading import import_string
-
-from django_outbox.conf import TASK_BACKEND, has_durable_setting
-from django_outbox.consumers.failures import has_keyring
+from django_outbox.conf import has_durable_setting
 from django_outbox.encryption.conf import keyring
 from django_outbox.event_types.adapters import plain_payload
 from django_outbox.event_types.registry import event_types_of
@@ -24,8 +20,7 @@ from django_outbox.event_types.sealing import decrypt_fields, find_encrypted_fie
 from django_outbox.messages.routing import (
     CALL_PREFIXES,
     CELERY_TASKS,
-    DJANGO_TASKS,
-    DURABLE_TASKS,
+    django_task_path,
     fitting_topic,
     form_problem,
     matches,
@@ -33,9 +28,6 @@ from django_outbox.messages.routing import (
 from django_outbox.models import OutboxMessage
 from django_outbox.producer import Event
 from django_outbox.producer.validation import check_class, json_text, topic_of_class
-
-if TYPE_CHECKING:
-    from django.tasks.base import Task
 
 ANYTHING: Final[Any] = object()
 _ACCEPTED: Final = "a topic, a topic pattern, an event class, an event instance or a Django task"
@@ -52,6 +44,24 @@ class Expectation:
     """What else was expected, by heading and without personal values."""
 
 
+class ExpectedCall(Protocol):
+    """A call of a task that a test expects. Django's tasks and durable tasks each have a class for it."""
+
+    name: str
+    arguments: dict[str, Any]
+    """Those of ``args`` and ``kwargs`` that the test has given, in the form in which they are stored."""
+    options: dict[str, Any]
+    """The expected options of the call, such as its queue."""
+    is_encrypted: bool
+    """Whether arguments are stored encrypted, so that a failed assertion must not show them."""
+
+    def is_task_of(self, message: OutboxMessage) -> bool:
+        """Return whether the message calls the task with the expected options."""
+
+    def arguments_in(self, message: OutboxMessage) -> Any:
+        """Return the decrypted ``args`` and ``kwargs`` of such a message."""
+
+
 def expectation(
     named: object,
     payload: Any = ANYTHING,
@@ -62,9 +72,7 @@ def expectation(
     if _is_task(named) or _is_durable_task(named):
         if payload is not ANYTHING:
             raise TypeError("A task has no payload. Pass its arguments as args=… and kwargs=….")
-        task: Any = named
-        given = _given(args, kwargs)
-        return _of_task(task, given) if _is_task(task) else _of_durable_task(task, given)
+        return _of_call(_expected_call(named, _given(args, kwargs)))
     if not isinstance(named, str) and not event_types_of(_class_of(named)):
         _refuse(named)
     if args is not None or kwargs is not None:
@@ -152,68 +160,33 @@ def _given(args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> dict
     return {name: it for name, it in {"args": args, "kwargs": kwargs}.items() if it is not None}
 
 
-def _of_durable_task(task: Any, given: Mapping[str, Any]) -> Expectation:
-    from django_outbox.durable.calls.storing import as_stored, call_in
+def _expected_call(task: Any, given: Mapping[str, Any]) -> ExpectedCall:
+    # Each of these imports needs the task's framework.
+    if _is_task(task):
+        from django_outbox.django_tasks.expected import ExpectedTask
 
-    if given and task.serializer != "json":
-        raise TypeError(
-            f"Only JSON arguments can be compared, but {task.name} uses another format."
-        )
-    topic, wanted = fitting_topic(DURABLE_TASKS, task.name), as_stored(given)
+        return ExpectedTask(task, given)
+    from django_outbox.durable.expected import ExpectedDurableTask
 
+    return ExpectedDurableTask(task, given)
+
+
+def _of_call(call: ExpectedCall) -> Expectation:
     def is_met_by(message: OutboxMessage) -> bool:
-        return message.topic == topic and all(
-            _is_same(call_in(message).arguments()[name], value) for name, value in wanted.items()
+        return call.is_task_of(message) and all(
+            _is_same(call.arguments_in(message)[name], value)
+            for name, value in call.arguments.items()
         )
 
-    shown = dict.fromkeys(wanted, "(encrypted)") if has_keyring() else wanted
-    return Expectation(repr(task.name), is_met_by, shown)
-
-
-def _of_task(task: Task[..., Any], given: Mapping[str, Any]) -> Expectation:
-    from django_outbox.django_tasks import OutboxBackend
-    from django_outbox.django_tasks.compat import framework_of
-    from django_outbox.django_tasks.results import arguments_of
-
-    backend, path = task.get_backend(), task.module_path
-    if not isinstance(backend, OutboxBackend):
-        raise TypeError(
-            f"The task {path} never reaches the outbox, because TASKS[{task.backend!r}] is"
-            f" {type(backend).__name__}. Set its BACKEND to {TASK_BACKEND!r} for this test."
-        )
-    normalize = framework_of(task).normalize_json
-    wanted = {name: normalize(value) for name, value in given.items()}
-    declared = import_string(path)
-    options = {
-        name: getattr(task, name)
-        for name in ("queue_name", "priority", "run_after", "backend")
-        if getattr(task, name) != getattr(declared, name, None)
-    }
-
-    def is_met_by(message: OutboxMessage) -> bool:
-        if _task_path(message) != path:
-            return False
-        run_after = message.payload["run_after"]
-        stored = {**message.payload, "run_after": run_after and datetime.fromisoformat(run_after)}
-        return all(stored.get(name) == value for name, value in options.items()) and all(
-            _is_same(arguments_of(message)[name], value) for name, value in wanted.items()
-        )
-
-    shown = dict.fromkeys(wanted, "(encrypted)") if backend.seal else wanted
-    return Expectation(repr(path), is_met_by, {**shown, **options})
+    shown = dict.fromkeys(call.arguments, "(encrypted)") if call.is_encrypted else call.arguments
+    return Expectation(repr(call.name), is_met_by, {**shown, **call.options})
 
 
 def _names_of(message: OutboxMessage) -> list[str]:
     """Return the message's topic, and the name of its Django or Celery task if it has one."""
-    is_call = message.topic.startswith(CALL_PREFIXES)
-    name = message.topic.partition(".")[2] if is_call else _task_path(message)
-    return [message.topic, name or message.topic]
-
-
-def _task_path(message: OutboxMessage) -> str | None:
-    """Return the import path of the Django task that the message names, if it names one."""
-    is_task = message.topic.startswith(f"{DJANGO_TASKS}.") and isinstance(message.payload, dict)
-    return message.payload.get("task") if is_task else None
+    if message.topic.startswith(CALL_PREFIXES):
+        return [message.topic, message.topic.partition(".")[2] or message.topic]
+    return [message.topic, django_task_path(message.topic, message.payload) or message.topic]
 
 
 def _as_json(topic: str, value: Any) -> Any:

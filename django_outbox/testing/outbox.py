@@ -42,7 +42,6 @@ from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.recovery.stages import was_cancelled
 from django_outbox.event_types.adapters import EventInstance
 from django_outbox.event_types.registry import latest_version
-from django_outbox.mail.capture import capturing_publisher
 from django_outbox.messages import Message
 from django_outbox.messages.routing import (
     DJANGO_TASKS,
@@ -612,11 +611,14 @@ def _publishers_for_documents(recorder: Recorder, *, is_local: bool) -> dict[str
     e-mail are returned.
     """
     routes = outbox_settings().routes
-    wrapped: dict[str, Publisher] = {
-        alias: capturing_publisher(alias) for alias in routes.of_kind(Kind.MAIL).publishers
-    }
-    for alias in () if is_local else routes.of_kind(Kind.INCOMING_WEBHOOK).publishers:
-        wrapped[alias] = LocalPublisher(alias, _LOCAL)
+    wrapped: dict[str, Publisher] = {}
+    for alias in routes.of_kind(Kind.MAIL).publishers:
+        from django_outbox.mail.capture import capturing_publisher  # Only for a project with mail.
+
+        wrapped[alias] = capturing_publisher(alias)
+    if not is_local:
+        for alias in routes.of_kind(Kind.INCOMING_WEBHOOK).publishers:
+            wrapped[alias] = LocalPublisher(alias, _LOCAL)
     return {alias: recorder.beside(each) for alias, each in wrapped.items()}
 
 

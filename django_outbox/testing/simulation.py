@@ -21,6 +21,7 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
+from django_outbox.messages.task_kinds import task_kind
 from django_outbox.models import TaskRun
 from django_outbox.publishers.base import (
     InProcessPublisher,
@@ -161,11 +162,9 @@ def _publish_after_crash(publisher: Publisher, messages: Sequence[Message]) -> l
 
 
 def _has_transaction(consumer: Consumer, message: Message) -> bool:
-    if not consumer.is_django_task:
-        return consumer.mode is not Mode.SEEN
-    from django_outbox.django_tasks.running import is_atomic  # It needs the tasks framework.
-
-    return is_atomic(message)
+    if consumer.is_django_task:
+        return task_kind(consumer.name).is_atomic(message)
+    return consumer.mode is not Mode.SEEN
 
 
 def _run_and_forget(consumer: Consumer, message: Message) -> None:

@@ -52,7 +52,7 @@ def on_use(path: str) -> Callable[..., Any]:
     Use it to register a system check, a view or a signal receiver at start-up. The same path always
     gives the same object, so registering it twice has no effect, and a weak reference stays valid.
 
-    :param path: The function's dotted path below ``django_outbox``, such as ``"checks.mail.check_backends"``.
+    :param path: The function's dotted path below ``django_outbox``, such as ``"mail.checks.check_backends"``.
     """
     module, _, name = f"django_outbox.{path}".rpartition(".")
 

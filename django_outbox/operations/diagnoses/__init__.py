@@ -1,7 +1,7 @@
 """Detect problems in the statistics, for the dashboard, commands, health checks and metrics.
 
 These front ends only filter and render the result of ``diagnose()``. To detect another problem, write one
-function and add it to ``CONDITIONS``. Other apps use a ``StatusExtension``.
+function and add it to ``CONDITIONS``. Features and other apps use the hooks in ``operations.monitoring.extensions``.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from django_outbox.operations.diagnoses import (
     consuming,
     debezium,
     deliveries,
-    durable,
     outages,
     pauses,
     publishing,
@@ -26,7 +25,7 @@ from django_outbox.operations.diagnoses.base import Button, Condition, Diagnosis
 from django_outbox.operations.diagnoses.limits import at_limit
 from django_outbox.operations.diagnoses.merging import LEFTOVERS, by_cause, verdict
 from django_outbox.operations.diagnoses.workers import with_causes
-from django_outbox.operations.monitoring.extensions import extensions
+from django_outbox.operations.monitoring.extensions import added_conditions, extensions
 from django_outbox.operations.monitoring.stats import Stats
 
 __all__ = ["Button", "Diagnosis", "Level", "Limits", "diagnose", "headline", "overdue"]
@@ -39,7 +38,6 @@ CONDITIONS: tuple[Condition, ...] = (
     pauses.pause_ignored,
     debezium.connector,
     publishing.broker_down,
-    publishing.mail_refused,
     publishing.broker_unreachable,
     consuming.queue_missing,
     consuming.queue_recreated,
@@ -47,7 +45,6 @@ CONDITIONS: tuple[Condition, ...] = (
     consuming.subscription_missing,
     receiving.queue_not_stored,
     consuming.no_consumer,
-    durable.queue_unread,
     publishing.missing_key,
     outages.service_down,
     deliveries.worker_killed,
@@ -57,10 +54,8 @@ CONDITIONS: tuple[Condition, ...] = (
     deliveries.consumer_blocked,
     publishing.too_old,
     consuming.unknown_to_workers,
-    durable.task_unknown,
     receiving.events_unhandled,
     consuming.consumer_behind,
-    durable.queue_behind,
     at_limit,
     deliveries.postponed,
     publishing.relay_missing,
@@ -68,7 +63,6 @@ CONDITIONS: tuple[Condition, ...] = (
     consuming.messages_stranded,
     consuming.queue_unknown,
     publishing.calls_unresolved,
-    durable.calls_missing,
     publishing.dead,
     consuming.dead_letters,
     publishing.retrying,
@@ -120,8 +114,18 @@ def _is_late(delay: Diagnosis) -> bool:
     return delay.level is Level.ERROR
 
 
+def _all_conditions(stats: Stats) -> list[Condition]:
+    """Return ``CONDITIONS`` with those of the features at their places, and then the extensions."""
+    conditions = list(CONDITIONS)
+    for added in added_conditions.values():
+        if added.only_if is None or added.only_if(stats):
+            names = [condition.__name__ for condition in conditions]
+            conditions.insert(names.index(added.before), added.condition)
+    return conditions + [extension.diagnose for extension in extensions()]
+
+
 def _diagnose(stats: Stats, limits: Limits) -> list[Diagnosis]:
-    conditions = [*CONDITIONS, *(each.diagnose for each in extensions())]
+    conditions = _all_conditions(stats)
     found = [diagnosis for condition in conditions for diagnosis in condition(stats, limits)]
     return sorted(found, key=lambda each: (list(Level).index(each.level), each.code in LEFTOVERS))
 

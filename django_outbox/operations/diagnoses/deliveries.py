@@ -11,7 +11,6 @@ from datetime import timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from django.utils.module_loading import import_string
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
@@ -22,6 +21,7 @@ from django_outbox.deliveries.lifecycle import State
 from django_outbox.foundation.logs.text import SHOWN_ERROR_LENGTH, shortened
 from django_outbox.foundation.logs.times import in_words
 from django_outbox.messages.routing import TASK_CONSUMER
+from django_outbox.messages.task_kinds import task_kind
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses.base import Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.publishing import KEY_CAUSES
@@ -285,10 +285,7 @@ def _time_limit(tallies: Tallies) -> timedelta:
     own = declared.timeout if (declared := _declared(tallies)) else None
     if tallies.is_django_task:
         with suppress(Exception):  # This process may lack the task, or its module may be broken.
-            from django_outbox.django_tasks.options import options_for
-
-            task = import_string(tallies.name)
-            own = options_for(task, tallies.name, task.backend).timeout
+            own = task_kind(TASK_CONSUMER).timeout_of(tallies.name)
     return own or outbox_settings().consumers.timeout or _NONE
 
 

@@ -163,17 +163,6 @@ def broker_down(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         )
 
 
-def mail_refused(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report each mailer whose server refuses every mail, unless ``broker_down()`` does."""
-    for topic, error in stats.refusing_mailers.items():
-        if topic not in stats.broker_down:
-            summary = _("The mail server of '%s' refuses every mail.") % topic
-            selection = Selection(topics=(topic,), error=error)
-            button = Button(_("View these messages"), selection=selection)
-            advice = advice_for(Cause.MAIL_ACCOUNT)
-            yield Diagnosis("mail_refused", Level.ERROR, topic, summary, advice, button, error)
-
-
 def has_broker(alias: str) -> bool:
     """Return False for a mailer, and for a publisher that works inside the relay."""
     return _without_broker(alias) is None

@@ -2,21 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Iterator
+from typing import Any
 
 from django_outbox.conf import outbox_settings
 from django_outbox.deliveries.loading import messages_of
-from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.messages import Message
 from django_outbox.messages.batches import parts_by_size
 from django_outbox.models import OutboxMessageQuerySet
-
-if TYPE_CHECKING:
-    from django_outbox.durable.calls.storing import StoredCall
-
-_T = TypeVar("_T")
 
 
 def in_parts(rows: OutboxMessageQuerySet) -> Iterator[list[Message]]:
@@ -29,14 +22,3 @@ def in_parts(rows: OutboxMessageQuerySet) -> Iterator[list[Message]]:
         # ``rows`` already has a list of ids. With a second one, PostgreSQL 15 may try each pair.
         messages = messages_of(rows.filter(id__range=(part[0], part[-1])))
         yield [each for each in messages if each.id in known]
-
-
-def read_call(message: Message, read: Callable[[StoredCall], _T], default: _T) -> _T:
-    """Apply ``read`` to the message's Celery call. Return ``default`` if the call is unreadable."""
-    __traceback_hide__ = True
-    # A relay or a worker reports such a call.
-    with suppress(EncryptionError, ImportError, LookupError, TypeError, ValueError):
-        from django_outbox.durable.calls.storing import stored_call
-
-        return read(stored_call(message))
-    return default

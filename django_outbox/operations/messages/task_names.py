@@ -17,7 +17,6 @@ from django_outbox.conf import has_durable_setting, task_backends
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.routing import (
     DJANGO_TASKS,
     DURABLE_CONSUMER,
@@ -26,6 +25,7 @@ from django_outbox.messages.routing import (
     fitting_topic,
     pattern_regex,
 )
+from django_outbox.messages.task_kinds import task_kind
 from django_outbox.models import Destination, DestinationKind
 
 #: The start of the topics of each consumer that runs tasks.
@@ -121,7 +121,5 @@ def declared_durable_tasks() -> set[str]:
     """Return the names of the durable tasks that this process has loaded, except for Celery's own."""
     if has_durable_setting():
         with suppress(ImproperlyConfiguredOutbox):  # The system checks report it.
-            app = on_use("brokers.celery.project.project_app")()
-            names = on_use("durable.matching.durable_tasks")(app)
-            return {fitting_topic(each) for each in names if not each.startswith("celery.")}
+            return task_kind(DURABLE_CONSUMER).declared_names()
     return set()

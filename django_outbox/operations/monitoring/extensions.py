@@ -1,13 +1,17 @@
-"""The hook through which another app adds statistics, problems and metrics to the outbox's status."""
+"""The hooks through which a feature or another app adds statistics, problems and metrics to the status.
+
+A ``StatusExtension`` keeps its values in ``Stats.extra``, and its problems come last. A feature that has a
+field of ``Stats``, or whose problems have a place among the core's, uses ``add_reading()`` and ``add_condition()``.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from django_outbox.operations.diagnoses.base import Diagnosis, Limits
+    from django_outbox.operations.diagnoses.base import Condition, Diagnosis, Limits
     from django_outbox.operations.monitoring.stats import Stats
 
 
@@ -70,3 +74,39 @@ def add_extension(extension: StatusExtension) -> None:
 def extensions() -> tuple[StatusExtension, ...]:
     """Return the ``StatusExtension`` objects that apps have registered."""
     return tuple(_extensions.values())
+
+
+#: Each function that ``add_reading()`` has registered, with its ``only_if``.
+readings: dict[Callable[[Stats, str], Stats], Callable[[], object]] = {}
+
+
+def add_reading(read: Callable[[Stats, str], Stats], *, only_if: Callable[[], object]) -> None:
+    """Register a function that fills in a feature's field of the statistics.
+
+    :param read: It takes the statistics and the outbox's database alias, and returns a changed copy.
+    :param only_if: It returns whether the project uses the feature. If not, ``read`` is not called.
+    """
+    readings[read] = only_if
+
+
+@dataclass(frozen=True, slots=True)
+class AddedCondition:
+    """The arguments of ``add_condition()``."""
+
+    condition: Condition
+    before: str
+    only_if: Callable[[Stats], object] | None
+
+
+added_conditions: dict[Condition, AddedCondition] = {}
+
+
+def add_condition(
+    condition: Condition, *, before: str, only_if: Callable[[Stats], object] | None = None
+) -> None:
+    """Register a function that detects one of a feature's problems.
+
+    :param before: The name of the function in ``diagnoses.CONDITIONS`` whose problems are listed next.
+    :param only_if: If it returns something false, ``condition`` is not called, and so is not imported.
+    """
+    added_conditions[condition] = AddedCondition(condition, before, only_if)

@@ -17,7 +17,7 @@ from django_outbox.messages.routing import DURABLE_CONSUMER, Kind
 from django_outbox.models import OutboxMessage, PauseKind
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.backlog import BrokerReadings, delivery_rows, read_brokers
-from django_outbox.operations.monitoring.extensions import extensions
+from django_outbox.operations.monitoring.extensions import extensions, readings
 from django_outbox.operations.monitoring.flow import (
     CONSUMER,
     QUEUE,
@@ -28,8 +28,6 @@ from django_outbox.operations.monitoring.flow import (
     with_reports,
 )
 from django_outbox.operations.monitoring.limits import reached_limits
-from django_outbox.operations.monitoring.mail import refusing_mailers
-from django_outbox.operations.monitoring.missing_calls import missing_calls
 from django_outbox.operations.monitoring.outages import outages
 from django_outbox.operations.monitoring.queues import with_configured_queues
 from django_outbox.operations.monitoring.readers import with_readers
@@ -100,13 +98,13 @@ def _with_destinations(stats: Stats, alias: str, *, with_brokers: bool) -> Stats
         consumers=processes,
         unrouted=unrouted_events(stats, alias),
         pauses=tuple(map(_with_queues, stats.pauses)),
-        refusing_mailers=refusing_mailers(alias),
     )
     with suppress(ImproperlyConfiguredOutbox):  # The system checks report it.
         names = [name for kind, name in stats.tallies if kind == CONSUMER]
         stats = replace(stats, renames=likely_renames(alias, names))
-    if outbox_settings().celery.app:
-        stats = replace(stats, missing_calls=missing_calls(alias, stats.taken_at))
+    for read, is_in_use in readings.items():
+        if is_in_use():
+            stats = read(stats, alias)
     if outbox_settings().routes.of_kind(Kind.DEBEZIUM).routes:
         stats = replace(stats, connector=connector_state(alias))
     stats = with_flow(stats, alias, with_brokers=with_brokers)

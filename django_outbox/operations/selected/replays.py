@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from django.db.models import Q
 
 from django_outbox.consumers.registry import is_registered
-from django_outbox.databases import database_for, outbox_alias
-from django_outbox.deliveries.recovery.rules import Rule, Verb, ruled
-from django_outbox.deliveries.recovery.stages import WAS_INTERRUPTED
 from django_outbox.messages.routing import DURABLE_CONSUMER, Kind
-from django_outbox.models import Delivery, DeliveryStatus, OutboxMessageQuerySet, Status
-from django_outbox.operations.messages.changes import REPLAY, Changed, Messages, id_chunks
+from django_outbox.messages.task_kinds import task_kind
+from django_outbox.models import OutboxMessageQuerySet, Status
+from django_outbox.operations.messages.changes import REPLAY, Changed
 from django_outbox.operations.messages.forgotten import Include, Skipped, ageing_warning, is_ageing
 from django_outbox.operations.messages.replay_to_consumer import (
     destination_of,
@@ -23,7 +21,6 @@ from django_outbox.operations.messages.replay_to_consumer import (
     skipped_for,
     taken_among_received,
 )
-from django_outbox.operations.messages.replayed_steps import overlap_among
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.task_names import is_call
 from django_outbox.operations.selected.base import Consent, OnProgress
@@ -107,11 +104,7 @@ def _for_receiver(selection: Selection, receiver: Receiver) -> tuple[Q, list[str
     takes &= replayable & Q(kind__in=kinds_for(name, receiver.queue, force=receiver.force))
     warnings: list[str] = []
     if name == DURABLE_CONSUMER and receiver.force:
-        overlap = overlap_among(selection.search(takes))
-        if left_out := overlap.covered + overlap.held:
-            takes &= ~Q(database_for(outbox_alias()).has_pk_in(left_out))
-        warnings += _forced_calls(selection.search(takes))
-        warnings += overlap.warnings()
+        takes, warnings = task_kind(name).narrow_forced_replay(selection.search, takes)
     if replayable:
         calls = selection.search(is_call(name), ~replayable)
         if number := sum(len(batch.matches) for batch in calls.batches()):
@@ -120,18 +113,3 @@ def _for_receiver(selection: Selection, receiver: Receiver) -> tuple[Q, list[str
                 f" expired: {number:,}."
             )
     return takes, warnings
-
-
-def _forced_calls(calls: Messages) -> Iterator[str]:
-    """Yield a warning for the revoked calls that a forced replay runs, and one for the interrupted calls."""
-    revoked = interrupted = 0
-    for ids in id_chunks(calls):
-        own = every_message().filter(id__in=ids).values_list("message_id", flat=True)
-        rows = Delivery.objects.using(own.db).filter(message_id__in=list(own))
-        revoked += rows.filter(ruled(Verb.RESEND, Delivery, Rule.IF_NAMED)).count()
-        unfinished = rows.exclude(status=DeliveryStatus.DONE)
-        interrupted += unfinished.filter(WAS_INTERRUPTED.where).count()
-    if revoked:
-        yield f"Revoked calls that run all the same, because you have named them: {revoked:,}."
-    if interrupted:
-        yield f"Interrupted calls, which may already have had their effect: {interrupted:,}."

@@ -17,7 +17,8 @@ from django_outbox.deliveries.recovery.rules import Rule, Verb, ruled
 from django_outbox.deliveries.recovery.stages import IS_CALL, WAS_INTERRUPTED
 from django_outbox.messages import Message
 from django_outbox.messages.deadlines import deadline_of
-from django_outbox.messages.routing import DJANGO_TASKS, Kind
+from django_outbox.messages.routing import DJANGO_TASKS, DURABLE_CONSUMER, Kind
+from django_outbox.messages.task_kinds import task_kind
 from django_outbox.models import Delivery, OutboxMessageQuerySet
 from django_outbox.operations.messages.changes import (
     DISCARD,
@@ -27,8 +28,7 @@ from django_outbox.operations.messages.changes import (
     Action,
     id_chunks,
 )
-from django_outbox.operations.messages.chords import chord_warnings
-from django_outbox.operations.messages.loading import in_parts, read_call
+from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.operations.messages.states import count_overtaken
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
@@ -54,7 +54,7 @@ def warnings_about(
     if deliveries:
         rows = deliveries.changeable()
         overtaken += count_passed(rows)
-        yield from chord_warnings(rows, max_chunks=max_chunks)
+        yield from task_kind(DURABLE_CONSUMER).requeue_warnings(rows, max_chunks)
     if overtaken:
         text = ngettext(
             "Later events of the same aggregate have already passed %(number)s of these messages,"
@@ -124,7 +124,7 @@ def _calls_that_do_not_run(
 def _expiry_of(message: Message) -> datetime | None:
     __traceback_hide__ = True
     if not message.topic.startswith(f"{DJANGO_TASKS}."):
-        return read_call(message, lambda call: call.expires, None)
+        return task_kind(DURABLE_CONSUMER).expiry_of(message)
     with suppress(KeyError, TypeError, ValueError):
         return message.created_at and deadline_of(message.payload, message.created_at)
     return None

@@ -2,8 +2,8 @@
 
 import pytest
 
-from django_outbox.checks.mail import check_backends, check_encryption
 from django_outbox.conf import settings_problems
+from django_outbox.mail.checks import check_backends, check_encryption
 from tests.support.smtp import HAS_MAILERS, OUTBOX_BACKEND
 
 pytestmark = pytest.mark.filterwarnings(

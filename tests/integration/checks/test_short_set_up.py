@@ -18,9 +18,8 @@ from django_outbox.brokers.celery.events.queues import add_received_queues
 from django_outbox.brokers.celery.task import ConsumerTask
 from django_outbox.brokers.celery.wakeups.checks import check_set_up
 from django_outbox.brokers.rabbitmq.topology import configured_connection, topology
-from django_outbox.checks.django_tasks import check_task_routes
 from django_outbox.checks.send_to import check_consumers
-from django_outbox.checks.settings import check_routes
+from django_outbox.checks.settings import check_routes, check_task_backend
 from django_outbox.encryption import conf as encryption
 from django_outbox.encryption.exceptions import KeyringError
 from django_outbox.messages.routing import DJANGO_TASKS, matches
@@ -110,7 +109,7 @@ def test_another_broker_keeps_its_topics_and_debezium_is_refused(configure):
 def test_a_wildcard_does_not_send_django_tasks_away(configure):
     configure({"SEND_TO": {"audit": {"#": "audit.record"}}})
     assert publishers_of(f"{DJANGO_TASKS}.default.report") == ["default"]
-    assert not list(check_task_routes())
+    assert not list(check_task_backend())
 
 
 @pytest.mark.parametrize("topic", ["parcel.*", "parcel.sent", "*.sent", "#"])

@@ -14,7 +14,6 @@ from django.db import DatabaseError, connection, transaction
 
 from django_outbox import Message, enqueue
 from django_outbox.checks.deliveries import check_routes
-from django_outbox.checks.django_tasks import check_task_routes
 from django_outbox.checks.settings import forgetful_publisher
 from django_outbox.consumers import Processed, once_outside, process_once
 from django_outbox.consumers.attempt import deliver
@@ -286,6 +285,8 @@ def test_a_task_is_stored_inside_djangos_atomic(database, settings):
 
 
 def test_no_hint_recommends_the_database_transport(database, settings, outbox_settings):
+    from django_outbox.django_tasks.checks import check_task_routes  # It needs a tasks framework.
+
     settings.TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend"}}
     outbox_settings(
         PUBLISHERS={"default": {"BACKEND": "django_outbox.publishers.celery.CeleryPublisher"}}

@@ -15,6 +15,8 @@ from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of, task_of
 from django_outbox.conf import outbox_settings
 from django_outbox.foundation.logs import class_name, raised_at
+from django_outbox.messages.routing import TASK_CONSUMER
+from django_outbox.messages.task_kinds import task_kind
 
 #: The seconds for which a handler may take to return after its own time limit has interrupted it.
 _GRACE: Final = 3.0
@@ -188,13 +190,12 @@ def _time_limits(app: Any, job: Job) -> dict[str, float]:
     timeout = consumer_named(job.name).timeout or outbox_settings().consumers.timeout
     seconds = timeout.total_seconds() if timeout else 0.0
     if job.queue:
-        from django_outbox.django_tasks.options import longest_timeout
-
+        longest = task_kind(TASK_CONSUMER).longest_timeout()
         # A task without a limit of its own gets the project's limit, unless another task needs more.
         usual = app.conf.task_soft_time_limit or app.conf.task_time_limit
-        if not seconds and (not usual or usual > longest_timeout()):
+        if not seconds and (not usual or usual > longest):
             return {}
-        seconds = max(seconds, longest_timeout())
+        seconds = max(seconds, longest)
     # A slice takes at most a tenth of the limit.
     soft = 1.2 * seconds + _GRACE
     return {"soft_time_limit": soft, "time_limit": soft + _GRACE} if seconds else {}

@@ -9,14 +9,16 @@ from typing import Any, Final, NamedTuple
 from django.db.models import Q
 
 from django_outbox.databases.rows import chunks
-from django_outbox.deliveries.recovery.stages import Stage, in_stage
+from django_outbox.deliveries.recovery.rules import Rule, Verb, ruled
+from django_outbox.deliveries.recovery.stages import WAS_INTERRUPTED, Stage, in_stage
+from django_outbox.durable.operations.chords import chord_text
+from django_outbox.durable.operations.reading import read_call
 from django_outbox.durable.steps import canvas_in, leads_to_chord, steps_in
 from django_outbox.messages import Message
 from django_outbox.messages.routing import Kind
-from django_outbox.models import Delivery, OutboxMessage, Status
+from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
 from django_outbox.operations.messages.changes import Messages, id_chunks
-from django_outbox.operations.messages.chords import chord_text
-from django_outbox.operations.messages.loading import in_parts, read_call
+from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.selection import every_message
 
 #: The stages of a step that will run, or that a requeue or a restore can run.
@@ -88,6 +90,22 @@ class _Call(NamedTuple):
     """The task id of that call."""
     steps: frozenset[tuple[str, str]] = frozenset()
     has_chord: bool = False
+
+
+def risks_of_replay(calls: Messages) -> Iterator[str]:
+    """Yield a warning for the revoked calls that a forced replay runs, and one for the interrupted calls."""
+    revoked = 0
+    interrupted = 0
+    for ids in id_chunks(calls):
+        own = every_message().filter(id__in=ids).values_list("message_id", flat=True)
+        rows = Delivery.objects.using(own.db).filter(message_id__in=list(own))
+        revoked += rows.filter(ruled(Verb.RESEND, Delivery, Rule.IF_NAMED)).count()
+        unfinished = rows.exclude(status=DeliveryStatus.DONE)
+        interrupted += unfinished.filter(WAS_INTERRUPTED.where).count()
+    if revoked:
+        yield f"Revoked calls that run all the same, because you have named them: {revoked:,}."
+    if interrupted:
+        yield f"Interrupted calls, which may already have had their effect: {interrupted:,}."
 
 
 def overlap_among(messages: Messages) -> Overlap:

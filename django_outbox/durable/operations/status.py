@@ -5,11 +5,15 @@ Such a call never becomes a dead letter, so nothing else would tell an operator 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_outbox.consumers.history.figures import MISSING_CALLS
+from django_outbox.consumers.history.table import DAY, stored_figures
 from django_outbox.foundation.logs.times import in_words
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.diagnoses import celery
@@ -117,6 +121,17 @@ def task_unknown(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             advice % words,
             **naming(tallies, cohort),
         )
+
+
+def with_missing_calls(stats: Stats, alias: str) -> Stats:
+    """Add the number of the last day's calls that workers have received, but the database did not have.
+
+    They are counted for each task, and the largest number is first.
+    """
+    counts = Counter[str]()
+    for figures in stored_figures(alias, DAY, stats.taken_at, MISSING_CALLS):
+        counts.update(figures.tasks)
+    return replace(stats, missing_calls=dict(counts.most_common()))
 
 
 def calls_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:

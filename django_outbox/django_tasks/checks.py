@@ -1,4 +1,4 @@
-"""The system check that enqueued Django tasks can reach a process that runs them."""
+"""System checks of the task backends. They run only if a backend in ``TASKS`` uses the outbox."""
 
 from __future__ import annotations
 
@@ -8,28 +8,39 @@ from typing import Any, Final
 from django.conf import settings as django_settings
 from django.core import checks
 
-from django_outbox.conf import TASK_BACKEND, outbox_settings, task_backends
+from django_outbox.checks.settings import incomplete_task_set_up
+from django_outbox.conf import (
+    OPTIONS_BY_TASK,
+    outbox_settings,
+    task_backend_options,
+    task_backends,
+)
 from django_outbox.databases import is_on_mongodb
+from django_outbox.django_tasks.options import setting_problems
 from django_outbox.messages.routing import DJANGO_TASKS, EVENT_KINDS, covers, fitting_topic, overlap
 
 _NEVER: Final = (".CeleryPublisher", ".QueuePublisher", ".WebhookPublisher")
 _BROKERS: Final = (".RabbitMQPublisher", ".KafkaPublisher")
 
 
-def check_task_routes(**kwargs: Any) -> Iterator[checks.CheckMessage]:
-    """Check that enqueued Django tasks are routed to a publisher from which a worker can receive
-    them.
+def check_options(**kwargs: Any) -> Iterator[checks.CheckMessage]:
+    """Check the options of each backend in ``TASKS`` that uses the outbox."""
+    backends = task_backends()
+    for alias, options in backends.items():
+        _, problems = task_backend_options(alias, options)
+        for problem, hint in problems:
+            yield wrong_option(problem, hint)
+    if any(
+        isinstance(options, Mapping) and OPTIONS_BY_TASK in options for options in backends.values()
+    ):
+        for problem, hint in setting_problems():
+            yield wrong_option(problem, hint)
 
-    Also warn about a route for tasks if no backend in ``TASKS`` uses the outbox.
-    """
+
+def check_task_routes(**kwargs: Any) -> Iterator[checks.CheckMessage]:
+    """Check that enqueued tasks are routed to a publisher from which a worker can receive them."""
     routes = outbox_settings().routes.of_kind(*EVENT_KINDS).routes
     backends = task_backends()
-    written = getattr(django_settings, "OUTBOX", {}).get("ROUTES", ())  # SEND_TO may imply more.
-    if not backends and any(pattern.startswith(f"{DJANGO_TASKS}.") for pattern, _ in written):
-        yield incomplete_set_up(
-            "OUTBOX['ROUTES'] has a route for Django's tasks, but no backend in TASKS uses the outbox.",
-            f"Set TASKS['default']['BACKEND'] to {TASK_BACKEND!r}, or remove the route.",
-        )
     tasks: Any = getattr(django_settings, "TASKS", {})
     # A backend with an empty list accepts every queue, of which only the default one is known.
     queues = {str(name) for alias in backends for name in tasks[alias].get("QUEUES") or ["default"]}
@@ -38,13 +49,13 @@ def check_task_routes(**kwargs: Any) -> Iterator[checks.CheckMessage]:
         pattern = f"{fitting_topic(DJANGO_TASKS, queue)}.#"
         matching = [route for route in routes if overlap(route.pattern, pattern)]
         if not matching:
-            yield incomplete_set_up(
+            yield incomplete_task_set_up(
                 f"No route matches the tasks of the queue {queue!r}, so enqueuing them fails.",
                 f"Add a route for '{DJANGO_TASKS}.#' to OUTBOX['ROUTES'].",
             )
         for route in matching:
             if not any(map(_can_run_tasks, route.publishers)):
-                yield incomplete_set_up(
+                yield incomplete_task_set_up(
                     f"The tasks of the queue {queue!r} go to the publisher {route.target!r}, and"
                     " nothing in this project receives them from there.",
                     f"Route '{DJANGO_TASKS}.#' to a {without_broker}, or define a RabbitMQ or Kafka queue"
@@ -70,5 +81,5 @@ def _can_run_tasks(alias: str) -> bool:
     return not publisher.backend.endswith(_NEVER)
 
 
-def incomplete_set_up(problem: str, hint: str) -> checks.Warning:
-    return checks.Warning(problem, hint=hint, id="django_outbox.W074")
+def wrong_option(problem: str, hint: str) -> checks.Error:
+    return checks.Error(problem, hint=hint or None, id="django_outbox.E043")

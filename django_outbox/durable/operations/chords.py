@@ -8,11 +8,12 @@ from itertools import islice
 from django.db.models import QuerySet
 from django.utils.translation import gettext as _
 
+from django_outbox.durable.operations.reading import read_call
 from django_outbox.durable.steps import leads_to_chord
 from django_outbox.messages.routing import DURABLE_TASKS
 from django_outbox.models import Delivery, DeliveryStatus
 from django_outbox.operations.messages.changes import id_chunks
-from django_outbox.operations.messages.loading import in_parts, read_call
+from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.selection import every_message
 
 
