@@ -29,11 +29,16 @@ from django_outbox.foundation.libraries.secret_settings import mask_secrets
 from django_outbox.foundation.logs import safety as log_safety
 from django_outbox.foundation.migrating.receiver import install as install_migration_rules
 from django_outbox.foundation.startup.lazy import on_use
-from django_outbox.foundation.startup.parts import MAIL_SETTINGS, outbox_mailers
+from django_outbox.foundation.startup.parts import MAIL_SETTINGS, outbox_mailers, uses_schedules
 from django_outbox.messages.policies import PublisherConfig
 from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER, Kind, Route
 from django_outbox.messages.task_kinds import add_task_kind
-from django_outbox.operations.monitoring.extensions import add_condition, add_reading
+from django_outbox.operations.monitoring.extensions import (
+    add_condition,
+    add_optional_extension,
+    add_reading,
+)
+from django_outbox.relay.jobs import register_job
 from django_outbox.signals import message_enqueued
 
 
@@ -71,6 +76,7 @@ class OutboxConfig(AppConfig):
             on_use("operations.loading.keep_null_payload"), self.get_model("OutboxMessage")
         )
         installation.install()
+        _register_schedules()
         if settings.DEBUG:
             from django_outbox.relay.on_commit import publish_on_commit
 
@@ -122,6 +128,12 @@ def _register_task_kinds() -> None:
     add_condition(on_use("durable.operations.status.task_unknown"), before="events_unhandled")
     add_condition(on_use("durable.operations.status.queue_behind"), before="at_limit")
     add_condition(on_use("durable.operations.status.calls_missing"), before="dead")
+
+
+def _register_schedules() -> None:
+    """Connect the schedules to the relay and the status. They are imported once a project declares one."""
+    register_job(on_use("schedules.scheduler.Scheduler"), only_if=uses_schedules)
+    add_optional_extension(on_use("schedules.status.ScheduleStatus"), only_if=uses_schedules)
 
 
 def _wake_on_commit(*, setting: str = "OUTBOX", **kwargs: object) -> None:

@@ -1,10 +1,12 @@
-"""The admins for pauses and schedules. Their pages are in ``pause_pages`` and ``schedule_pages``."""
+"""The admins for pauses and schedules. Their pages are in ``pause_pages`` and schedules/pages.py."""
 
 from __future__ import annotations
 
 from django.http import HttpRequest
+from django.urls import URLPattern
 
 from django_outbox.admin.base import ReadOnlyAdmin, Row
+from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.models import Pause, Schedule
 
 
@@ -29,7 +31,11 @@ class PauseAdmin(_OperatedAdmin[Pause]):
 class ScheduleAdmin(_OperatedAdmin[Schedule]):
     """Lists the schedules. Running, pausing and resuming need the permission ``operate_schedule``."""
 
-    extra_pages = (
-        ("", "schedule_pages.list_page", "changelist"),
-        ("<str:name>/<str:action>/", "schedule_pages.action_page", "act"),
-    )
+    def get_urls(self) -> list[URLPattern]:
+        """Return the URLs of the pages, whose views are imported on first use."""
+        return [
+            self.extra_path("", on_use("schedules.pages.list_page"), "changelist"),
+            self.extra_path(
+                "<str:name>/<str:action>/", on_use("schedules.pages.action_page"), "act"
+            ),
+        ]

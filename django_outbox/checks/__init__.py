@@ -58,7 +58,7 @@ _WITH_VALID_SETTINGS: Final = (
     "mail.checks.check_backends",
     "brokers.rabbitmq.checks.check_partitions",
     "checks.retry_schedules.check_retry_schedules",
-    "checks.schedules.check_schedules",
+    "schedules.checks.check_schedules",
     "brokers.kafka.checks.check_config",
     "checks.deliveries.check_routes",
     "checks.deliveries.check_reactions",
@@ -118,7 +118,7 @@ _ONLY_IF: Final[Mapping[str, Callable[[], object]]] = {
     "checks.durable_inbox": parts.uses_durable_inbox,
     "django_tasks.checks": task_backends,
     "mail.checks": parts.outbox_mailers,
-    "checks.schedules": lambda: parts.uses_schedules() or parts.undiscovered_schedules(),
+    "schedules.checks": lambda: parts.uses_schedules() or parts.undiscovered_schedules(),
     "brokers.kafka.checks": parts.uses_kafka,
     "brokers.rabbitmq.checks": parts.uses_topology,
 }

@@ -13,13 +13,11 @@ from django_outbox.models import DeadLetterStatus
 from django_outbox.operations.dead_letters.status import StoredLettersStatus
 from django_outbox.operations.monitoring.extensions import add_extension
 from django_outbox.operations.prunable import register_expired
-from django_outbox.operations.schedules.extension import ScheduleStatus
 
 
 def install() -> None:
     """Register what is pruned, what adds to the statistics, and what follows other apps."""
     add_extension(StoredLettersStatus())
-    add_extension(ScheduleStatus())
     for status in DeadLetterStatus:
         name = "dead_letters" if status is DeadLetterStatus.DEAD else f"{status}_dead_letters"
         register_expired(name, partial(on_use("operations.dead_letters.table.expired"), status))

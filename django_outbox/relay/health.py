@@ -31,9 +31,9 @@ from django_outbox.messages.routing import TopicSelection, server_of
 from django_outbox.models import BEAT_RELAY, RelayProcess
 from django_outbox.publishers.base import Publisher
 from django_outbox.relay.breakers import Outage, Probe
+from django_outbox.relay.jobs import jobs_for
 from django_outbox.relay.settle import Totals
 from django_outbox.runtime.liveness import is_hanging
-from django_outbox.schedules.registry import all_schedules
 
 logger = get_logger(__name__)
 
@@ -93,6 +93,7 @@ class Heartbeat:
         self._next, self._outages = monotonic() + HEARTBEAT_INTERVAL, dict(outages)
         if self._database.is_in_transaction:
             return
+        jobs = jobs_for(self._database.alias)
         row: dict[str, Any] = {
             "seen_at": DatabaseNow(),
             "stopped_at": DatabaseNow() if stopped else None,
@@ -100,7 +101,7 @@ class Heartbeat:
             # After a rollback, an older relay may take over this row, and it would not clear the column.
             "features": "" if stopped else " ".join(FEATURES),
             "topics": self._topics,
-            "schedules": [each.version for each in all_schedules()],
+            "schedules": [text for job in jobs for text in job.declarations()],
             "published": totals.published,
             "failed": totals.retried,
             "dead": totals.dead,

@@ -45,18 +45,16 @@ from django_outbox.relay.breakers import Breakers
 from django_outbox.relay.forwarding import Forwarder
 from django_outbox.relay.gate import PauseGate
 from django_outbox.relay.health import BrokerProbes, Condition, Heartbeat, TaskHeartbeat, Watcher
+from django_outbox.relay.jobs import RelayJob, jobs_for
 from django_outbox.relay.missed_topics import MissedTopics
 from django_outbox.relay.overtaking import overtaking
 from django_outbox.relay.policy import BatchSize, ClaimCursor, Postponements, settlements
-from django_outbox.relay.process import Wakeup, wakeup_for
+from django_outbox.relay.process import Wakeup, running_in_threads, wakeup_for
 from django_outbox.relay.publish import InFlightBatch, InFlightBatches
 from django_outbox.relay.settle import DATABASE_BACKOFF, Totals, begin_alone, prolong_lease, settle
 from django_outbox.relay.unroutable import UnroutableMessages
 from django_outbox.runtime.liveness import Progress
 from django_outbox.runtime.stop import StopFlag
-from django_outbox.runtime.threads import start_thread
-from django_outbox.schedules.scheduler import Scheduler
-from django_outbox.schedules.store import has_schedules
 from django_outbox.tenants import claiming
 
 logger = get_logger(__name__)
@@ -66,8 +64,6 @@ _RECEIPTS_WAIT = 0.2
 #: While all remaining messages wait for earlier messages that are in flight, the relay attempts
 #: only one in this many claims, because the others would find nothing.
 BLOCKED_CLAIM_INTERVAL = 16
-#: Seconds that a stopping relay waits for its scheduler. An unfinished occurrence is rolled back.
-_SCHEDULER_WAIT = 2.0
 #: Seconds between two progress records in the log. No record is written if nothing happened.
 _PROGRESS_INTERVAL = 30.0
 
@@ -150,8 +146,9 @@ class Relay:
         else:
             self._heartbeat = Heartbeat(self.database, self._name, topics, probes)
         self._watcher = watcher
-        runs_schedules = runs_schedules and has_schedules(self.database.alias)
-        self._scheduler = Scheduler(self.database.alias) if runs_schedules else None
+        self._jobs: list[RelayJob] = []
+        if runs_schedules:
+            self._jobs = [job for job in jobs_for(self.database.alias) if job.is_needed()]
         self._progress = Progress()
         self.new_lanes: set[Lane] = set()
         """The lanes in which the last call has created deliveries for consumers."""
@@ -234,8 +231,8 @@ class Relay:
         depends on them. The caller must sometimes leave it out. With ``once``, it claims only one batch.
         """
         before = replace(self.totals)
-        if self._scheduler is not None:
-            self._scheduler.run_due(stop)
+        for job in self._jobs:
+            job.run_due(stop)
         self._breakers.probe(wait=True)
         self._postponed = postponed = Postponements()
         self._since = since
@@ -272,7 +269,10 @@ class Relay:
         :raises DatabaseError: If a database error occurs that waiting cannot fix.
         """
         self.database.notice_lost_server()
-        with closing(wakeup_for(self.database, self.settings)) as wakeup, self._scheduling():
+        with (
+            closing(wakeup_for(self.database, self.settings)) as wakeup,
+            running_in_threads(self._jobs),
+        ):
             logger.info(
                 "The relay%s is running.",
                 self._for_label,
@@ -282,22 +282,6 @@ class Relay:
             self._forget_pauses()
             self._loop(lambda: self._iterate_or_sleep(stop, wakeup), stop, is_daemon=True)
         self._log_progress()
-
-    @contextmanager
-    def _scheduling(self) -> Iterator[None]:
-        """Run the scheduler in its own thread, so that neither it nor a slow handler delays the other."""
-        if self._scheduler is None:
-            yield
-            return
-        stop = StopFlag()
-        thread = start_thread(partial(self._scheduler.run, stop), "outbox schedules", stop.wait)
-        try:
-            yield
-        finally:
-            stop.set()
-            thread.join(_SCHEDULER_WAIT)
-            if not thread.is_alive():
-                stop.close()
 
     def _loop(
         self,

@@ -1,11 +1,13 @@
-"""Wake an idle relay when there is work."""
+"""What a relay that keeps running needs: waking up when there is work, and threads for its jobs."""
 
 from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from datetime import timedelta
+from functools import partial
 from math import inf
 from time import monotonic
 
@@ -17,7 +19,9 @@ from django_outbox.databases.listening import WorkListener
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages.policies import listening_interval
+from django_outbox.relay.jobs import RelayJob
 from django_outbox.runtime.stop import StopFlag
+from django_outbox.runtime.threads import start_thread
 
 logger = get_logger(__name__)
 
@@ -36,6 +40,8 @@ _BUSY_TIME, _BUSY_INTERVAL = 1.0, 0.01
 #: are queueing for the lock: for ``_BUSY_TIME`` for each of them, and twice as long as before if
 #: they queue again at once, but for at most this many seconds.
 _LONGEST_BUSY_TIME = 60.0
+#: Seconds that a stopping relay waits for each of its jobs. Unfinished work is rolled back.
+_JOB_WAIT = 2.0
 
 
 class Wakeup:
@@ -174,3 +180,25 @@ def wakeup_for(database: Database, settings: OutboxSettings) -> Wakeup:
             extra={"event": "polling", "database": database.alias},
         )
         return Wakeup(settings.poll_interval)
+
+
+@contextmanager
+def running_in_threads(jobs: Sequence[RelayJob]) -> Iterator[None]:
+    """Run each job in its own thread during the ``with`` block, so that no slow handler delays it."""
+    with ExitStack() as stack:
+        for job in jobs:
+            stack.enter_context(_running_in_thread(job))
+        yield
+
+
+@contextmanager
+def _running_in_thread(job: RelayJob) -> Iterator[None]:
+    stop = StopFlag()
+    thread = start_thread(partial(job.run, stop), job.thread_name, stop.wait)
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join(_JOB_WAIT)
+        if not thread.is_alive():
+            stop.close()

@@ -21,7 +21,7 @@ from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.foundation.logs.text import printable, shortened
 from django_outbox.models import Schedule, ScheduleTiming
 from django_outbox.runtime.liveness import forget_queries
-from django_outbox.schedules.registry import DeclaredSchedule
+from django_outbox.schedules.registry import DeclaredSchedule, all_schedules
 from django_outbox.schedules.store import Store, has_schedules, store_for
 from django_outbox.schedules.timing import as_datetime
 from django_outbox.tenants import claiming
@@ -49,7 +49,12 @@ _LARGEST_SHIFT: Final = 2 * 3600
 
 
 class Scheduler:
-    """Enqueues the due occurrences of one outbox. Any number of processes may run one."""
+    """Enqueues the due occurrences of one outbox. It is a ``RelayJob``.
+
+    Any number of processes may run one.
+    """
+
+    thread_name = "outbox schedules"
 
     def __init__(self, alias: str) -> None:
         self._alias = alias
@@ -60,6 +65,29 @@ class Scheduler:
         self._failed: dict[str, int] = {}
         """The latest occurrence of each schedule that could not be built or was refused."""
         self._stop: StopFlag | None = None
+
+    def is_needed(self) -> bool:
+        """Return whether this outbox has any schedules."""
+        return has_schedules(self._alias)
+
+    def declarations(self) -> list[str]:
+        """Return the name and the timing of each schedule, for ``Store.was_removed()``."""
+        return [declared.version for declared in all_schedules()]
+
+    def is_due(self) -> bool:
+        """Return whether ``run_due()`` has anything to do. This calls no code of the project."""
+        if not self.is_needed():
+            return False
+        with store_for(self._alias) as store, claiming():
+            now = store.now()
+            rows = {row.name: row for row in store.rows.filter(tenant="")}
+            timings = {(timing.name, timing.timing): timing for timing in store.timings}
+            for declared in store.schedules():
+                row = rows.get(declared.name)
+                timing = timings.get((declared.name, declared.timing_key))
+                if row is None or timing is None or next_due(declared, row, timing) <= now:
+                    return True
+        return False
 
     def run(self, stop: StopFlag) -> None:
         """Enqueue occurrences until ``stop`` is set. Failures are logged and retried."""
@@ -175,20 +203,6 @@ class Scheduler:
             main.filter(handled_until__lt=second).update(handled_until=second)
         main.exclude(failed_at=None).update(failed_at=None, last_error="")
         return None
-
-
-def has_due_schedules(alias: str) -> bool:
-    """Return whether ``Scheduler.run_due()`` has anything to do. This calls no code of the project."""
-    if not has_schedules(alias):
-        return False
-    with store_for(alias) as store, claiming():
-        now, rows = store.now(), {each.name: each for each in store.rows.filter(tenant="")}
-        timings = {(each.name, each.timing): each for each in store.timings}
-        for each in store.schedules():
-            row, timing = rows.get(each.name), timings.get((each.name, each.timing_key))
-            if row is None or timing is None or next_due(each, row, timing) <= now:
-                return True
-    return False
 
 
 def next_due(declared: DeclaredSchedule, row: Schedule, timing: ScheduleTiming) -> int:

@@ -71,8 +71,6 @@ from django_outbox.publishers.base import (
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.relay.loop import Relay
-from django_outbox.schedules.occurrences import prepare
-from django_outbox.schedules.registry import schedule_named
 from django_outbox.signals import consumer_failed
 from django_outbox.testing.celery_tasks import (
     PublisherWithTasks,
@@ -327,6 +325,9 @@ class Outbox:
         :raises AssertionError: If the task or a handler failed.
         """
         __tracebackhide__ = True
+        from django_outbox.schedules.occurrences import prepare
+        from django_outbox.schedules.registry import schedule_named
+
         declared = schedule_named(name)
         if scheduled_for is not None and not (
             isinstance(scheduled_for, datetime) and timezone.is_aware(scheduled_for)

@@ -31,10 +31,10 @@ from django_outbox.durable.worker.reception import Reception
 from django_outbox.messages.routing import EVERY_TOPIC, Kind, Routes
 from django_outbox.models import DestinationKind, OutboxMessage
 from django_outbox.relay.health import TaskHeartbeat, WakeUpHeartbeat
+from django_outbox.relay.jobs import jobs_for
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals
 from django_outbox.relay.threads import without_mail
-from django_outbox.schedules.scheduler import has_due_schedules
 from django_outbox.tenants import claiming
 
 #: The seconds for which one job publishes, so that the keeper's other jobs get their turn.
@@ -117,7 +117,7 @@ class DueWorkSearch(Passes):
             self._reception.keeper.run_in_outbox(
                 self._outbox, self._publish_and_wake, key="publish"
             )
-        if runs_schedules and has_due_schedules(self._outbox.database):
+        if runs_schedules and any(job.is_due() for job in jobs_for(self._outbox.database)):
             wake_in_background(self._relay.on_same_outbox(Work.TICK, SCHEDULES))
         return published
 

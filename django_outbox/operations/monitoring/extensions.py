@@ -8,11 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from time import monotonic
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from django_outbox.operations.diagnoses.base import Condition, Diagnosis, Limits
     from django_outbox.operations.monitoring.stats import Stats
+
+#: The monotonic time at which this process started the app.
+STARTED_AT: Final = monotonic()
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,17 +67,26 @@ class StatusExtension:
         return ()
 
 
-_extensions: dict[type[StatusExtension], StatusExtension] = {}
+#: Functions that return an extension, or None if the project does not use its feature.
+_extensions: dict[object, Callable[[], StatusExtension | None]] = {}
 
 
 def add_extension(extension: StatusExtension) -> None:
     """Register a ``StatusExtension``. It replaces an earlier instance of the same class."""
-    _extensions[type(extension)] = extension
+    _extensions[type(extension)] = lambda: extension
+
+
+def add_optional_extension(
+    create: Callable[[], StatusExtension], *, only_if: Callable[[], bool]
+) -> None:
+    """Register the extension of a feature that is imported only if ``only_if()`` is true."""
+    _extensions[create] = lambda: create() if only_if() else None
 
 
 def extensions() -> tuple[StatusExtension, ...]:
     """Return the ``StatusExtension`` objects that apps have registered."""
-    return tuple(_extensions.values())
+    found = [get_extension() for get_extension in _extensions.values()]
+    return tuple(extension for extension in found if extension is not None)
 
 
 #: Each function that ``add_reading()`` has registered, with its ``only_if``.

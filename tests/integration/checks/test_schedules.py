@@ -5,8 +5,8 @@ from django.core import checks
 from django.utils.module_loading import import_string
 
 from django_outbox import Event
-from django_outbox.checks.schedules import check_schedules
 from django_outbox.schedules import schedule
+from django_outbox.schedules.checks import check_schedules
 from tests.integration.schedules import tasks
 from tests.integration.schedules.conftest import no_schedules, tick
 from tests.support.small_project import SETTINGS, small_project

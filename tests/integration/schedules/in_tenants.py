@@ -7,7 +7,7 @@ from django_outbox.consumers import consumer
 from django_outbox.databases import outbox_alias
 from django_outbox.foundation.orm.tenancy import detected
 from django_outbox.models import OutboxMessage, Schedule, ScheduleTiming
-from django_outbox.operations.schedules.status import schedules_seen
+from django_outbox.schedules.status import schedules_seen
 from tests.integration.tenants.scenarios import run, take_notes, tenant
 
 

@@ -12,9 +12,9 @@ from django_outbox import Event
 from django_outbox.models import OutboxMessage, RelayProcess, Schedule, ScheduleTiming
 from django_outbox.operations.audit import Actor
 from django_outbox.operations.prune import prune
-from django_outbox.operations.schedules.actions import pause, resume
 from django_outbox.relay.loop import Relay
 from django_outbox.schedules import schedule
+from django_outbox.schedules.actions import pause, resume
 from django_outbox.schedules.registry import schedule_named
 from django_outbox.schedules.store import Store
 from django_outbox.tenants import current_tenant

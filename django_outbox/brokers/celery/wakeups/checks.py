@@ -16,8 +16,11 @@ from django_outbox.conf import DATABASE_PUBLISHER, celery_app_path, outbox_setti
 from django_outbox.consumers.registry import registry_problems
 from django_outbox.deliveries.destinations import routed_consumers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.foundation.startup.lazy import on_use
-from django_outbox.foundation.startup.parts import has_celery_publisher, has_events_in_celery
+from django_outbox.foundation.startup.parts import (
+    has_celery_publisher,
+    has_events_in_celery,
+    uses_schedules,
+)
 
 
 def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -94,8 +97,11 @@ def check_ticks(app: Any) -> Iterator[CheckMessage]:
         return
     if not celery_app_path():
         yield no_ticks("publishes no messages, because OUTBOX['CELERY']['APP'] is not set")
-    elif schedules := on_use("schedules.registry.all_schedules")():
-        yield no_ticks(f"does not start these schedules: {', '.join(it.name for it in schedules)}")
+    elif uses_schedules():
+        from django_outbox.schedules.registry import all_schedules
+
+        if names := ", ".join(schedule.name for schedule in all_schedules()):
+            yield no_ticks(f"does not start these schedules: {names}")
 
 
 def no_app(problem: str, hint: str) -> checks.Error:

@@ -15,9 +15,9 @@ from django_outbox.admin.pause_pages import OptionalReasonForm
 from django_outbox.admin.pauses import ScheduleAdmin
 from django_outbox.databases import outbox_alias
 from django_outbox.operations.audit import Actor
-from django_outbox.operations.schedules.actions import ExtraRun, pause, resume, run_now
-from django_outbox.operations.schedules.status import schedules_seen
+from django_outbox.schedules.actions import ExtraRun, pause, resume, run_now
 from django_outbox.schedules.registry import schedule_named
+from django_outbox.schedules.status import schedules_seen
 from django_outbox.schedules.store import store_for
 
 _TITLES = {

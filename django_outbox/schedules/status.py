@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from typing import Final
+from time import monotonic
+from typing import TYPE_CHECKING, Final
 
 from django.db.models import Q
 from django.utils.translation import gettext as _
@@ -14,11 +16,17 @@ from django_outbox.databases.clock import as_moment
 from django_outbox.foundation.logs.times import in_words
 from django_outbox.models import Schedule
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
+from django_outbox.operations.monitoring.extensions import STARTED_AT, StatusExtension
 from django_outbox.schedules.registry import DeclaredSchedule
 from django_outbox.schedules.scheduler import next_due
 from django_outbox.schedules.store import Store, has_schedules, store_for
 from django_outbox.schedules.timing import Interval, as_datetime
 
+if TYPE_CHECKING:
+    from django_outbox.operations.monitoring.stats import Stats
+
+#: The key of the schedules in ``Stats.extra``.
+_KEY: Final = "schedules"
 #: The most rows of tenants with a skipped occurrence that one snapshot reads.
 _MOST_SKIPPED: Final = 1_000
 
@@ -44,6 +52,26 @@ class ScheduleSeen:
     def is_overdue(self) -> bool:
         """Whether the next run has been due for longer than ``OUTBOX["ALERT_AGE"]``."""
         return self.overdue is not None and self.overdue > outbox_settings().alert_age
+
+
+class ScheduleStatus(StatusExtension):
+    """Adds the schedules and their problems to the outbox's status."""
+
+    def extend(self, stats: Stats, database: str) -> Stats:
+        schedules = schedules_seen(database)
+        if not schedules:
+            return stats
+        return replace(stats, extra={**stats.extra, _KEY: schedules})
+
+    def diagnose(self, stats: Stats, limits: Limits) -> Iterable[Diagnosis]:
+        # During a deployment, this process can start before the first relay with the same code.
+        is_new = monotonic() - STARTED_AT <= limits.age.total_seconds()
+        for seen in stats.extra.get(_KEY, ()):
+            if problem := problem_of(seen, stats.taken_at, limits, is_new):
+                yield problem
+
+    def pauses(self, database: str) -> Iterable[Diagnosis]:
+        return [pause_of(seen) for seen in schedules_seen(database) if seen.paused_at]
 
 
 def schedules_seen(alias: str) -> tuple[ScheduleSeen, ...]:

@@ -1,1 +1,0 @@
-"""Watch and operate the schedules."""
