@@ -1,4 +1,4 @@
-"""What a relay that keeps running needs: waking up when there is work, and threads for its jobs."""
+"""How a relay runs in its process: it sleeps until there is work, runs its jobs, and shuts down."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from functools import partial
 from math import inf
-from time import monotonic
+from time import monotonic, sleep
 
 from django.db import NotSupportedError
 
@@ -180,6 +180,32 @@ def wakeup_for(database: Database, settings: OutboxSettings) -> Wakeup:
             extra={"event": "polling", "database": database.alias},
         )
         return Wakeup(settings.poll_interval)
+
+
+class RelayShutdown:
+    """Knows whether a relay has been asked to stop, and how long it may then still wait."""
+
+    def __init__(self, stop: StopFlag | None, timeout: timedelta) -> None:
+        self._stop = stop
+        self._timeout = timeout.total_seconds()
+
+    @property
+    def is_requested(self) -> bool:
+        """Return whether a stop has been requested."""
+        return self._stop is not None and self._stop.is_set
+
+    @property
+    def has_time_left(self) -> bool:
+        """Return False if a stop was requested more than ``SHUTDOWN_TIMEOUT`` ago."""
+        return self._stop is None or monotonic() < self._stop.asked_at + self._timeout
+
+    def pause(self, seconds: float) -> bool:
+        """Sleep during a database outage, and return whether there is time left to try again."""
+        if self._stop is None or self._stop.is_set:
+            sleep(seconds)
+        else:
+            self._stop.wait(seconds)
+        return self.has_time_left
 
 
 @contextmanager

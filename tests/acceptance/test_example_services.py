@@ -30,8 +30,8 @@ def hanging(function, name):
 """
 BEFORE_SETTLING = """
 if "HANG" in os.environ:
-    from django_outbox.relay import loop
-    loop.settle = hanging(lambda *args, **kwargs: None, "relay")
+    from django_outbox.relay import settle
+    settle.settle = hanging(lambda *args, **kwargs: None, "relay")
 """
 BEFORE_COMMITTING = 'book = hanging(book, "worker")\n'
 PAY = "from example_project.billing.services import record_payment; record_payment(1)"

@@ -28,8 +28,8 @@ from django_outbox.messages.batches import Published
 from django_outbox.messages.routing import EVERY_TOPIC, NO_TOPIC
 from django_outbox.models import Pause
 from django_outbox.operations.pauses import pause, resume
+from django_outbox.relay.claim import limits_of
 from django_outbox.relay.gate import PauseGate
-from django_outbox.relay.loop import limits_of
 
 
 def insert(topic, count, aggregates):

@@ -101,7 +101,7 @@ from pathlib import Path
 from django.db import transaction
 from django.db.models.signals import post_save
 
-from django_outbox.relay import loop
+from django_outbox.relay import settle as settling
 
 
 def hold(point, number):
@@ -115,14 +115,14 @@ def before_commit(instance, **kwargs):
     transaction.on_commit(lambda: hold(" committed", instance.number))
 
 
-def settle_late(database, batch, *args, settle=loop.settle, **kwargs):
+def settle_late(database, batch, *args, settle=settling.settle, **kwargs):
     for each in batch.claimed:
         hold("unsettled", each.message.payload["number"])
     return settle(database, batch, *args, **kwargs)
 
 
 post_save.connect(before_commit, sender="ledger.Entry")
-loop.settle = settle_late
+settling.settle = settle_late
 """
 
 

@@ -153,15 +153,17 @@ class RelayLoop(Loop):
 
     def claim(self, relay):
         """Return a batch or None, its publisher, and whether another claim should follow."""
-        relay._gate.look_again()
-        return relay._gate.claim(relay._limits, "relay"), None, relay._gate.has_more
+        gate = relay._claimer.gate
+        gate.look_again()
+        return gate.claim(relay._claimer.limits, "relay"), None, gate.has_more
 
     def steps(self):
         relay, [place] = Relay(), self.places
         for alias, publisher in relay._publishers.items():
             relay._publishers[alias] = FailingPublisher(publisher, self)
         # Leases end only when the model lets time pass.
-        relay._prolong, relay._beat_in_background = lambda batch, waiting: batch, lambda: None
+        relay._prolong = lambda batch, waiting: batch
+        relay._reporter.beat_in_background = lambda: None
         with relay._batches_in_flight(None):
             pass
         while True:

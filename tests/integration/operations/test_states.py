@@ -5,7 +5,7 @@ from __future__ import annotations
 from django_outbox.conf import outbox_settings as settings_in_force
 from django_outbox.messages.routing import EVERY_TOPIC
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.relay.loop import limits_of
+from django_outbox.relay.claim import limits_of
 from tests.support.databases import on_every_database
 from tests.support.stored import backing_off, in_flight, lapsed, scheduled, stored
 

@@ -11,7 +11,7 @@ from django.utils import timezone
 from django_outbox.databases import postgresql
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.publishers.base import Outcome
-from django_outbox.relay import loop, policy
+from django_outbox.relay import policy, settle
 from django_outbox.runtime.stop import StopFlag
 from django_outbox.testing import ScriptedPublisher
 from tests.integration.relay.relays import enqueued, relay_to, rows
@@ -158,7 +158,7 @@ def test_batches_shrink_for_a_slow_publisher_and_grow_again_when_it_is_fast(
         spent.clear()
         return relay.run_once().claimed
 
-    monkeypatch.setattr(loop, "monotonic", lambda: monotonic() + sum(spent))
+    monkeypatch.setattr(settle, "monotonic", lambda: monotonic() + sum(spent))
     enqueued(60)
     relay = relay_to(ScriptedPublisher(slow))
     assert [claimed(), claimed(), claimed()] == [20, 4, 4]

@@ -157,7 +157,7 @@ def test_a_batch_in_flight_is_settled_before_an_outage_ends_the_drain(database, 
         with database.connection.cursor() as cursor:
             cursor.execute("SELECT pg_terminate_backend(pg_backend_pid())")
 
-    monkeypatch.setattr(relay, "_report_condition", lose_the_database)
+    monkeypatch.setattr(relay._reporter, "report_condition", lose_the_database)
     enqueue_numbered(database, 1)
     with pytest.raises(OperationalError):
         relay.drain()

@@ -721,7 +721,9 @@ def test_the_relay_makes_few_empty_claims_while_the_remaining_messages_are_block
 
 @pytest.mark.slow
 def test_a_slow_broker_does_not_block_another_broker(database, outbox_settings, monkeypatch):
-    monkeypatch.setattr(loop, "BLOCKED_CLAIM_INTERVAL", 10**9)  # never, as far as one can wait
+    monkeypatch.setattr(
+        "django_outbox.relay.claim.BLOCKED_CLAIM_INTERVAL", 10**9
+    )  # never, as far as one can wait
     outbox_settings(
         PUBLISHERS={
             "fast": {"BACKEND": "django_outbox.testing.ScriptedPublisher"},
@@ -872,7 +874,7 @@ def test_a_relay_polls_if_the_database_has_no_notifications_and_logs_that_once(d
 def test_a_claim_counts_an_attempt_and_an_expired_lease_lets_another_relay_publish(database):
     [row] = enqueued()
     relay = relay_to(ScriptedPublisher())
-    relay.database.claim(relay._limits, "somebody")
+    relay.database.claim(relay._claimer.limits, "somebody")
     row.refresh_from_db()
     assert (row.attempts, row.leased_by) == (1, "somebody")
     assert OutboxMessage.objects.in_flight().count() == 1

@@ -23,7 +23,8 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.routing import EVERY_TOPIC
 from django_outbox.models import Delivery, Destination, OutboxMessage, Quota
 from django_outbox.publishers.database import DatabasePublisher
-from django_outbox.relay.loop import Relay, limits_of
+from django_outbox.relay.claim import limits_of
+from django_outbox.relay.loop import Relay
 from django_outbox.relay.overtaking import overtaking
 from tests.support.databases import (
     on_every_database,
