@@ -9,6 +9,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations import AddIndex, AlterModelTable
 from django.db.migrations.operations.base import Operation
@@ -140,6 +141,7 @@ _PARTITIONS = """
 SELECT oid, relname FROM pg_class JOIN pg_inherits ON oid = inhrelid
 WHERE inhparent = to_regclass(%s) AND relkind = 'r' AND pg_table_is_visible(oid)
 """
+_SQLITE_INDEX = "SELECT 1 FROM sqlite_master WHERE type = 'index' AND tbl_name = %s AND name = %s"
 
 
 class AddIndexBesideWriters(AddIndex):
@@ -172,11 +174,9 @@ class AddIndexBesideWriters(AddIndex):
                 if not compat.in_atomic_block(connection):
                     cursor.execute(_PARTITIONS, [schema_editor.quote_name(model._meta.db_table)])
                     partitions = cursor.fetchall()
-        if not compat.collects_sql(schema_editor):
-            with connection.cursor() as cursor:
-                known = connection.introspection.get_constraints(cursor, model._meta.db_table)
-            if self.index.name in known:  # An interrupted run left it, so it may be invalid.
-                schema_editor.remove_index(model, self.index, **how)
+        if not compat.collects_sql(schema_editor) and self._exists(connection, model):
+            # An interrupted run left it, so it may be invalid.
+            schema_editor.remove_index(model, self.index, **how)
         # A partitioned table cannot be indexed concurrently, but it adopts its partitions' indexes.
         for oid, table in partitions:
             state = to_state.clone()
@@ -184,6 +184,16 @@ class AddIndexBesideWriters(AddIndex):
             partition = state.apps.get_model(app_label, self.model_name)
             self._add_to_partition(schema_editor, partition, f"{self.index.name}_{oid}")
         schema_editor.add_index(model, self.index, **how)
+
+    def _exists(self, connection: BaseDatabaseWrapper, model: Any) -> bool:
+        """Return whether the model's table already has an index with this name."""
+        table = model._meta.db_table
+        with connection.cursor() as cursor:
+            if connection.vendor == "sqlite":
+                # Django would parse the table's SQL in Python, which slows down every test run.
+                cursor.execute(_SQLITE_INDEX, [table, self.index.name])
+                return cursor.fetchone() is not None
+            return self.index.name in connection.introspection.get_constraints(cursor, table)
 
     def _add_to_partition(self, schema_editor: Any, partition: Any, name: str) -> None:
         index = self.index.clone()
