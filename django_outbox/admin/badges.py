@@ -22,7 +22,6 @@ from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.recovery.marks import without_notes
 from django_outbox.deliveries.recovery.stages import is_revoked_call
-from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.routing import Kind
 from django_outbox.models import DestinationKind, OutboxMessage, Status
 from django_outbox.models.paused import Paused, read_pauses
@@ -127,7 +126,9 @@ def summary_of_delivery(delivery: Any, outcome: MessageOutcome) -> Summary:
 def queue_of_destination(kind: str, name: str) -> str:
     """Return the Celery queue in which a consumer's events wait. Any other destination is its own queue."""
     if kind == DestinationKind.CONSUMER and outbox_settings().celery.app:
-        return ", ".join(on_use("brokers.celery.wakeups.routes.queue_names")(name)) or name
+        from django_outbox.brokers.celery.wakeups.routes import queue_names
+
+        return ", ".join(queue_names(name)) or name
     return name
 
 

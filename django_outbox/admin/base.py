@@ -85,19 +85,25 @@ class OutboxAdmin(_ModelAdmin[Row], Generic[Row]):
 
     def log_addition(self, request: HttpRequest, obj: Any, message: Any) -> Any:
         """Log the addition in the user's database, under an id that names the row's database."""
-        [logged] = on_use("admin.audit.as_logged")([obj])
+        from django_outbox.admin.audit import as_logged
+
+        [logged] = as_logged([obj])
         with as_operator():
             return super().log_addition(request, logged, message)
 
     def log_change(self, request: HttpRequest, obj: Any, message: Any) -> Any:
         """Log the change in the same way as ``log_addition()``."""
-        [logged] = on_use("admin.audit.as_logged")([obj])
+        from django_outbox.admin.audit import as_logged
+
+        [logged] = as_logged([obj])
         with as_operator():
             return super().log_change(request, logged, message)
 
     def log_deletions(self, request: HttpRequest, queryset: Any) -> Any:
         """Log the deletions in the same way as ``log_addition()``."""
-        logged = on_use("admin.audit.as_logged")(queryset)
+        from django_outbox.admin.audit import as_logged
+
+        logged: Any = as_logged(queryset)  # Django accepts a list too.
         with as_operator():
             return super().log_deletions(request, logged)
 
@@ -107,7 +113,9 @@ class OutboxAdmin(_ModelAdmin[Row], Generic[Row]):
         """Show a row's history, without the entries of rows with the same id in other outboxes."""
         row = self.get_object(request, unquote(object_id)) if outbox_settings().databases else None
         if row is not None:
-            paginator = Paginator(on_use("admin.audit.entries_of")(row)[::-1], 100)
+            from django_outbox.admin.audit import entries_of
+
+            paginator = Paginator(entries_of(row)[::-1], 100)
             page = paginator.get_page(request.GET.get(PAGE_VAR, 1))
             extra_context = {
                 "action_list": page,

@@ -144,6 +144,17 @@ ACTIONS: Final = {
 }
 
 
+def offered_actions(
+    admin: MessagesAdmin, request: HttpRequest, state: str | None
+) -> list[AdminAction]:
+    """Return the actions that the user may apply to messages in this state. None allows no action."""
+    return [
+        action
+        for action in ACTIONS.values()
+        if action.is_offered_on(state) and admin.may(request, action.name)
+    ]
+
+
 class Chosen(Protocol):
     """The work that a list has posted."""
 

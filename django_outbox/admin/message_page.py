@@ -25,8 +25,9 @@ from django_outbox.admin.arguments import (
 )
 from django_outbox.admin.audit import audit_rows, entries_of
 from django_outbox.admin.badges import badge, badge_of, note_outcomes, shown_state
+from django_outbox.admin.base import MessagesAdmin
+from django_outbox.admin.confirming import offered_actions
 from django_outbox.admin.lists import aggregate_query, query_string
-from django_outbox.admin.messages import OutboxMessageAdmin
 from django_outbox.admin.payload import has_personal, masked_html, pretty, revealed_html
 from django_outbox.admin.story import name_of, story_context
 from django_outbox.deliveries.recovery.stages import Stage, Work, stage_of, was_cancelled
@@ -311,7 +312,7 @@ def _outcome_of_task(message: OutboxMessage, runner: Receiver) -> StrOrPromise:
 
 
 def _message_page(
-    admin: OutboxMessageAdmin,
+    admin: MessagesAdmin,
     request: HttpRequest,
     message: OutboxMessage,
     extra_context: dict[str, Any],
@@ -366,7 +367,7 @@ def _message_page(
         "has_personal": is_personal,
         "behind": waiting_behind(message, among) if holds_others else None,
         "blocked_by": blocked_by(message, among) if state is MessageState.BLOCKED else None,
-        "actions": [] if is_handed_over or is_final else admin.actions_on(request, acts_as),
+        "actions": [] if is_handed_over or is_final else offered_actions(admin, request, acts_as),
         # A replay concerns every consumer, so it is not the first answer to the failure of one.
         "has_failed": bool(told["dead_at"] or told["retrying_at"])
         and state is MessageState.PUBLISHED,
@@ -381,7 +382,7 @@ def _message_page(
 
 
 def detail_page(
-    admin: OutboxMessageAdmin, request: HttpRequest, object_id: str, extra_context: dict[str, Any]
+    admin: MessagesAdmin, request: HttpRequest, object_id: str, extra_context: dict[str, Any]
 ) -> HttpResponse:
     """Show a message's page with its personal data masked."""
     if request.method not in {"GET", "HEAD"} or not admin.has_view_permission(request):
@@ -392,7 +393,7 @@ def detail_page(
     return _message_page(admin, request, message, extra_context)
 
 
-def reveal(admin: OutboxMessageAdmin, request: HttpRequest, pk: int) -> HttpResponse:
+def reveal(admin: MessagesAdmin, request: HttpRequest, pk: int) -> HttpResponse:
     """Show a message's page with its personal data decrypted, and record that in the audit log and
     in Django's admin log.
 

@@ -19,15 +19,10 @@ from django.utils.translation import gettext_lazy
 from django_outbox.admin import menu, rows
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.foundation.orm.reading_once import reading_once
-from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.models import OutboxMessage
 
 if TYPE_CHECKING:
     from django.contrib.admin.views.main import ChangeList
-
-    from django_outbox.admin.confirming import AdminAction
-
-_task_of = on_use("operations.messages.task_names.task_of")
 
 
 class OutboxMessageAdmin(MessagesAdmin):
@@ -82,12 +77,13 @@ class OutboxMessageAdmin(MessagesAdmin):
     ) -> HttpResponse:
         """Show the list of messages, with the dashboard's status sentence above it."""
         from django_outbox.admin import dashboard
+        from django_outbox.admin.arguments import may_reveal_arguments
         from django_outbox.admin.search import people_can_be_searched
 
         context = {
             "title": _("Outbox messages"),
             "can_search_people": people_can_be_searched(),
-            "can_search_calls": on_use("admin.arguments.may_reveal_arguments")(self, request),
+            "can_search_calls": may_reveal_arguments(self, request),
             "panel_seconds": dashboard.SECONDS,
             **(extra_context or {}),
         }
@@ -99,13 +95,14 @@ class OutboxMessageAdmin(MessagesAdmin):
         return response
 
     def _complete_list(self, request: HttpRequest, context: dict[str, Any]) -> None:
+        from django_outbox.admin.confirming import offered_actions
         from django_outbox.admin.lists import MessageList
 
         shown = context.get("cl")
         if isinstance(shown, MessageList):
             shown.count_tabs()
             if shown.result_count or shown.further:
-                context["everything"] = self.actions_on(request, shown.selection.shown_state)
+                context["everything"] = offered_actions(self, request, shown.selection.shown_state)
 
     def change_view(
         self,
@@ -115,24 +112,11 @@ class OutboxMessageAdmin(MessagesAdmin):
         extra_context: dict[str, Any] | None = None,
     ) -> HttpResponse:
         """Show the detail page of one message."""
-        page: HttpResponse = on_use("admin.message_page.detail_page")(
-            self, request, object_id, extra_context or {}
-        )
-        return page
+        from django_outbox.admin.message_page import detail_page
+
+        return detail_page(self, request, object_id, extra_context or {})
 
     # Permissions.
-
-    def actions_on(self, request: HttpRequest, state: str | None) -> list[AdminAction]:
-        """Return the actions that the user may apply to messages in this state, or an empty list if
-        ``state`` is None.
-        """
-        from django_outbox.admin.confirming import ACTIONS
-
-        return [
-            action
-            for action in ACTIONS.values()
-            if action.is_offered_on(state) and self.may(request, action.name)
-        ]
 
     def has_requeue_permission(self, request: HttpRequest) -> bool:
         """Return whether the user may requeue messages."""
@@ -155,12 +139,16 @@ class OutboxMessageAdmin(MessagesAdmin):
     @admin.display(description=gettext_lazy("name"))
     def name(self, message: OutboxMessage) -> str:
         """Return the task or the topic, followed by the aggregate and the source."""
-        return rows.name(_task_of(message.topic) or message.topic, rows.note_of(message))
+        from django_outbox.operations.messages.task_names import task_of
+
+        return rows.name(task_of(message.topic) or message.topic, rows.note_of(message))
 
     @admin.display(description=gettext_lazy("state"))
     def state(self, message: OutboxMessage) -> Any:
         """Return the message's state as a badge."""
-        return on_use("admin.badges.badge")(message)
+        from django_outbox.admin.badges import badge
+
+        return badge(message)
 
     @admin.display(description=gettext_lazy("id"))
     def short_id(self, message: Any) -> Any:
@@ -189,7 +177,10 @@ class OutboxMessageAdmin(MessagesAdmin):
     @admin.display(description=gettext_lazy("aggregate"))
     def aggregate(self, message: OutboxMessage) -> str:
         """Return the aggregate as a link to all of its messages, or an empty string."""
-        text, query = rows.aggregate_of(message), on_use("admin.lists.aggregate_query")(message)
+        from django_outbox.admin.lists import aggregate_query
+
+        text = rows.aggregate_of(message)
+        query = aggregate_query(message)
         return text and format_html('<a href="{}">{}</a>', query, text)
 
     @admin.display(description=gettext_lazy("attempts"))

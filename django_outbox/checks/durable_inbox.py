@@ -103,7 +103,7 @@ def _project_app() -> Any:
 
 
 def _is_on_rabbitmq(app: Any) -> bool:
-    from django_outbox.brokers.celery.events.queues import is_on_rabbitmq
+    from django_outbox.brokers.celery.project import is_on_rabbitmq
 
     try:
         return is_on_rabbitmq(app)

@@ -12,6 +12,7 @@ from django.conf import settings
 from django.core.management.base import CommandError
 
 from django_outbox.conf import celery_app_path, outbox_settings, task_backends
+from django_outbox.consumers.history.figures import Figures, Series
 from django_outbox.consumers.history.recorder import recording_each
 from django_outbox.consumers.registry import Consumer, consumer_named, is_registered
 from django_outbox.databases import database_for
@@ -20,7 +21,6 @@ from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.runners import Runner
 from django_outbox.foundation.libraries.commands import Tuning
 from django_outbox.foundation.logs.safety import get_logger
-from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.management.output import OutboxCommand
 from django_outbox.operations.pruner import Pruner
 from django_outbox.publishers.base import Publisher
@@ -137,16 +137,23 @@ def refuse_unpublished(relays: Iterable[Relay]) -> None:
 
 def celery_wakers(alias: str) -> list[Runner]:
     """Return a list with the runner that wakes Celery's workers, or an empty list if none is needed."""
-    return (
-        on_use("celery_workers.passes.from_command.consumer_wakers")(alias)
-        if celery_app_path()
-        else []
-    )
+    if not celery_app_path():
+        return []
+    from django_outbox.celery_workers.passes.from_command import consumer_wakers
+
+    return list(consumer_wakers(alias))
 
 
 def recording_history(aliases: Sequence[str]) -> AbstractContextManager[None]:
     """Return a context manager that records the attempts and the backlogs for the admin's charts."""
-    return recording_each(aliases, on_use("operations.monitoring.measuring.measure"))
+    return recording_each(aliases, _measure)
+
+
+def _measure(alias: str) -> Mapping[Series, Figures]:
+    # The statistics are many modules, which a process does not need before its first measurement.
+    from django_outbox.operations.monitoring.measuring import measure
+
+    return measure(alias)
 
 
 def add_metrics_arguments(parser: ArgumentParser) -> None:

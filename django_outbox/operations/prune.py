@@ -37,7 +37,6 @@ from django_outbox.encryption.scanning.locations import table_identity
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.foundation.orm.tables import database_identity, has_table, is_configured
 from django_outbox.foundation.orm.tenancy import UnknownTenant, configured
-from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.batches import first_within
 from django_outbox.messages.routing import TASK_CONSUMERS, pattern_regex
 from django_outbox.models import (
@@ -225,8 +224,11 @@ def prune(
                 others_at_work = True
                 return
             if alias == outbox_alias() and not dry_run:
-                on_use("operations.bulk.cancel_abandoned")(alias)
-                on_use("operations.dead_letters.table.end_handled")(alias)
+                from django_outbox.operations.bulk import cancel_abandoned
+                from django_outbox.operations.dead_letters.table import end_handled
+
+                cancel_abandoned(alias)
+                end_handled(alias)
                 note_older_releases(alias)
             delivers = alias == outbox_alias() and has_deliveries(alias)
             # Deliveries go first, because a message stays for as long as it has any.

@@ -24,7 +24,6 @@ from django_outbox.deliveries.destinations import (
 )
 from django_outbox.exceptions import OutboxError
 from django_outbox.foundation.logs.names import with_kind
-from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.models import (
     Delivery,
     DeliveryQuerySet,
@@ -112,7 +111,9 @@ def compared(destination: Destination) -> Stored:
 def _stored_queues() -> set[str]:
     if not outbox_settings().celery.durable_inbox:
         return set()
-    names = on_use("brokers.celery.events.queues.stored_queue_names")()
+    from django_outbox.brokers.celery.events.queues import stored_queue_names
+
+    names = stored_queue_names()
     return {fitted(each, MAX_NAME) for each in names}
 
 

@@ -22,7 +22,6 @@ from django_outbox.databases import current_outbox, outbox_alias
 from django_outbox.databases.outboxes import has_tables_of, listed_aliases
 from django_outbox.foundation.logs.names import shown_name
 from django_outbox.foundation.logs.times import as_element, in_one_unit, in_words
-from django_outbox.foundation.startup.lazy import on_use
 
 if TYPE_CHECKING:
     from django_outbox.admin.steps import Figure
@@ -82,19 +81,25 @@ def outbox_link(figure: Figure | str | None) -> str:
 @register.filter
 def outbox_age(moment: datetime | None, now: datetime) -> Any:
     """Format a timestamp for a list's row."""
-    return on_use("admin.rows.age")(moment, now)
+    from django_outbox.admin import rows
+
+    return rows.age(moment, now)
 
 
 @register.filter
 def outbox_line(text: object) -> Any:
     """Format a text for a list's row."""
-    return on_use("admin.rows.one_line")(text)
+    from django_outbox.admin import rows
+
+    return rows.one_line(text)
 
 
 @register.filter
 def outbox_dotted(text: str) -> Any:
     """Format a dotted name for a list's row."""
-    return on_use("admin.rows.name")(text)
+    from django_outbox.admin import rows
+
+    return rows.name(text)
 
 
 @register.simple_tag(takes_context=True)

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 from celery import Celery
 
-from django_outbox.brokers.celery.events.publisher import connection_options
+from django_outbox.brokers.celery.connection import connection_options
 from django_outbox.brokers.rabbitmq.connection import Connection
 from django_outbox.brokers.rabbitmq.options import read_connection_options
 from tests.support.certificates import Authority

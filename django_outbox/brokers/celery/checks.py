@@ -162,7 +162,7 @@ def check_dead_letters(**kwargs: Any) -> Iterator[CheckMessage]:
         return
     from celery import current_app
 
-    from django_outbox.brokers.celery.events.queues import is_on_rabbitmq
+    from django_outbox.brokers.celery.project import is_on_rabbitmq
 
     if not is_on_rabbitmq(current_app):
         return
@@ -220,6 +220,7 @@ def check_queues(**kwargs: Any) -> Iterator[CheckMessage]:
     from celery import current_app
 
     from django_outbox.brokers.celery.events import queues
+    from django_outbox.brokers.celery.project import is_on_rabbitmq
 
     for app, changes in list(queues.added.items()):
         if app != current_app:
@@ -231,7 +232,7 @@ def check_queues(**kwargs: Any) -> Iterator[CheckMessage]:
             yield overridden_queue(name)
         seen = queues.quorum_queues(known.values())
         imposed = [name for name in changes.imposed_quorum if name in seen]
-        if imposed and queues.is_on_rabbitmq(app):
+        if imposed and is_on_rabbitmq(app):
             yield quorum_for_all_tasks(imposed[0])
         if changes.former_default not in ("", default):
             yield default_queue_replaced(changes.former_default, default)

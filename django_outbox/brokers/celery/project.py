@@ -40,3 +40,8 @@ def is_eager() -> bool:
     with suppress(ImproperlyConfiguredOutbox):
         return bool(project_app().conf.task_always_eager)
     return False
+
+
+def is_on_rabbitmq(app: Any) -> bool:
+    """Return whether the app's broker is RabbitMQ."""
+    return bool(app.connection_for_read().transport.driver_type == "amqp")

@@ -45,7 +45,6 @@ from django_outbox.conf import (
     valid,
     whole,
 )
-from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.amqp import BUCKETS
 from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
 from django_outbox.publishers.registry import is_own_transport
@@ -325,7 +324,9 @@ def topology_setting() -> Any:
     # The system checks report a value that is not a dict, and that Celery is missing.
     if not (names and isinstance(written, Mapping) and find_spec("celery")):
         return written
-    connection = on_use("brokers.celery.events.publisher.project_connection")()
+    from django_outbox.brokers.celery.connection import project_connection
+
+    connection = project_connection()
     if not (connection and isinstance(written.get("QUEUES", {}), Mapping)):
         return written
     queues = dict(written.get("QUEUES", {}))

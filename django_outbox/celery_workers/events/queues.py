@@ -21,9 +21,9 @@ from celery import bootsteps
 from celery.worker.consumer import Tasks
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.events.queues import is_on_rabbitmq
 from django_outbox.brokers.celery.events.republishing import NO_WAIT_QUEUES, may_pass
 from django_outbox.brokers.celery.log import logger
+from django_outbox.brokers.celery.project import is_on_rabbitmq
 from django_outbox.brokers.rabbitmq.checks import DEAD_LETTER_ARGUMENT, valid_topology
 from django_outbox.brokers.rabbitmq.topology import Topology, WorkQueue
 from django_outbox.celery_workers.events.copies import DeadLetter, NextAttempt, Original

@@ -15,7 +15,6 @@ from django.utils.translation import gettext as _
 from django_outbox.conf import celery_app_path, has_durable_setting, outbox_settings
 from django_outbox.consumers.activity import RELAY_READER, ActivityReport
 from django_outbox.foundation.logs.times import in_words
-from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.monitoring.figures import Subject
 from django_outbox.operations.monitoring.flow import FlowRow, rate_per_minute
@@ -78,7 +77,7 @@ def advice_for_unread_calls(stats: Stats, queue: str) -> str:
 def advice_for_unread_queues(stats: Stats, queues: Sequence[str]) -> str:
     """Return what to do if calls and events wait in these queues, which no worker reads."""
     is_cut_off = any(each.state == "disconnected" for each in stats.consumers)
-    if not queues or is_cut_off or on_use("brokers.celery.project.is_eager")():
+    if not queues or is_cut_off or _is_eager():
         return advice_without_worker(stats)
     return _("Start one with: %s. No messages are lost.") % _worker_command(*queues)
 
@@ -95,9 +94,15 @@ def expects_ticks(stats: Stats) -> bool:
     )
 
 
+def _is_eager() -> bool:
+    from django_outbox.brokers.celery.project import is_eager  # It imports Celery.
+
+    return is_eager()
+
+
 def advice_without_worker(stats: Stats, consumer: str = "") -> str:
     """Return what to do if no worker gets the wake-ups of this consumer, or of the relay."""
-    if on_use("brokers.celery.project.is_eager")():
+    if _is_eager():
         return _(
             "task_always_eager is set, so the consumers run after each commit. Retries wait for the"
             " next commit, and schedules do not run."
@@ -108,7 +113,9 @@ def advice_without_worker(stats: Stats, consumer: str = "") -> str:
         return advice_for_unread_calls(stats, unread[0].name)
     if consumer in ("", DURABLE_CONSUMER) and has_durable_setting():
         return _("Start Celery workers for the queues of your tasks. No messages are lost.")
-    queues = on_use("brokers.celery.wakeups.routes.queue_names")(consumer)
+    from django_outbox.brokers.celery.wakeups.routes import queue_names
+
+    queues = queue_names(consumer)
     if not queues:
         return _("Start a Celery worker. No messages are lost.")
     running = (each for each in stats.consumers if each.state == "running")
@@ -203,7 +210,9 @@ def overload(stats: Stats, row: FlowRow) -> tuple[str, str] | None:
         readers and is_working and row.backlog and row.backlog.number > rate * _BACKLOG_MINUTES
     ):
         return None
-    if on_use("brokers.celery.wakeups.jobs.has_rate_limit")(row.name):
+    from django_outbox.brokers.celery.wakeups.jobs import has_rate_limit
+
+    if has_rate_limit(row.name):
         return None
     cause = _("Its Celery workers are overloaded, and handle %s of them a minute.")
     return _overloaded(cause, rate, readers[0].celery_queue)

@@ -16,7 +16,6 @@ from django.utils.translation import ngettext
 
 from django_outbox.conf import outbox_settings
 from django_outbox.foundation.logs.times import in_one_unit
-from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.operations.diagnoses import celery
 from django_outbox.operations.diagnoses.absence import fate
@@ -181,7 +180,9 @@ def _of_missing_workers(
     if queues and not has_workers:  # Idle queues need a worker too, for new and requeued work.
         queues += [name for row in stats.flow for name in row.stored_parts]
         if outbox_settings().celery.receive_from:  # Its other tasks need their queue too.
-            queues += on_use("brokers.celery.wakeups.routes.queue_names")("")
+            from django_outbox.brokers.celery.wakeups.routes import queue_names
+
+            queues += queue_names("")
         reports = (report for each in stats.consumers for report in each.reports)
         queues = sorted({*queues, *waits, *(name for it in reports for name in it.celery_queues)})
     wait = max((it for name, it in waits.items() if name in queues or not queues), default=None)

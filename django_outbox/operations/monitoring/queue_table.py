@@ -11,7 +11,6 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 
 from django_outbox.conf import outbox_settings
-from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.routing import TASK_CONSUMER
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import CONSUMER
@@ -83,5 +82,7 @@ def _consumers(stats: Stats) -> Iterator[tuple[str, Tallies]]:
 def _routed_to(consumer: str, task_queue: str = "") -> str:
     if not outbox_settings().celery.app:
         return ""
-    names: list[str] = on_use("brokers.celery.wakeups.routes.queue_names")(consumer, task_queue)
+    from django_outbox.brokers.celery.wakeups.routes import queue_names
+
+    names = queue_names(consumer, task_queue)
     return names[0] if names else ""

@@ -18,7 +18,6 @@ from django_outbox.consumers.registry import REACTION_SUFFIX, is_registered
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import as_moment
 from django_outbox.deliveries.lifecycle import State
-from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.routing import Kind
 from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, OutboxMessage
 from django_outbox.operations.monitoring.figures import COUNTED, Count
@@ -38,7 +37,9 @@ def finishing_names() -> set[str]:
     celery = outbox_settings().celery
     if celery.durable_inbox or not celery.receive_from:
         return set()
-    return {each.name for each in on_use("brokers.celery.wakeups.discovery.finishing_consumers")()}
+    from django_outbox.brokers.celery.wakeups.discovery import finishing_consumers
+
+    return {each.name for each in finishing_consumers()}
 
 
 def is_in_code(name: str) -> bool:

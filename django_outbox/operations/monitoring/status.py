@@ -12,7 +12,6 @@ from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.databases.capturing import connector_state
 from django_outbox.databases.vacuum import vacuum_holders
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.routing import DURABLE_CONSUMER, Kind
 from django_outbox.models import OutboxMessage, PauseKind
 from django_outbox.operations.messages.states import MessageState
@@ -176,10 +175,15 @@ def _for_stored_events(process: ConsumerSeen, stats: Stats) -> list[ActivityRepo
     read = {name for each in process.reports for name in each.celery_queues}
     reported = {each.consumer for each in process.reports if each.transport == "database"}
     stored = {name for kind, name in stats.tallies if kind == CONSUMER}
+    unreported = (finishing_names() & stored) - reported
+    if not unreported:
+        return []
+    from django_outbox.brokers.celery.wakeups.routes import queue_names  # It imports Celery.
+
     return [
         ActivityReport(transport="database", consumer=name, celery_queue=queue)
-        for name in sorted((finishing_names() & stored) - reported)
-        for queue in on_use("brokers.celery.wakeups.routes.queue_names")(name)
+        for name in sorted(unreported)
+        for queue in queue_names(name)
         if queue in read
     ]
 

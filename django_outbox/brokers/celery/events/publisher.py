@@ -7,7 +7,6 @@ flag. On other brokers, they are sent through kombu.
 
 from __future__ import annotations
 
-import ssl
 import threading
 from abc import ABC, abstractmethod
 from collections import defaultdict
@@ -18,23 +17,19 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import cached_property
 from typing import Any, ClassVar
-from urllib.parse import quote
 
 from celery import Celery
 from celery.app.utils import find_app
 from kombu import Exchange, Queue
-from kombu.utils.url import parse_url
 
+from django_outbox.brokers.celery.connection import connection_options
 from django_outbox.brokers.celery.events.format import task_for, to_celery
-from django_outbox.brokers.celery.events.queues import is_on_rabbitmq
 from django_outbox.brokers.celery.kombu_sender import KombuTaskSender
 from django_outbox.brokers.celery.outgoing import TaskCall, TaskRoute
-from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.rabbitmq.frames import Outgoing, utf8
 from django_outbox.brokers.rabbitmq.options import (
     CONNECTION_KEYS,
     ConnectionOptions,
-    host_and_port,
     read_connection_options,
 )
 from django_outbox.brokers.rabbitmq.publisher import (
@@ -161,47 +156,12 @@ def address_of(options: CeleryOptions, app: Celery | None, task: str, topic: str
     )
 
 
-def connection_options(app: Celery) -> dict[str, Any]:
-    """Convert the app's RabbitMQ connection settings to the format of ``OUTBOX["PUBLISHERS"]``."""
-    connection = app.connection_for_write()
-    tls = connection.ssl or connection.transport_cls == "amqps"
-    # Connection.as_uri() is of no use here, because it percent-encodes an IPv6 address.
-    brokers = [parse_url(url) for url in connection.alt] or [connection.info()]
-    options: dict[str, Any] = {"URL": [_url(parts, tls=bool(tls)) for parts in brokers]}
-    if isinstance(connection.ssl, dict):
-        named = {"ca": "ca_certs", "cert": "certfile", "key": "keyfile"}
-        named["server_hostname"] = "server_hostname"
-        given = {ours: connection.ssl.get(theirs) for ours, theirs in named.items()}
-        if context := connection.ssl.get("context"):  # The arguments of create_default_context().
-            given["ca"] = context.get("cafile")
-        options["TLS"] = {name: value for name, value in given.items() if value}
-        options["TLS"]["verify"] = connection.ssl.get("cert_reqs") != ssl.CERT_NONE
-    return options
-
-
-def project_connection() -> dict[str, Any]:
-    """Return the ``connection_options`` of the project's app, or {} if its broker is not RabbitMQ."""
-    app = project_app()
-    return connection_options(app) if is_on_rabbitmq(app) else {}
-
-
 def connection_of_publisher(options: Mapping[str, Any]) -> ConnectionOptions:
     """Return the connection of a RabbitMQ or Celery publisher with these options. Raise if they are invalid."""
     if options.get("APP"):
         options = connection_options(find_app(options["APP"]))
     given = {key: value for key, value in options.items() if key in CONNECTION_KEYS}
     return valid(*read_connection_options(given, "OUTBOX['PUBLISHERS']"))
-
-
-def _url(parts: Mapping[str, Any], *, tls: bool) -> str:
-    """Build an AMQP URL from kombu's connection parameters."""
-    secret = parts["password"]() if callable(parts["password"]) else parts["password"]
-    user = quote(parts["userid"] or "guest", safe="")
-    password = quote(secret or "guest", safe="")
-    vhost = quote(parts["virtual_host"] or "/", safe="")
-    port = parts["port"] or (5671 if tls else 5672)
-    host = quote((parts["hostname"] or "localhost").strip("[]"), safe=":")
-    return f"amqp{'s' * tls}://{user}:{password}@{host_and_port(host, port)}/{vhost}"
 
 
 # The publishers. They use the RabbitMQ publisher's confirms on RabbitMQ, and kombu on other

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from django_outbox.brokers.celery.events.publisher import connection_options
-from django_outbox.brokers.celery.events.queues import is_on_rabbitmq
-from django_outbox.brokers.celery.project import project_app
+from django_outbox.brokers.celery.connection import connection_options
+from django_outbox.brokers.celery.project import is_on_rabbitmq, project_app
 from django_outbox.brokers.rabbitmq.frames import Outgoing
 from django_outbox.brokers.rabbitmq.options import read_connection_options
 from django_outbox.brokers.rabbitmq.publisher import ConfirmingPublisher, RabbitMQOptions

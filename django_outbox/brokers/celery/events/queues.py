@@ -25,7 +25,7 @@ from celery.app.amqp import AMQP
 from kombu import Exchange, Queue
 
 from django_outbox.brokers.celery.log import logger
-from django_outbox.brokers.celery.project import project_app
+from django_outbox.brokers.celery.project import is_on_rabbitmq, project_app
 from django_outbox.brokers.celery.state import receiving_apps
 from django_outbox.conf import has_durable_inbox, outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
@@ -161,11 +161,6 @@ def configured_queues(app: Celery) -> dict[str, Any]:
 def quorum_queues(queues: Iterable[Any]) -> list[str]:
     """Return the names of those kombu queues that Celery treats as quorum queues."""
     return [each.name for each in queues if (each.queue_arguments or {}).get(_TYPE) == "quorum"]
-
-
-def is_on_rabbitmq(app: Any) -> bool:
-    """Return whether the app's broker is RabbitMQ."""
-    return bool(app.connection_for_read().transport.driver_type == "amqp")
 
 
 def _existing(name: str, exchange: Exchange, kind: str | None) -> Queue:

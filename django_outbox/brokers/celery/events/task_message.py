@@ -19,7 +19,6 @@ from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.attempt import CeleryAttempt, open_transactions
 from django_outbox.brokers.celery.events.format import from_celery
-from django_outbox.brokers.celery.events.queues import is_on_rabbitmq
 from django_outbox.brokers.celery.events.republishing import (
     DeadLettered,
     NotRepublished,
@@ -35,6 +34,7 @@ from django_outbox.brokers.celery.hooks import (
     error_before_start,
     reason_of,
 )
+from django_outbox.brokers.celery.project import is_on_rabbitmq
 from django_outbox.brokers.celery.state import (
     attempt_number,
     count_repeats,
