@@ -29,7 +29,12 @@ from django_outbox.foundation.libraries.secret_settings import mask_secrets
 from django_outbox.foundation.logs import safety as log_safety
 from django_outbox.foundation.migrating.receiver import install as install_migration_rules
 from django_outbox.foundation.startup.lazy import on_use
-from django_outbox.foundation.startup.parts import MAIL_SETTINGS, outbox_mailers, uses_schedules
+from django_outbox.foundation.startup.parts import (
+    MAIL_SETTINGS,
+    outbox_mailers,
+    uses_debezium,
+    uses_schedules,
+)
 from django_outbox.messages.policies import PublisherConfig
 from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER, Kind, Route
 from django_outbox.messages.task_kinds import add_task_kind
@@ -67,6 +72,7 @@ class OutboxConfig(AppConfig):
         log_safety.install()
         _register_mail()
         _register_task_kinds()
+        _register_debezium()
         register_checks()
         install_migration_rules()
         post_migrate.connect(on_use("operations.stored_consumers.store_and_compare"), sender=self)
@@ -134,6 +140,16 @@ def _register_schedules() -> None:
     """Connect the schedules to the relay and the status. They are imported once a project declares one."""
     register_job(on_use("schedules.scheduler.Scheduler"), only_if=uses_schedules)
     add_optional_extension(on_use("schedules.status.ScheduleStatus"), only_if=uses_schedules)
+
+
+def _register_debezium() -> None:
+    """Register the status of the Debezium connector. A project without one does not import it."""
+    add_reading(on_use("brokers.debezium.status.with_connector_state"), only_if=uses_debezium)
+    add_condition(
+        on_use("brokers.debezium.status.connector"),
+        before="broker_down",
+        only_if=lambda stats: stats.connector,
+    )
 
 
 def _wake_on_commit(*, setting: str = "OUTBOX", **kwargs: object) -> None:

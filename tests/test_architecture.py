@@ -42,6 +42,8 @@ OWNERS = {
 VENDOR_SPECIFIC = {
     "databases",
     "mongodb",
+    # Each vendor has its own change log.
+    "brokers.debezium.logs",
     # The checks of each vendor's settings, and the SQL of deliveries, which needs the models.
     "checks.databases",
     "deliveries.vendors",
@@ -224,7 +226,7 @@ SQL = re.compile(r"\b(SELECT|UPDATE|INSERT INTO|DELETE FROM|ALTER TABLE) ")
 #: The functions that replace text in a module that contains SQL, and what they replace it in.
 REPLACES_TEXT = {
     "databases.compat.with_index_hint": "the ORM's UPDATE, because Django has no index hints",
-    "databases.capturing.connector_name": "a database's name",
+    "brokers.debezium.logs.connector_name": "a database's name",
     "databases.postgresql.text_array": "values",
     "encryption.databases.without_like_index": "the name of a column's type",
 }

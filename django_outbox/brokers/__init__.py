@@ -1,1 +1,1 @@
-"""One package for each broker. Only these packages import a broker's library."""
+"""One package for each broker, and one for Debezium. Only these packages import a broker's library."""

@@ -15,6 +15,7 @@ from django.core import checks
 from django.core.checks import CheckMessage
 
 from django_outbox.conf import celery_app_path, settings_problems, task_backends
+from django_outbox.databases import has_outbox_without_sql
 from django_outbox.foundation.startup import parts
 from django_outbox.foundation.startup.lazy import on_use
 
@@ -43,8 +44,9 @@ _WITH_VALID_SETTINGS: Final = (
     "checks.send_to.check_consumers",
     "checks.durable_inbox.check_queues",
     "checks.durable_inbox.check_databases",
-    "checks.settings.check_debezium",
     "idempotency.checks.check_sealing",
+    "brokers.debezium.checks.check_support",
+    "brokers.debezium.checks.check_list",
     "checks.dead_letters.check_table",
     "checks.dead_letters.check_own_transports",
     "brokers.celery.checks.check_calls",
@@ -66,6 +68,9 @@ _WITH_VALID_SETTINGS: Final = (
     "checks.databases.check_database",
     "checks.databases.check_business_models",
     "checks.databases.check_list",
+    "mongodb.checks.check_app",
+    "mongodb.checks.check_routes",
+    "mongodb.checks.check_list",
 )
 _FOR_DEPLOYMENT: Final = (
     "checks.settings.check_publishers_for_production",
@@ -92,6 +97,7 @@ _WITH_DATABASE: Final = (
     "checks.tenants.check_routing",
     "checks.event_types.check_index_tags",
     "checks.deliveries.check_relays",
+    "mongodb.checks.check_server",
 )
 _FOR_DEPLOYMENT_WITH_DATABASE: Final = (
     "checks.deliveries.check_stored_consumers",
@@ -107,6 +113,9 @@ _OF_ONE: Final = (
     "checks.deliveries.check_stored_consumers",
     "checks.event_types.check_index_tags",
     "checks.send_to.check_own_events",
+    "mongodb.checks.check_app",
+    "mongodb.checks.check_routes",
+    "mongodb.checks.check_server",
 )
 #: The checks in these modules are skipped unless the function returns something true.
 _ONLY_IF: Final[Mapping[str, Callable[[], object]]] = {
@@ -120,6 +129,8 @@ _ONLY_IF: Final[Mapping[str, Callable[[], object]]] = {
     "mail.checks": parts.outbox_mailers,
     "schedules.checks": lambda: parts.uses_schedules() or parts.undiscovered_schedules(),
     "brokers.kafka.checks": parts.uses_kafka,
+    "brokers.debezium.checks": parts.uses_debezium,
+    "mongodb.checks": has_outbox_without_sql,
     "brokers.rabbitmq.checks": parts.uses_topology,
 }
 

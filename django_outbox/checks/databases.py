@@ -23,14 +23,15 @@ from django_outbox.databases import (
     chosen,
     compat,
     database_for,
+    lacks_its_app,
     outbox_alias,
     set_to,
 )
+from django_outbox.databases.features import uses_sql
 from django_outbox.databases.transactions import AUTOCOMMIT_IS_OFF
 from django_outbox.foundation.logs.times import in_words
 from django_outbox.foundation.orm.tables import database_identity
 from django_outbox.foundation.orm.tenancy import detected
-from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, RelayProcess
 
 if TYPE_CHECKING:
@@ -58,7 +59,7 @@ def in_each_outbox(
 
 
 def check_list(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that ``OUTBOX["DATABASES"]`` names different databases, and that they can be used together."""
+    """Check that ``OUTBOX["DATABASES"]`` names different databases, and warn about webhooks."""
     settings, seen = outbox_settings(), dict[tuple[str, ...], str]()
     for alias in settings.databases:
         connection = connections[alias]
@@ -84,15 +85,6 @@ def check_list(**kwargs: Any) -> Iterator[CheckMessage]:
             " it. Then silence this warning.",
             id="django_outbox.W232",
         )
-    has_mongodb = any(connections[each].vendor == "mongodb" for each in settings.databases)
-    if len(settings.databases) > 1 and (
-        has_mongodb or settings.routes.of_kind(Kind.DEBEZIUM).routes
-    ):
-        yield Error(
-            f"OUTBOX['DATABASES'] lists several outboxes, which does not work with {'MongoDB' if has_mongodb else 'Debezium'}.",
-            hint="Remove the setting, and give each database its own processes and settings.",
-            id="django_outbox.E231",
-        )
 
 
 def check_database(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -105,9 +97,8 @@ def check_database(**kwargs: Any) -> Iterator[CheckMessage]:
     if connection.vendor not in KNOWN_VENDORS:
         yield unknown_vendor(alias, connection.vendor)
         return
-    if connection.vendor == "mongodb" and not apps.is_installed("django_outbox.mongodb"):
-        yield no_mongodb_app(alias)
-        return
+    if lacks_its_app(alias):
+        return  # That app's own check reports it.
     if not _allows_tables(alias):
         yield tables_not_allowed(alias)
     if outbox_settings().wakeup == "notify" and not database_for(alias).supports_notify:
@@ -161,10 +152,7 @@ def check_server(
     connection = connections[alias]
     if connection.vendor not in KNOWN_VENDORS:
         return  # check_database() reports it.
-    if connection.vendor == "mongodb":
-        database: Any = database_for(alias)
-        if not database.has_transactions:
-            yield no_transactions(alias)
+    if not uses_sql(connection):
         return
     if not connection.features.has_select_for_update_skip_locked:
         yield no_skip_locked(alias)
@@ -201,22 +189,11 @@ def _isolation_of_server(connection: BaseDatabaseWrapper) -> str:
         return str(cursor.fetchone()[0]).lower().replace("-", " ")
 
 
-def no_mongodb_app(alias: str) -> Error:
+def several_outboxes_unsupported(feature: str) -> Error:
     return Error(
-        f"The outbox uses the MongoDB database {alias!r}, but the app that creates its "
-        "collections is not installed.",
-        hint="Add 'django_outbox.mongodb' to INSTALLED_APPS, and run migrate.",
-        id="django_outbox.E017",
-    )
-
-
-def no_transactions(alias: str) -> Error:
-    return Error(
-        f"The MongoDB server of the database {alias!r} is a standalone server, so it does "
-        "not support transactions.",
-        hint="Convert it to a single-member replica set: start mongod with --replSet rs0, and "
-        "run rs.initiate() once in mongosh.",
-        id="django_outbox.E018",
+        f"OUTBOX['DATABASES'] lists several outboxes, which does not work with {feature}.",
+        hint="Remove the setting, and give each database its own processes and settings.",
+        id="django_outbox.E231",
     )
 
 

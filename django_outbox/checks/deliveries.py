@@ -13,9 +13,8 @@ from django.db import Error as DatabaseError
 from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings, task_backends
 from django_outbox.consumers.options import AttemptOptions
 from django_outbox.consumers.registry import Consumer, all_consumers, registry_problems
-from django_outbox.databases import is_on_mongodb, outbox_alias
+from django_outbox.databases import outbox_alias, supports_deliveries
 from django_outbox.deliveries.destinations import (
-    delivering_publishers,
     has_deliveries,
     is_only_on_database,
     unstored_patterns,
@@ -30,19 +29,14 @@ if TYPE_CHECKING:
 
 
 def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check the routes that need deliveries: those with the database publisher or several publishers.
-
-    On MongoDB, which cannot store deliveries, each such route is an error. Also warn if the local
-    publisher is one of a route's several publishers.
-    """
-    settings, alias = outbox_settings(), outbox_alias()
-    is_mongodb = is_on_mongodb()
-    delivering = set(delivering_publishers(settings)) if is_mongodb else set()
+    """Warn if the local publisher is one of a route's several publishers."""
+    settings = outbox_settings()
+    if not supports_deliveries():
+        return  # The database's own check refuses every route with several publishers.
     for route in settings.routes.routes:
-        if is_mongodb and (route.other_publishers or route.publisher in delivering):
-            yield deliveries_on_mongodb(route.pattern, alias)
+        if not route.other_publishers:
             continue
-        for name in route.publishers if route.other_publishers else ():
+        for name in route.publishers:
             if settings.publishers[name].backend == LOCAL_PUBLISHER:
                 yield local_among_several(route.pattern, name)
 
@@ -120,15 +114,6 @@ def check_stored_consumers(
                 yield not_in_the_code(each)
         for name, patterns in unstored_patterns(alias).items() if has_deliveries(alias) else ():
             yield not_stored(name, patterns)
-
-
-def deliveries_on_mongodb(pattern: str, alias: str) -> checks.Error:
-    return checks.Error(
-        f"The route {pattern!r} in OUTBOX['ROUTES'] needs deliveries, which the MongoDB database"
-        f" {alias!r} cannot store.",
-        hint="On MongoDB, give each route one publisher: a broker or the local publisher.",
-        id="django_outbox.E115",
-    )
 
 
 def not_in_the_code(stored: Stored) -> checks.Warning:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from functools import partial
 from importlib.metadata import PackageNotFoundError, distribution
 from typing import Any
 
@@ -16,7 +15,6 @@ from django.apps import apps
 from django.conf import settings as django_settings
 from django.core import checks
 from django.core.checks import CheckMessage, Error
-from django.db import connections
 
 from django_outbox.conf import (
     LOCAL_PUBLISHER,
@@ -28,13 +26,13 @@ from django_outbox.conf import (
 )
 from django_outbox.consumers.options import takes_arguments
 from django_outbox.consumers.registry import all_consumers, registry_problems
-from django_outbox.databases import is_on_mongodb, outbox_alias
+from django_outbox.databases import supports_deliveries
 from django_outbox.deliveries.destinations import delivering_publishers
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.startup.parts import uses_topology
 from django_outbox.messages.policies import PublisherConfig
-from django_outbox.messages.routing import CELERY_TASKS, DJANGO_TASKS, EVENT_KINDS, Kind, covers
+from django_outbox.messages.routing import CELERY_TASKS, DJANGO_TASKS, EVENT_KINDS, covers
 from django_outbox.publishers.base import Publisher
 from django_outbox.publishers.registry import (
     all_brokers,
@@ -242,35 +240,6 @@ def check_topics(**kwargs: Any) -> Iterator[CheckMessage]:
 
             if not is_received(topic):
                 yield topic_without_route(topic)
-
-
-def check_debezium(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that Debezium supports the database and the broker of the routes that use it."""
-    alias = outbox_alias()
-    if (
-        not outbox_settings().routes.of_kind(Kind.DEBEZIUM).routes
-        or alias not in connections.settings
-    ):
-        return
-    from django_outbox.databases.capturing import log_class
-    from django_outbox.operations.debezium import connector_target
-
-    for needed in (partial(log_class, alias), connector_target):
-        try:
-            needed()
-        except ImproperlyConfiguredOutbox as error:
-            yield nothing_for_debezium(str(error))
-        except ImportError:
-            continue  # check_publishers() reports the missing package.
-
-
-def nothing_for_debezium(problem: str) -> checks.Warning:
-    return checks.Warning(
-        problem,
-        hint="In an environment without Debezium, such as a development machine, set "
-        "'published_by': 'relay' in the route.",
-        id="django_outbox.W032",
-    )
 
 
 def check_topology(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -495,7 +464,7 @@ def check_seen_in_cache(**kwargs: Any) -> Iterator[CheckMessage]:
 
 def forgetful_publisher(alias: str, backend: str) -> checks.Warning:
     name = backend.rsplit(".", 1)[1]
-    without_broker = "local" if is_on_mongodb() else "database"
+    without_broker = "database" if supports_deliveries() else "local"
     return checks.Warning(
         f"OUTBOX['PUBLISHERS'][{alias!r}] is a {name}, so messages are marked as published "
         "but are not delivered.",

@@ -14,6 +14,7 @@ from django.db import DEFAULT_DB_ALIAS, NotSupportedError, connections, router
 from django.db.models import Model
 
 from django_outbox.conf import outbox_settings
+from django_outbox.foundation.orm.databases import uses_sql
 from django_outbox.foundation.orm.tenancy import Tenants, configured
 from django_outbox.tenants import bound_to_outbox
 
@@ -29,15 +30,17 @@ _VENDORS = {
 }
 #: The supported values of ``connection.vendor``.
 KNOWN_VENDORS = tuple(_VENDORS)
+#: The apps that must be installed to store an outbox in these vendors' databases.
+_VENDOR_APPS = {"mongodb": "django_outbox.mongodb"}
 
 __all__ = [
     "KNOWN_VENDORS",
     "Database",
     "alias_for",
     "database_for",
-    "is_on_mongodb",
     "outbox_alias",
     "serving",
+    "supports_deliveries",
 ]
 
 #: Set by ``serving``: the alias that the routers give for the outbox, and the alias that replaces it.
@@ -245,10 +248,23 @@ def _make(vendor: str, alias: str) -> Database:
     return made
 
 
-def is_on_mongodb() -> bool:
-    """Return whether the outbox is in MongoDB, which lacks some features. This does not connect."""
+def supports_deliveries() -> bool:
+    """Return whether the outbox's database can store deliveries, which need SQL. This does not connect."""
     alias = outbox_alias()
-    return alias in connections.settings and connections[alias].vendor == "mongodb"
+    return alias not in connections.settings or uses_sql(connections[alias])
+
+
+def has_outbox_without_sql() -> bool:
+    """Return whether any of the project's outboxes is in a database without SQL. This does not connect."""
+    aliases = outbox_settings().databases or [outbox_alias()]
+    known = [alias for alias in aliases if alias in connections.settings]
+    return not all(uses_sql(connections[alias]) for alias in known)
+
+
+def lacks_its_app(alias: str) -> bool:
+    """Return whether an outbox in this database needs an app that is not installed."""
+    app = _VENDOR_APPS.get(connections[alias].vendor)
+    return app is not None and not apps.is_installed(app)
 
 
 if not TYPE_CHECKING:

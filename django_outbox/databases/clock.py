@@ -23,6 +23,8 @@ _MICROSECOND = timedelta(microseconds=1)
 
 #: Converts a timestamp of PostgreSQL to an integer, because the drivers are slow at parsing timestamps.
 MICROSECONDS = "(extract(epoch FROM {}) * 1000000)::bigint"
+#: MySQL's current time in UTC, which is what Django stores. NOW() would be the session's local time.
+MYSQL_NOW = "UTC_TIMESTAMP(6)"
 
 
 class DatabaseNow(Now):
@@ -34,7 +36,7 @@ class DatabaseNow(Now):
     def as_mysql(
         self, compiler: SQLCompiler, connection: BaseDatabaseWrapper, **context: Any
     ) -> tuple[str, Any]:
-        return self.as_sql(compiler, connection, template="UTC_TIMESTAMP(6)", **context)
+        return self.as_sql(compiler, connection, template=MYSQL_NOW, **context)
 
 
 def sql_of_now(connection: BaseDatabaseWrapper) -> tuple[str, Any]:

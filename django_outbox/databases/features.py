@@ -11,6 +11,7 @@ from typing import Final
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_outbox.databases import compat
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.orm.databases import uses_sql
 
 __all__ = ["has_jsonb", "is_in_this_process", "size_limit", "uses_sql"]
@@ -26,6 +27,15 @@ def has_jsonb(connection: BaseDatabaseWrapper) -> bool:
 def can_partition(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the outbox table can be partitioned in this database."""
     return connection.vendor == "postgresql"
+
+
+def no_change_log(alias: str, vendor: str) -> ImproperlyConfiguredOutbox:
+    """Return the error for a database that has no change log which Debezium can read."""
+    return ImproperlyConfiguredOutbox(
+        f"Debezium cannot publish from the database {alias!r} ({vendor}), only from "
+        "PostgreSQL, MySQL and MariaDB. Remove 'published_by': 'debezium' from "
+        "OUTBOX['ROUTES'], or the events will not be delivered."
+    )
 
 
 def has_one_writer(connection: BaseDatabaseWrapper) -> bool:

@@ -25,6 +25,7 @@ from django.db.backends.utils import CursorWrapper
 from django_outbox.databases import compat, lifecycle
 from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT, Database
 from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Fragment, Lease
+from django_outbox.databases.clock import MYSQL_NOW as NOW
 from django_outbox.databases.clock import as_stored
 from django_outbox.databases.columns import exact_collation
 from django_outbox.databases.errors import is_duplicate_key, is_unknown_savepoint
@@ -47,9 +48,6 @@ if TYPE_CHECKING:
     from django.db.backends.mysql.base import DatabaseWrapper
 
 # The statements that producers and the inbox run in the caller's transaction.
-
-#: The current time in UTC, which is what Django stores. NOW() would be the session's local time.
-NOW = "UTC_TIMESTAMP(6)"
 
 _INSERT = """
 INSERT INTO {table} ({columns}, available_at, created_at, status, published_at) VALUES {rows}

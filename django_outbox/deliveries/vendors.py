@@ -17,10 +17,10 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import Database, compat, database_for, mysql, outbox_alias, sqlite
+from django_outbox.databases import Database, compat, database_for, outbox_alias, sqlite
 from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT
 from django_outbox.databases.claims import Lease
-from django_outbox.databases.clock import MICROSECONDS
+from django_outbox.databases.clock import MICROSECONDS, MYSQL_NOW
 from django_outbox.databases.errors import is_void_plan
 from django_outbox.databases.lifecycle import PUBLISHED_WITHOUT_RELAY
 from django_outbox.databases.listening import PostgreSQLListener, WorkListener, channel_of
@@ -133,14 +133,14 @@ class MySQLStore(DeliveryStore):
 
     def _dialect(self) -> dict[str, str]:
         return {
-            "now": mysql.NOW,
-            "later": f"{mysql.NOW} + INTERVAL ROUND(%s * 1000000) MICROSECOND",
+            "now": MYSQL_NOW,
+            "later": f"{MYSQL_NOW} + INTERVAL ROUND(%s * 1000000) MICROSECOND",
             "keys": """JSON_TABLE(%s, '$[*]' COLUMNS (
                 destination_id BIGINT PATH '$[0]', ordering_key BIGINT PATH '$[1]'
             )) AS anchor""",
             "since": f"available_at >= {_MYSQL_EPOCH} + INTERVAL %s MICROSECOND AND",
             "due_since": f"TIMESTAMPDIFF(MICROSECOND, {_MYSQL_EPOCH}, available_at)",
-            "now_in_microseconds": f"TIMESTAMPDIFF(MICROSECOND, {_MYSQL_EPOCH}, {mysql.NOW})",
+            "now_in_microseconds": f"TIMESTAMPDIFF(MICROSECOND, {_MYSQL_EPOCH}, {MYSQL_NOW})",
             "may_unblock": "may_unblock = TRUE",
             "for_update": "FOR UPDATE",
             "skip_locked": "FOR UPDATE SKIP LOCKED",
@@ -162,7 +162,7 @@ class MySQLStore(DeliveryStore):
         return super()._lock_from(cursor, sql, rows, key, start) if rows else []
 
     def _seconds_until(self, column: str) -> str:
-        return f"(TIMESTAMPDIFF(MICROSECOND, {mysql.NOW}, {column}) / 1e6)"
+        return f"(TIMESTAMPDIFF(MICROSECOND, {MYSQL_NOW}, {column}) / 1e6)"
 
     @property
     def can_settle_with_effect(self) -> bool:

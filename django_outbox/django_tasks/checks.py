@@ -15,7 +15,7 @@ from django_outbox.conf import (
     task_backend_options,
     task_backends,
 )
-from django_outbox.databases import is_on_mongodb
+from django_outbox.databases import supports_deliveries
 from django_outbox.django_tasks.options import setting_problems
 from django_outbox.messages.routing import DJANGO_TASKS, EVENT_KINDS, covers, fitting_topic, overlap
 
@@ -44,7 +44,7 @@ def check_task_routes(**kwargs: Any) -> Iterator[checks.CheckMessage]:
     tasks: Any = getattr(django_settings, "TASKS", {})
     # A backend with an empty list accepts every queue, of which only the default one is known.
     queues = {str(name) for alias in backends for name in tasks[alias].get("QUEUES") or ["default"]}
-    without_broker = "LocalPublisher" if is_on_mongodb() else "DatabasePublisher"
+    without_broker = "DatabasePublisher" if supports_deliveries() else "LocalPublisher"
     for queue in sorted(queues):
         pattern = f"{fitting_topic(DJANGO_TASKS, queue)}.#"
         matching = [route for route in routes if overlap(route.pattern, pattern)]

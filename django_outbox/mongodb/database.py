@@ -32,10 +32,10 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import lifecycle
 from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT, Database
 from django_outbox.databases.bounded import Group, ScalarQuery
-from django_outbox.databases.capturing import log_class
 from django_outbox.databases.claims import CLAIMED_COLUMNS, EVERYTHING, Dialect, Fragment, Lease
 from django_outbox.databases.clock import as_aware, as_parameter, as_stored, read_clock
 from django_outbox.databases.errors import is_disconnect, is_retryable
+from django_outbox.databases.features import no_change_log
 from django_outbox.databases.lifecycle import ALONE, EXPIRED_REASON, NOT_COUNTED, SUSPECT
 from django_outbox.databases.rows import NEW_COLUMNS, Inserted, NewMessage, inserted, processed_row
 from django_outbox.databases.transactions import INBOX_LOCK_TIMEOUT, Retries
@@ -211,7 +211,7 @@ class MongoDB(Database):
     # Writes of producers and consumers.
 
     def capture(self, row_ids: Sequence[int]) -> None:
-        log_class(self.alias)  # Raises an error, because Debezium is not supported on MongoDB.
+        raise no_change_log(self.alias, self.vendor)
 
     capture_again = capture
 

@@ -18,7 +18,6 @@ from django_outbox.messages.routing import Routes
 from django_outbox.publishers.base import Receipt
 
 if TYPE_CHECKING:
-    from django_outbox.databases.capturing import Requirement
     from django_outbox.transports import Worker
     from django_outbox.transports.dead_letters import DeadLetterStore
     from django_outbox.transports.queues import ConsumedQueue
@@ -206,6 +205,17 @@ class ConnectorTarget:
     def is_kafka(self) -> bool:
         """Return whether the target is Kafka, the only broker that Kafka Connect can write to."""
         return bool(self.topics)
+
+
+@dataclass(frozen=True, slots=True)
+class Requirement:
+    """The result of checking one thing that Debezium needs from the broker or the database server."""
+
+    text: str
+    remedy: str = ""
+    """How to fix the problem. This is empty if there is nothing to fix."""
+    is_verified: bool = True
+    """False if it could not be found out whether the requirement is met."""
 
 
 # The result of declaring an item: an exchange, a queue, a binding or a Kafka topic.

@@ -17,8 +17,8 @@ from django.core.management import call_command
 from django.db import connection, transaction
 
 from django_outbox import Message, enqueue
+from django_outbox.brokers.debezium.logs import heartbeat_topic
 from django_outbox.brokers.kafka.records import KafkaRecord, from_kafka, headers_of
-from django_outbox.databases.capturing import heartbeat_topic
 from django_outbox.messages.amqp import from_amqp
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.messages.changes import REPLAY

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NoReturn
 
+from django_outbox.brokers.debezium.logs import heartbeat_topic
 from django_outbox.brokers.kafka.options import (
     GroupQueue,
     KafkaTopic,
@@ -21,11 +22,17 @@ from django_outbox.brokers.kafka.options import (
 from django_outbox.brokers.kafka.records import CONTENT_TYPE, PREFIX
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
-from django_outbox.databases.capturing import Requirement, heartbeat_topic
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, NoQueueOfConsumer
 from django_outbox.messages import JSON_CONTENT_TYPE
 from django_outbox.messages.routing import Kind, Routes
-from django_outbox.publishers.broker import Bindings, Broker, ConnectorTarget, Finding, QueueMonitor
+from django_outbox.publishers.broker import (
+    Bindings,
+    Broker,
+    ConnectorTarget,
+    Finding,
+    QueueMonitor,
+    Requirement,
+)
 from django_outbox.transports import Worker
 from django_outbox.transports.dead_letters import DeadLetterStore
 from django_outbox.transports.queues import consumers_of

@@ -112,6 +112,11 @@ def uses_kafka() -> bool:
     return False
 
 
+def uses_debezium() -> bool:
+    """Return whether Debezium publishes any route."""
+    return any(route.kind == "debezium" for route in outbox_settings().routes.routes)
+
+
 def uses_topology() -> bool:
     """Return whether ``TOPOLOGY`` or ``RECEIVE_FROM`` may describe queues of RabbitMQ."""
     return bool(outbox_settings().topology or outbox_settings().celery.receive_from)

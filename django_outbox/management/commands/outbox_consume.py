@@ -17,7 +17,7 @@ from django.core.management.base import CommandError
 from django_outbox import __version__
 from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, consumer_named
-from django_outbox.databases import database_for, is_on_mongodb
+from django_outbox.databases import database_for, supports_deliveries
 from django_outbox.deliveries.destinations import (
     database_publishers,
     delivering_publishers,
@@ -320,7 +320,7 @@ def _workers(
     except ImproperlyConfiguredOutbox as error:
         if queues or publisher:
             raise
-        if is_on_mongodb():
+        if not supports_deliveries():
             raise CommandError(
                 "On MongoDB, consumers run without a broker in outbox_relay, through the local"
                 f" publisher. To receive from a broker, pass --queue. {error}"

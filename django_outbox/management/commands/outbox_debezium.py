@@ -9,16 +9,16 @@ from typing import Any
 from django.core.management.base import CommandError
 from django.db import Error as DatabaseError
 
-from django_outbox.databases import outbox_alias
-from django_outbox.databases.capturing import SLOT_WAIT, Log, log_class
-from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.foundation.libraries.commands import StrictCommand, Tuning
-from django_outbox.operations.debezium import (
+from django_outbox.brokers.debezium.configuration import (
     broker_findings,
     connect_json,
     connector_target,
     server_properties,
 )
+from django_outbox.brokers.debezium.logs import SLOT_WAIT, Log, log_class
+from django_outbox.databases import outbox_alias
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.foundation.libraries.commands import StrictCommand, Tuning
 
 
 class Command(StrictCommand):
@@ -68,8 +68,10 @@ class Command(StrictCommand):
                 self._check(log, options["wait"])
                 return
             to = connector_target()
-            to_server = options["server"] or not to.is_kafka
-            self.stdout.write((server_properties if to_server else connect_json)(log, to))
+            if options["server"] or not to.is_kafka:
+                self.stdout.write(server_properties(log, to))
+            else:
+                self.stdout.write(connect_json(log, to))
         except ImproperlyConfiguredOutbox as error:
             raise CommandError(str(error)) from error
         except DatabaseError as error:
@@ -77,12 +79,17 @@ class Command(StrictCommand):
             raise CommandError(f"Could not query the database ({kind}).") from error
 
     def _check(self, log: Log, wait: float) -> None:
-        total = wrong = 0
+        total = 0
+        wrong = 0
         for finding in chain(broker_findings(), log.findings(wait)):
-            verdict = "WRONG" if finding.remedy else "ok" if finding.is_verified else "note"
-            self.stdout.write(f"{verdict:<5}  {finding.text}")
+            total += 1
             if finding.remedy:
+                wrong += 1
+                self.stdout.write(f"WRONG  {finding.text}")
                 self.stdout.write(f"       {finding.remedy}")
-            total, wrong = total + 1, wrong + bool(finding.remedy)
+            elif finding.is_verified:
+                self.stdout.write(f"ok     {finding.text}")
+            else:
+                self.stdout.write(f"note   {finding.text}")
         if wrong:
             raise CommandError(f"{wrong} of {total} checks failed. Fix the items marked WRONG.")

@@ -12,7 +12,6 @@ from django_outbox.conf import outbox_settings
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.diagnoses import (
     consuming,
-    debezium,
     deliveries,
     outages,
     pauses,
@@ -36,7 +35,6 @@ CONDITIONS: tuple[Condition, ...] = (
     publishing.no_relay,
     publishing.relay_too_old,
     pauses.pause_ignored,
-    debezium.connector,
     publishing.broker_down,
     publishing.broker_unreachable,
     consuming.queue_missing,

@@ -17,7 +17,7 @@ from django.db.models.lookups import In
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import is_on_mongodb, outbox_alias
+from django_outbox.databases import outbox_alias, supports_deliveries
 from django_outbox.databases.bounded import has_none
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.deliveries.lifecycle import State
@@ -149,7 +149,7 @@ _MEANINGS: Final = {
 
 def has_outcomes() -> bool:
     """Return whether messages get deliveries or stored dead letters. Otherwise, only the outbox row counts."""
-    return uses_deliveries(outbox_settings()) or (uses_table() and not is_on_mongodb())
+    return uses_deliveries(outbox_settings()) or (uses_table() and supports_deliveries())
 
 
 def held_in_outbox(paused: Paused) -> TopicSelection:

@@ -42,6 +42,9 @@ _SHORTEST_WINDOW: Final = 10.0
 QUEUE: Final = "queue"
 CONSUMER: Final = "consumer"
 PUBLISHER: Final = "publisher"
+#: The transports whose queue is a position in a log. A message counts as backlog until it is finished,
+#: and is kept even if nobody has subscribed to its topic yet.
+LOG_TRANSPORTS: Final = frozenset({"kafka"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -393,8 +396,8 @@ def _stuck_for(row: FlowRow, reports: Sequence[ActivityReport]) -> float:
 
     Return 0 if no handler is running, or if no other message is waiting.
     """
-    # Kafka's lag includes the running messages. Other backlogs leave out the prefetched ones too.
-    running = sum(each.running for each in reports if each.transport == "kafka")
+    # The lag of a log includes the running messages. Other backlogs leave out the prefetched ones too.
+    running = sum(each.running for each in reports if each.transport in LOG_TRANSPORTS)
     has_prefetched = any(
         each.busy_for if each.transport == "celery" else each.prefetched for each in reports
     )

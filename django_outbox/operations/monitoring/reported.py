@@ -24,7 +24,13 @@ from django_outbox.consumers.activity import (
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.operations.messages.task_names import task_of
-from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE, ConsumerSeen, FlowRow
+from django_outbox.operations.monitoring.flow import (
+    CONSUMER,
+    LOG_TRANSPORTS,
+    QUEUE,
+    ConsumerSeen,
+    FlowRow,
+)
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import (
     MANY_ATTEMPTS,
@@ -58,7 +64,8 @@ def _of_queue(row: FlowRow, reports: _Reports, now: datetime) -> Iterator[Tallie
     # Kafka's lag includes the messages that are being tried, and RabbitMQ counts those that wait in
     # a worker as prefetched. Neither says to which partition the other messages belong.
     blocking = {each.id for report in living for each in report.unfinished if each.is_blocking}
-    if is_kafka := row.transport == "kafka":
+    is_log = row.transport in LOG_TRANSPORTS
+    if is_log:
         running = {each.running_message.id: each.running for each in living if each.running_message}
         are_waiting = backlog > sum((dict.fromkeys(blocking, 1) | running).values())
     else:
@@ -71,7 +78,7 @@ def _of_queue(row: FlowRow, reports: _Reports, now: datetime) -> Iterator[Tallie
     for consumer in sorted({report.consumer for _, report in reports}):
         own = [each for each in reports if each[1].consumer == consumer]
         for cohort, waited in (
-            *_running(own, is_waited_for=is_kafka and are_waiting),
+            *_running(own, is_waited_for=is_log and are_waiting),
             *_unfinished(own, now, is_waited_for=are_waiting),
         ):
             task = consumer == TASK_CONSUMER and cohort.example and task_of(cohort.example.topic)

@@ -24,7 +24,6 @@ from django_outbox.consumers.inbox import inbox_alias
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.bounded import ScalarQuery, estimated_rows
-from django_outbox.databases.capturing import ConnectorState
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter
 from django_outbox.databases.outboxes import listed_aliases, other_listed
 from django_outbox.databases.parking import PARKED_FROM
@@ -515,8 +514,8 @@ class Stats:
     """The consumers and tasks that wait for a service."""
     renames: tuple[Rename, ...] = field(default=(), kw_only=True)
     """The stored consumers that were probably renamed."""
-    connector: ConnectorState | None = field(default=None, kw_only=True)
-    """The state of the Debezium connector, or None if no route uses Debezium."""
+    connector: str | None = field(default=None, kw_only=True)
+    """The Debezium connector's ``ConnectorState``, or None if no route uses Debezium."""
     refusing_mailers: Mapping[str, str] = field(default_factory=dict, kw_only=True)
     """The last error of each mailer whose server has refused every mail for a long time, by its topic."""
     vacuum_holders: tuple[VacuumHolder, ...] = field(default=(), kw_only=True)

@@ -9,10 +9,9 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import ActivityReport
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import is_secondary, outbox_alias
-from django_outbox.databases.capturing import connector_state
 from django_outbox.databases.vacuum import vacuum_holders
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.messages.routing import DURABLE_CONSUMER, Kind
+from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import OutboxMessage, PauseKind
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.backlog import BrokerReadings, delivery_rows, read_brokers
@@ -104,8 +103,6 @@ def _with_destinations(stats: Stats, alias: str, *, with_brokers: bool) -> Stats
     for read, is_in_use in readings.items():
         if is_in_use():
             stats = read(stats, alias)
-    if outbox_settings().routes.of_kind(Kind.DEBEZIUM).routes:
-        stats = replace(stats, connector=connector_state(alias))
     stats = with_flow(stats, alias, with_brokers=with_brokers)
     stats = replace(stats, flow=with_subscriptions(stats, alias), reported=reported_tallies(stats))
     stats = replace(stats, unhandled_topics=unhandled_topics(stats, alias))

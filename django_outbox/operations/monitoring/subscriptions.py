@@ -25,7 +25,7 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages.routing import covers
-from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE, FlowRow
+from django_outbox.operations.monitoring.flow import CONSUMER, LOG_TRANSPORTS, QUEUE, FlowRow
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import stored_patterns
 from django_outbox.operations.receivers import broker_queues
@@ -89,7 +89,7 @@ def with_subscriptions(stats: Stats, alias: str) -> tuple[FlowRow, ...]:
         key = row.kind, row.name
         if row.kind == CONSUMER and not row.queue and stored.get(key):
             return replace(row, unsubscribed=_without(wanted.get(key, ()), stored[key]))
-        if row.kind != QUEUE or row.transport == "kafka" or row.name in connecting:
+        if row.kind != QUEUE or row.transport in LOG_TRANSPORTS or row.name in connecting:
             return row
         if key not in stored:
             return replace(row, unconfirmed=_without(refused[row.name], bound[row.name]))

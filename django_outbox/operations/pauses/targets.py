@@ -12,7 +12,7 @@ from django.utils.translation import gettext as _
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.consumers.activity import ActivityReport
 from django_outbox.consumers.registry import Consumer, all_consumers, with_reactions
-from django_outbox.databases import is_on_mongodb, outbox_alias
+from django_outbox.databases import outbox_alias, supports_deliveries
 from django_outbox.deliveries.destinations import (
     database_publishers,
     has_deliveries,
@@ -229,7 +229,7 @@ def _inside_relay(consumer: Consumer, consumers: Sequence[Consumer]) -> tuple[st
                 "'%(name)s' cannot be paused alone, because it runs inside the relay, and the messages of"
                 " '%(pattern)s' also go to %(others)s. Pause the topic instead, or use the database transport."
             )
-            if is_on_mongodb():
+            if not supports_deliveries():
                 text = _(
                     "'%(name)s' cannot be paused alone, because it runs inside the relay, and the messages"
                     " of '%(pattern)s' also go to %(others)s. Pause the topic instead."

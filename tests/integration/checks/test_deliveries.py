@@ -8,6 +8,7 @@ from django_outbox.conf import LOCAL_PUBLISHER, settings_problems
 from django_outbox.consumers.registry import register_declared
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.models import RelayProcess
+from django_outbox.mongodb import checks as mongodb_checks
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.relay.loop import Relay
@@ -51,8 +52,10 @@ def test_the_local_publisher_beside_others_is_reported(outbox_settings):
 def test_mongodb_is_refused(database, outbox_settings):
     outbox_settings(PUBLISHERS=TWO, ROUTES=[("#", {"publisher": "local"})])
     assert ids(deliveries.check_routes) == ids(deliveries.check_stored_consumers) == []
+    assert ids(mongodb_checks.check_routes) == []
     outbox_settings(ROUTES=[("#", {})])
-    assert ids(deliveries.check_routes) == ["django_outbox.E115"]
+    assert ids(deliveries.check_routes) == []
+    assert ids(mongodb_checks.check_routes) == ["django_outbox.E115"]
 
 
 def test_stored_consumers_are_compared_with_the_code(database, outbox_settings):

@@ -2,6 +2,7 @@
 
 import pytest
 
+from django_outbox.brokers.debezium import checks as debezium_checks
 from django_outbox.checks.databases import check_list
 
 
@@ -26,7 +27,8 @@ def test_two_aliases_of_one_database_are_refused(found, settings):
 
 
 def test_debezium_is_refused(found):
-    assert found(ROUTES=[("#", {"published_by": "debezium"})]) == ["django_outbox.E231"]
+    assert found(ROUTES=[("#", {"published_by": "debezium"})]) == []
+    assert [each.id for each in debezium_checks.check_list()] == ["django_outbox.E231"]
 
 
 def test_webhooks_are_warned_about(found):

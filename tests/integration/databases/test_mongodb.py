@@ -23,6 +23,7 @@ from django_outbox.databases import Database
 from django_outbox.databases.errors import is_disconnect, is_transient
 from django_outbox.exceptions import EffectUndone, NotInTransaction
 from django_outbox.models import OutboxMessage, ProcessedMessage
+from django_outbox.mongodb import checks as mongodb_checks
 from django_outbox.operations.messages.changes import DISCARD, REPLAY, REQUEUE
 from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.operations.prune import prune
@@ -298,7 +299,8 @@ def test_no_hint_recommends_the_database_transport(database, settings, outbox_se
     outbox_settings(
         PUBLISHERS={"default": local, "b": local}, ROUTES=[("#", {"publisher": ["default", "b"]})]
     )
-    assert [each.id for each in check_routes()] == ["django_outbox.E115"]
+    found = [*check_routes(), *mongodb_checks.check_routes()]
+    assert [each.id for each in found] == ["django_outbox.E115"]
     outbox_settings(ROUTES=[("#", {})])
     with pytest.raises(CommandError, match="MongoDB") as refused:
         call_command("outbox_consume", "--once")

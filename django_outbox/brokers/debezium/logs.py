@@ -10,7 +10,6 @@ from __future__ import annotations
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from enum import StrEnum, auto
 from time import monotonic, sleep
 from typing import Any, ClassVar, Final
@@ -21,7 +20,8 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_outbox.databases import compat, database_for
-from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.databases.features import no_change_log
+from django_outbox.publishers.broker import Requirement
 
 #: The name of the PostgreSQL publication that Debezium reads. It is also the prefix of the
 #: connector's heartbeat log messages.
@@ -29,17 +29,6 @@ PUBLICATION: Final = "django_outbox"
 #: How many seconds to wait for Debezium's replication slot to advance. Kafka Connect confirms its
 #: position once a minute by default.
 SLOT_WAIT: Final = 120
-
-
-@dataclass(frozen=True, slots=True)
-class Requirement:
-    """The result of checking one thing that Debezium needs from the database server."""
-
-    text: str
-    remedy: str = ""
-    """How to fix the problem. This is empty if there is nothing to fix."""
-    is_verified: bool = True
-    """False if it could not be found out whether the requirement is met."""
 
 
 class ConnectorState(StrEnum):
@@ -411,9 +400,5 @@ def log_class(alias: str) -> type[Log]:
     """
     vendor = connections[alias].vendor
     if vendor not in _LOGS:
-        raise ImproperlyConfiguredOutbox(
-            f"Debezium cannot publish from the database {alias!r} ({vendor}), only from "
-            "PostgreSQL, MySQL and MariaDB. Remove 'published_by': 'debezium' from "
-            "OUTBOX['ROUTES'], or the events will not be delivered."
-        )
+        raise no_change_log(alias, vendor)
     return _LOGS[vendor]

@@ -10,12 +10,12 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
+from django_outbox.brokers.debezium.logs import Log
 from django_outbox.conf import outbox_settings
-from django_outbox.databases.capturing import Log, Requirement
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.cloudevents import PACKED_HEADERS, SPECVERSION
 from django_outbox.messages.routing import Kind, Routes, pattern_regex
-from django_outbox.publishers.broker import Broker, BrokerUnavailable, ConnectorTarget
+from django_outbox.publishers.broker import Broker, BrokerUnavailable, ConnectorTarget, Requirement
 from django_outbox.publishers.registry import broker_of, publisher_class
 
 #: Maps each outbox column to the CloudEvents attributes that Debezium sends it as.

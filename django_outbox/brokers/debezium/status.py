@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from django.utils.translation import gettext as _
 
-from django_outbox.databases.capturing import ConnectorState
+from django_outbox.brokers.debezium.logs import ConnectorState, connector_state
 from django_outbox.operations.diagnoses.base import Diagnosis, Level, Limits
 from django_outbox.operations.monitoring.stats import Stats
+
+
+def with_connector_state(stats: Stats, alias: str) -> Stats:
+    """Return a copy of the statistics with the state of this database's connector."""
+    return replace(stats, connector=connector_state(alias))
 
 
 def connector(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
