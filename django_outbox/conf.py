@@ -250,6 +250,8 @@ def task_backends() -> dict[str, Mapping[str, Any]]:
 def _is_task_backend(path: object) -> bool:
     if path == TASK_BACKEND:
         return True
+    if str(path).startswith("django.tasks.backends."):
+        return False  # Django's default is one of these, and importing it would slow down start-up.
     try:
         bases = getattr(import_string(str(path)), "__mro__", ())
     except ImportError:  # Django reports a backend that cannot be imported.

@@ -19,7 +19,6 @@ from django_outbox.exceptions import is_interrupt
 from django_outbox.foundation.logs.error_details import error_summary
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import HeaderValue, Message
-from django_outbox.messages.amqp import headers_problem
 
 if TYPE_CHECKING:
     from django_outbox.consumers.policy import Failed, Processed
@@ -163,6 +162,11 @@ def carried_headers(
     never prevent an event from being enqueued.
     """
     headers: dict[str, HeaderValue] = dict(given or {})
+    if not _observers:
+        return headers
+    # Start-up imports this module, but does not need the formats of messages.
+    from django_outbox.messages.amqp import headers_problem
+
     for observer in _observers:
         try:
             more = {**observer.headers_for(topic, message_id, headers), **headers}

@@ -26,8 +26,8 @@ from django_outbox.admin.paginator import CappedPaginator
 from django_outbox.admin.rows import id_link, short_ids
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import alias_for, outbox_alias
-from django_outbox.databases.connecting import outside_transactions
 from django_outbox.foundation.orm.tenancy import confined_tenant
+from django_outbox.foundation.orm.transactions import outside_transactions
 from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 

@@ -17,6 +17,7 @@ from django_outbox.databases import outbox_alias, supports_deliveries
 from django_outbox.deliveries.destinations import (
     has_deliveries,
     is_only_on_database,
+    older_relays,
     unstored_patterns,
 )
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
@@ -87,8 +88,6 @@ def check_relays(
 ) -> Iterator[CheckMessage]:
     """Warn if the settings need deliveries, but a running relay is too old to create them."""
     if outbox_alias() in (databases or ()):
-        from django_outbox.operations.stored_consumers import older_relays
-
         # The checks also run before migrate. Other checks report a database that cannot be read.
         with suppress(DatabaseError):
             if names := older_relays():

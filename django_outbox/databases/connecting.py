@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import select
 import selectors
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import Error as DatabaseError
 from django.db import connections, transaction
@@ -16,8 +16,6 @@ from django_outbox.databases import compat
 from django_outbox.databases.event_loops import uses_greenlets
 from django_outbox.databases.sessions import SESSIONS
 from django_outbox.databases.watchdog import is_watched, session_of, watch
-
-View = TypeVar("View", bound=Callable[..., Any])
 
 
 @contextmanager
@@ -39,13 +37,6 @@ def temporary_connection(alias: str) -> Iterator[None]:
     finally:
         if not was_open:
             connection.close()
-
-
-def outside_transactions(view: View) -> View:
-    """Exempt the view from ``ATOMIC_REQUESTS`` on every database."""
-    for alias in connections:
-        view = transaction.non_atomic_requests(alias)(view)
-    return view
 
 
 #: With these libpq options, a statement fails after 10 seconds if the server's machine stops

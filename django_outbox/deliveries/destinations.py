@@ -29,7 +29,14 @@ from django_outbox.messages.routing import (
     may_subscribe,
     overlap,
 )
-from django_outbox.models import Delivery, Destination, DestinationKind, OutboxMessage, Status
+from django_outbox.models import (
+    Delivery,
+    Destination,
+    DestinationKind,
+    OutboxMessage,
+    RelayProcess,
+    Status,
+)
 
 
 def database_publishers() -> list[str]:
@@ -211,3 +218,14 @@ def store_after_migrate(*, using: str, **kwargs: Any) -> list[Destination]:
     if Destination._meta.db_table not in connection.introspection.table_names():
         return []
     return store_consumers(consumers, using=using)
+
+
+def older_relays(using: str | None = None) -> list[str]:
+    """Return the names of the running relays whose library version cannot create deliveries.
+
+    The list is empty if the settings do not need deliveries.
+    """
+    if not uses_deliveries(outbox_settings()):
+        return []
+    older = RelayProcess.objects.using(using or outbox_alias()).without("deliveries")
+    return sorted(older.values_list("name", flat=True))

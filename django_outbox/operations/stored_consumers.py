@@ -2,25 +2,17 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, TextIO
 
-from django.db import Error as DatabaseError
 from django.utils.translation import ngettext
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import MAX_NAME, with_reactions
 from django_outbox.context import fitted
-from django_outbox.databases import database_for, outbox_alias
-from django_outbox.databases.outboxes import serving_if_listed
+from django_outbox.databases import database_for
 from django_outbox.deliveries.destinations import (
     routed_consumers,
-    store_after_migrate,
-    stored_consumers,
-    uses_deliveries,
 )
 from django_outbox.exceptions import OutboxError
 from django_outbox.foundation.logs.names import with_kind
@@ -30,13 +22,10 @@ from django_outbox.models import (
     DeliveryStatus,
     Destination,
     DestinationKind,
-    RelayProcess,
 )
-from django_outbox.operations.diagnoses.renames import describe
 from django_outbox.operations.messages.changes import id_chunks
 from django_outbox.operations.messages.deliveries import operable_destinations
 from django_outbox.operations.messages.forgotten import bypassed_discards
-from django_outbox.operations.monitoring.renames import likely_renames
 
 _FINISHED = (DeliveryStatus.DONE, DeliveryStatus.DISCARDED)
 
@@ -115,36 +104,6 @@ def _stored_queues() -> set[str]:
 
     names = stored_queue_names()
     return {fitted(each, MAX_NAME) for each in names}
-
-
-def store_and_compare(*, using: str, stdout: TextIO | None = None, **kwargs: Any) -> None:
-    """Store the declared consumers, and warn of likely renames. This is a ``post_migrate`` receiver."""
-    if not store_after_migrate(using=using):
-        return
-    # After migrating backwards, a table may be missing.
-    with suppress(DatabaseError), serving_if_listed(using):
-        for line in rename_warnings(using):
-            (stdout or sys.stdout).write(f"{line}\n")
-
-
-def rename_warnings(alias: str) -> list[str]:
-    """Return the lines that point out each consumer that was probably renamed."""
-    names = list(stored_consumers(alias).values_list("name", flat=True))
-    lines = []
-    for problem in map(describe, likely_renames(alias, names)):
-        lines += [f"WARNING: {problem.summary}", f"  {problem.advice}"]
-    return lines
-
-
-def older_relays(using: str | None = None) -> list[str]:
-    """Return the names of the running relays whose library version cannot create deliveries.
-
-    The list is empty if the settings do not need deliveries.
-    """
-    if not uses_deliveries(outbox_settings()):
-        return []
-    older = RelayProcess.objects.using(using or outbox_alias()).without("deliveries")
-    return sorted(older.values_list("name", flat=True))
 
 
 def check_pattern_removal(stored: Stored, patterns: Sequence[str]) -> None:

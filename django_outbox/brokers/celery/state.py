@@ -23,6 +23,7 @@ from django_outbox.brokers.celery import compat
 from django_outbox.databases import set_to
 from django_outbox.databases.features import uses_sql
 from django_outbox.foundation.logs.repeats import counting_repeats
+from django_outbox.foundation.orm.databases import column_names
 from django_outbox.foundation.startup.lazy import on_use
 
 # The running task.
@@ -151,8 +152,8 @@ def has_outbox_table(alias: str) -> bool:
     with connection.cursor() as cursor:
         if options.db_table not in connection.introspection.table_names(cursor):
             return False
-        found = connection.introspection.get_table_description(cursor, options.db_table)
-    return {field.column for field in options.concrete_fields} <= {each.name for each in found}
+        found = column_names(connection, cursor, options.db_table)
+    return {field.column for field in options.concrete_fields} <= found
 
 
 def _message_model() -> Any:

@@ -15,8 +15,9 @@ from django.views import View
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import main_alias, outbox_alias
-from django_outbox.databases.connecting import outside_transactions, temporary_connection
+from django_outbox.databases.connecting import temporary_connection
 from django_outbox.databases.outboxes import listed_aliases, serving_if_listed
+from django_outbox.foundation.orm.transactions import outside_transactions
 from django_outbox.operations.diagnoses import Diagnosis, Level, diagnose
 from django_outbox.operations.diagnoses.absence import Absence
 from django_outbox.operations.monitoring.outboxes import unreadable

@@ -28,3 +28,13 @@ def begin(connection: Any) -> None:
         with connection.cursor() as cursor:
             if not connection.connection.in_transaction:
                 cursor.execute("BEGIN")
+
+
+def column_names(connection: Any, cursor: Any, table: str) -> set[str]:
+    """Return the names of the columns of a table that exists."""
+    if connection.vendor == "sqlite":
+        # Django would also parse the table's SQL in Python, which slows down every test run.
+        cursor.execute("SELECT name FROM pragma_table_info(%s)", [table])
+        return {name for (name,) in cursor.fetchall()}
+    description = connection.introspection.get_table_description(cursor, table)
+    return {column.name for column in description}

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import Any, TypeVar
 
 from django.db import connections, transaction
 
 from django_outbox.foundation.orm.databases import begin
+
+View = TypeVar("View", bound=Callable[..., Any])
 
 
 def is_managed_by_hand(connection: Any) -> bool:
@@ -43,3 +45,10 @@ def on_commit(callback: Callable[[], object], using: str, *, robust: bool = Fals
             transaction.on_commit(callback, using=using, robust=robust)
     else:
         transaction.on_commit(callback, using=using, robust=robust)
+
+
+def outside_transactions(view: View) -> View:
+    """Exempt the view from ``ATOMIC_REQUESTS`` on every database."""
+    for alias in connections:
+        view = transaction.non_atomic_requests(alias)(view)
+    return view

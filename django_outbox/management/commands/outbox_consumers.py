@@ -8,7 +8,7 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_outbox.databases import outbox_alias
-from django_outbox.deliveries.destinations import store_consumers, unstored_patterns
+from django_outbox.deliveries.destinations import older_relays, store_consumers, unstored_patterns
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.foundation.logs.names import shown_name
 from django_outbox.management.arguments import (
@@ -26,15 +26,14 @@ from django_outbox.operations.audit import audited
 from django_outbox.operations.dead_letters.deliveries import queue_of
 from django_outbox.operations.pauses import active_pauses
 from django_outbox.operations.pauses.targets import why_ignored
+from django_outbox.operations.renamed_consumers import rename_warnings
 from django_outbox.operations.stored_consumers import (
     Stored,
     check_pattern_removal,
     check_removal,
     kept_text,
-    older_relays,
     remove,
     remove_patterns,
-    rename_warnings,
     stored_destinations,
 )
 

@@ -14,11 +14,11 @@ from django.http import Http404, HttpRequest, HttpResponse, HttpResponseNotAllow
 from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
 
-from django_outbox.databases.connecting import outside_transactions
 from django_outbox.encryption.exceptions import KeyringError
 from django_outbox.exceptions import MessageTooLarge
 from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.orm.transactions import outside_transactions
 from django_outbox.signals import webhook_received
 from django_outbox.webhooks.incoming.messages import store_webhook
 from django_outbox.webhooks.incoming.reading import Refused, read_request

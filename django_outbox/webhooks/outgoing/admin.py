@@ -30,8 +30,8 @@ from django_outbox.admin.base import CompactAdmin, OutboxAdmin
 from django_outbox.admin.bulk import progress_page
 from django_outbox.admin.display import with_times
 from django_outbox.databases import outbox_alias
-from django_outbox.databases.connecting import outside_transactions
 from django_outbox.foundation.orm.tenancy import configured, confined_tenant
+from django_outbox.foundation.orm.transactions import outside_transactions
 from django_outbox.models import AuditEntry, Delivery
 from django_outbox.operations.audit import Actor, audited
 from django_outbox.tenants import current_tenant

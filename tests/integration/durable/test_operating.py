@@ -30,8 +30,8 @@ from django_outbox.models import (
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.personal_data.reencryption import PayloadSource
+from django_outbox.operations.renamed_consumers import rename_warnings
 from django_outbox.operations.stopping import StopOutcome, stop
-from django_outbox.operations.stored_consumers import rename_warnings
 from tests.integration.admin.conftest import LIST, browse, hidden
 from tests.support.databases import on_every_database, on_postgresql
 from tests.support.durable_shop import Crash, book, booked, outcomes
