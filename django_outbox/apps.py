@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
@@ -22,6 +23,7 @@ from django_outbox.conf import (
     has_durable_setting,
     has_receive_setting,
     outbox_settings,
+    settings_problems,
     task_backends,
 )
 from django_outbox.encryption.query_caches import exclude_from_query_caches
@@ -82,6 +84,9 @@ class OutboxConfig(AppConfig):
             on_use("operations.loading.keep_null_payload"), self.get_model("OutboxMessage")
         )
         installation.install()
+        if apps.is_installed("django_outbox.encryption"):
+            _connect_encryption()
+            _connect_erasure()
         _register_schedules()
         if settings.DEBUG:
             from django_outbox.relay.on_commit import publish_on_commit
@@ -180,6 +185,43 @@ def _follow_tasks_setting(*, setting: str, **kwargs: object) -> None:
         from django_outbox.consumers.registry import unregister
 
         unregister(TASK_CONSUMER)
+
+
+def _connect_encryption() -> None:
+    """Tell the encryption app about the outbox's databases, encrypted values and audit log."""
+    from django_outbox.databases import serving
+    from django_outbox.encryption import hooks
+    from django_outbox.encryption.shards import shards
+
+    shards.listed = lambda: () if settings_problems() else outbox_settings().databases
+    shards.serving = serving
+    hooks.messaging.uses_broker = on_use("operations.receivers.uses_broker")
+    hooks.messaging.sends_to_others = on_use("operations.receivers.sends_to_others")
+    hooks.sources.add_finder(on_use("operations.personal_data.reencryption.sources"))
+    hooks.sources.add_finder(on_use("idempotency.reencryption.sources"))
+    hooks.sources.add_finder(on_use("operations.personal_data.answer_reencryption.sources"))
+    hooks.action_starting.connect(on_use("operations.audit.record_report"))
+
+
+def _connect_erasure() -> None:
+    """Include the outbox in every erasure and export, and announce erasures to other services."""
+    from django_outbox.encryption import erasure, hooks
+    from django_outbox.encryption.subjects import topic_subjects
+
+    erasure.registered_places.add_finder(on_use("encryption.erasure.outbox.messages.places"))
+    erasure.registered_unreached.add_finder(on_use("encryption.erasure.outbox.messages.unreached"))
+    if topic_subjects:
+        hooks.sources.add_finder(on_use("encryption.erasure.outbox.messages.sources"))
+    # Parsing caches the settings, which a project without the events may still want to replace.
+    given = getattr(settings, "OUTBOX", None)
+    if isinstance(given, Mapping) and ("ERASURE_TOPIC" in given or "BEGIN_ANEW_TOPIC" in given):
+        on_use("encryption.erasure.outbox.announcements.declare_event_types")()
+    erasure.subject_erased.connect(
+        on_use("encryption.erasure.outbox.announcements.send_erasure_event")
+    )
+    erasure.subject_began_anew.connect(
+        on_use("encryption.erasure.outbox.announcements.send_begin_anew_event")
+    )
 
 
 def _autodiscover() -> None:

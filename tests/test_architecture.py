@@ -53,6 +53,9 @@ VENDOR_SPECIFIC = {
     "foundation.orm.databases",
 }
 
+#: The only part of the encryption app that needs the outbox app.
+ERASURE_OF_THE_OUTBOX = "encryption.erasure.outbox"
+
 _CONTRACTS = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"][
     "importlinter"
 ]
@@ -120,14 +123,26 @@ def test_a_databases_vendor_is_read_only_where_the_differences_belong() -> None:
 
 def test_encryption_can_be_used_alone() -> None:
     shared = {f"foundation.{name}" for name in ("orm", "migrating", "libraries", "background")}
+    shared.add("foundation.startup.lazy")
     strangers = {
         f"{name} imports {imported}"
         for name, path in modules().items()
-        if belongs_to(name, {"encryption"})
+        if belongs_to(name, {"encryption"}) and not belongs_to(name, {ERASURE_OF_THE_OUTBOX})
         for imported in imported_from_here(path)
         if not belongs_to(imported, {"encryption", *shared})
     }
     assert strangers == set()
+
+
+def test_only_the_outbox_app_loads_the_erasure_of_its_messages() -> None:
+    naming = {
+        name
+        for name, path in modules().items()
+        if ERASURE_OF_THE_OUTBOX in imported_from_here(path)
+        or ERASURE_OF_THE_OUTBOX in path.read_text("utf-8")
+    }
+    outside = {name for name in naming if not belongs_to(name, {ERASURE_OF_THE_OUTBOX})}
+    assert outside == {"apps", "checks"}
 
 
 def test_a_decision_module_loads_neither_django_nor_a_broker() -> None:

@@ -14,8 +14,9 @@ from typing import Any, Final
 from django.core import checks
 from django.core.checks import CheckMessage
 
-from django_outbox.conf import celery_app_path, settings_problems, task_backends
+from django_outbox.conf import celery_app_path, outbox_settings, settings_problems, task_backends
 from django_outbox.databases import has_outbox_without_sql
+from django_outbox.encryption.subjects import topic_subjects
 from django_outbox.foundation.startup import parts
 from django_outbox.foundation.startup.lazy import on_use
 
@@ -39,7 +40,7 @@ _WITH_VALID_SETTINGS: Final = (
     "checks.settings.check_source",
     "checks.settings.check_topics",
     "checks.event_types.check_typed_consumers",
-    "checks.event_types.check_subjects",
+    "encryption.erasure.outbox.checks.check_subjects",
     "checks.settings.check_topology",
     "checks.send_to.check_consumers",
     "checks.durable_inbox.check_queues",
@@ -124,6 +125,7 @@ _ONLY_IF: Final[Mapping[str, Callable[[], object]]] = {
     "brokers.celery.wakeups.checks": celery_app_path,
     "durable.checks": celery_app_path,
     "brokers.celery.events.checks": parts.uses_celery,
+    "encryption.erasure.outbox.checks": lambda: topic_subjects or outbox_settings().erasure_topic,
     "checks.durable_inbox": parts.uses_durable_inbox,
     "django_tasks.checks": task_backends,
     "mail.checks": parts.outbox_mailers,

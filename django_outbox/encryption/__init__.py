@@ -2,13 +2,14 @@
 
 To learn the code, read how a value is encrypted (``fields``, ``crypto``, ``keys.keyrings``), then how
 it is looked up (``blind_index``, ``guards.statements``), then how keys are rotated (``rotation``,
-``keys.fingerprints``). The module ``jwe`` encrypts payload fields. For the keys of persons, read
-``subjects``, ``subjects.keys``, ``subjects.fields`` and ``erasure``.
+``keys.fingerprints``). The module ``jwe`` encrypts payload fields. The keys of persons are an optional
+feature, in the package ``erasure``.
 
 This package is a separate Django app with the label ``django_outbox_encryption``. From the rest of
-django_outbox it imports only parts of ``foundation``, so it can be used alone. Users'
-migrations import the fields from here, so these import paths must never change. Most names are imported
-on first use (PEP 562), because Django loads this package before models can be imported.
+django_outbox it imports only parts of ``foundation``, so it can be used alone. The exception is
+``erasure.outbox``, which only the app django_outbox loads. Users' migrations import the fields from
+here, so these import paths must never change. Most names are imported on first use (PEP 562), because
+Django loads this package before models can be imported.
 """
 
 from __future__ import annotations
@@ -28,13 +29,13 @@ from django_outbox.encryption.exceptions import (
 if TYPE_CHECKING:
     from django_outbox.encryption.blind_index import BlindIndexField
     from django_outbox.encryption.conf import keyring, load_keyrings, reload_keyrings
-    from django_outbox.encryption.erasure import begin_anew, erase, export_subject
+    from django_outbox.encryption.erasure.erasing import begin_anew, erase, export_subject
+    from django_outbox.encryption.erasure.keys import is_erased
     from django_outbox.encryption.field_types import EncryptedJSONField
     from django_outbox.encryption.keys.keyrings import parse_keyring
     from django_outbox.encryption.masking import Undecryptable, mask, masked, stored_values
     from django_outbox.encryption.search import search_encrypted
     from django_outbox.encryption.subjects import Erased, Subject
-    from django_outbox.encryption.subjects.keys import is_erased
     from django_outbox.encryption.typed_fields import (
         EncryptedBinaryField,
         EncryptedBooleanField,
@@ -51,12 +52,12 @@ if TYPE_CHECKING:
 _NAMES = {
     "blind_index": ["BlindIndexField"],
     "conf": ["keyring", "load_keyrings", "reload_keyrings"],
-    "erasure": ["begin_anew", "erase", "export_subject"],
+    "erasure.erasing": ["begin_anew", "erase", "export_subject"],
+    "erasure.keys": ["is_erased"],
     "keys.keyrings": ["parse_keyring"],
     "masking": ["Undecryptable", "mask", "masked", "stored_values"],
     "search": ["search_encrypted"],
     "subjects": ["Erased", "Subject"],
-    "subjects.keys": ["is_erased"],
 }
 
 __all__ = [

@@ -1,11 +1,12 @@
 """Search encrypted fields and erase persons in the admin.
 
-Importing this module also registers the key status page on the default admin site.
+Importing this module also registers the key status page on the default admin site. Django imports it
+in every process, so the code behind each mixin is imported only if a project uses the mixin.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 from django.contrib import admin, messages
@@ -14,11 +15,11 @@ from django.core.exceptions import BadRequest
 from django.db.models import QuerySet
 from django.utils.translation import gettext as _
 
-from django_outbox.encryption import autocomplete
-from django_outbox.encryption.erasure.admin import EraseMixin
 from django_outbox.encryption.exceptions import SearchRefused
 from django_outbox.encryption.keys.admin import register
-from django_outbox.encryption.search_box import encrypted_matches, help_text
+
+if TYPE_CHECKING:
+    from django_outbox.encryption.erasure.admin import EraseMixin
 
 __all__ = ["BlindSearchMixin", "EraseMixin", "register"]
 
@@ -49,6 +50,8 @@ class BlindSearchMixin:
     decrypt_search_fields: tuple[str, ...] | list[str] = ()
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
+        from django_outbox.encryption import autocomplete
+
         super().__init__(*args, **kwargs)
         autocomplete.install()
         if self._encrypted_search_fields() and not getattr(self, "search_fields", ()):
@@ -65,6 +68,8 @@ class BlindSearchMixin:
 
     def get_changelist_instance(self, request: Any) -> Any:
         """Return the change list, with a help text that says how encrypted fields are matched."""
+        from django_outbox.encryption.search_box import help_text
+
         changelist = super().get_changelist_instance(request)  # type: ignore[misc]  # a mixin
         if changelist.search_help_text is None:
             changelist.search_help_text = help_text(
@@ -77,6 +82,8 @@ class BlindSearchMixin:
     ) -> tuple[QuerySet[Any], bool]:
         """Return the rows that match the search term, and warn if a field could not be searched."""
         __traceback_hide__ = True
+        from django_outbox.encryption.search_box import encrypted_matches
+
         search = super().get_search_results  # type: ignore[misc]  # a mixin
         has_plain = bool(list(getattr(self, "search_fields", None) or ()))
         found, may_repeat = queryset.none(), False
@@ -111,6 +118,16 @@ def _report(request: Any, refusals: list[SearchRefused]) -> None:
         request.outbox_has_searched = True
         for each in refusals:
             messages.warning(request, _("The results are incomplete. Not searched: %s") % each)
+
+
+if not TYPE_CHECKING:  # A type checker would otherwise accept any name.
+
+    def __getattr__(name: str) -> Any:
+        if name != "EraseMixin":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from django_outbox.encryption.erasure.admin import EraseMixin
+
+        return EraseMixin
 
 
 if apps.is_installed("django_outbox.encryption"):

@@ -3,16 +3,36 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
+from collections.abc import Iterable
+from typing import Any, Final
 
 from django.apps import AppConfig, apps
-from django.core.checks import Tags, register
+from django.core.checks import CheckMessage, Tags, register
 from django.db.models.signals import post_migrate, pre_migrate, pre_save
 from django.utils.translation import gettext_lazy as _
 
+from django_outbox.encryption import hooks
 from django_outbox.encryption.query_caches import exclude_from_query_caches
+from django_outbox.encryption.subjects import topic_subjects
 from django_outbox.foundation.libraries.secret_settings import check_secrets, mask_secrets
 from django_outbox.foundation.migrating.receiver import install as install_migration_rules
+from django_outbox.foundation.startup.lazy import on_use
+
+#: The path and the tag of each check. Its module is imported when the check runs.
+_CHECKS: Final = (
+    ("encryption.checks.check_keyrings", Tags.security),
+    ("encryption.checks.check_fingerprints", Tags.database),
+    ("encryption.checks.check_models", Tags.models),
+    ("encryption.checks.check_admin", Tags.admin),
+    ("encryption.conversion.stored_checks.check_stored", Tags.database),
+    ("encryption.conversion.checks.check_setting", Tags.models),
+    ("encryption.conversion.checks.check_plaintext", Tags.database),
+    ("encryption.keys.checks.check_values", Tags.database),
+    ("encryption.decryptors.checks.check_decryptors", Tags.models),
+    ("encryption.decryptors.checks.check_unconverted", Tags.database),
+    ("encryption.other_packages.checks.check_audit_trails", Tags.security),
+    ("encryption.other_packages.query_caches.check_query_caches", Tags.security),
+)
 
 
 class EncryptionConfig(AppConfig):
@@ -31,46 +51,73 @@ class EncryptionConfig(AppConfig):
     def ready(self) -> None:
         """Register the checks, lookups and hooks, and record key fingerprints after ``migrate``."""
         # Imported here: models are not ready when Django reads this module.
-        from django_outbox.encryption import checks, compat, debug, patches, rotation
-        from django_outbox.encryption.conversion import checks as conversion_checks
-        from django_outbox.encryption.conversion import stored_checks
-        from django_outbox.encryption.decryptors import checks as decryptor_checks
-        from django_outbox.encryption.erasure import addresses, fixtures
-        from django_outbox.encryption.keys import checks as key_checks
+        from django_outbox.encryption import compat, debug, patches
         from django_outbox.encryption.keys import fingerprints
-        from django_outbox.encryption.other_packages import checks as package_checks
-        from django_outbox.encryption.other_packages import query_caches
-        from django_outbox.encryption.subjects import checks as subject_checks
-        from django_outbox.encryption.subjects import rotation as subject_rotation
 
-        register(checks.check_keyrings, Tags.security)
+        # Every process runs this, so it imports as little as it can: docs/decisions/start-up.md.
+        for path, tag in _CHECKS:
+            register(on_use(path), tag)
+        check_deployment = on_use("encryption.conversion.checks.check_deployment")
+        register(check_deployment, Tags.security, deploy=True)
         if not apps.is_installed("django_outbox"):  # That app has the same check.
             register(check_secrets, Tags.security)
-        register(checks.check_fingerprints, Tags.database)
-        register(checks.check_models, Tags.models)
-        register(stored_checks.check_stored, Tags.database)
-        register(checks.check_admin, Tags.admin)
-        register(conversion_checks.check_setting, Tags.models)
-        register(conversion_checks.check_deployment, Tags.security, deploy=True)
-        register(conversion_checks.check_plaintext, Tags.database)
-        register(key_checks.check_values, Tags.database)
-        register(decryptor_checks.check_decryptors, Tags.models)
-        register(decryptor_checks.check_unconverted, Tags.database)
-        register(subject_checks.check_subjects, Tags.models)
-        register(subject_checks.check_journal, Tags.database)
-        register(package_checks.check_audit_trails, Tags.security)
-        register(query_caches.check_query_caches, Tags.security)
+        register(_check_subjects, Tags.models)
+        register(_check_journal, Tags.database)
         register(compat.check_private_names, Tags.compatibility)
-        rotation.source_finders.add(subject_rotation.sources)
+        hooks.column_finders.add(_subject_sources)
         debug.install()
         patches.install_used()
-        pre_save.connect(fixtures.merge_key, sender=self.get_model("SubjectKey"))
+        pre_save.connect(
+            on_use("encryption.erasure.fixtures.merge_key"), sender=self.get_model("SubjectKey")
+        )
         install_migration_rules()
         pre_migrate.connect(_guard_ciphertext, sender=self)
         pre_migrate.connect(fingerprints.note_plan, sender=self)
-        post_migrate.connect(addresses.remember_after_migrate, sender=self)
+        post_migrate.connect(on_use("encryption.addresses.remember_after_migrate"), sender=self)
         post_migrate.connect(fingerprints.record_after_migrate, sender=self)
         post_migrate.connect(_judge_result, sender=self)
+
+
+# Erasure is imported only if it has something to do. These functions decide that on each call,
+# because models, event types and settings can still change after ready().
+
+
+def _has_subject_fields() -> bool:
+    from django_outbox.encryption.fields import encrypted_fields
+
+    return any(field.subject is not None for field in encrypted_fields())
+
+
+def _check_subjects(**kwargs: Any) -> list[CheckMessage]:
+    if not (topic_subjects or _has_subject_fields()):
+        return []
+    from django_outbox.encryption.erasure.checks import check_subjects
+
+    return check_subjects(**kwargs)
+
+
+def _check_journal(**kwargs: Any) -> list[CheckMessage]:
+    from django_outbox.encryption import conf
+
+    if not kwargs.get("databases") or conf.settings_problems():
+        return []
+    if not conf.encryption_settings().erasure_journal:
+        return []
+    from django_outbox.encryption.erasure.checks import check_journal
+
+    return check_journal(**kwargs)
+
+
+def _subject_sources() -> Iterable[Any]:
+    from django_outbox.encryption import conf
+
+    # The table of persons' keys is counted and rotated even if no field has a subject any longer.
+    has_keyring = not conf.settings_problems() and conf.has_subjects_keyring()
+    if not (has_keyring or _has_subject_fields()):
+        return []
+    from django_outbox.encryption.erasure.rotation import sources
+
+    return sources()
 
 
 def _guard_ciphertext(using: str, plan: Any = None, **kwargs: Any) -> None:

@@ -1,4 +1,4 @@
-"""A signal for operators' actions on keys and personal data, so that they can be audited.
+"""Announce operators' actions on keys and personal data, so that they can be audited.
 
 The encryption app does not write the audit log itself, because it must work without the outbox app.
 """
@@ -10,14 +10,10 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
 
-from django.dispatch import Signal
+from django_outbox.encryption.hooks import action_starting
 
 if TYPE_CHECKING:
     from django.http import HttpRequest
-
-#: Sent before an audited action starts, with the arguments ``report`` and ``request``. Each
-#: receiver must return a context manager, inside which the action then runs.
-action_starting = Signal()
 
 
 @dataclass(slots=True)

@@ -18,7 +18,6 @@ from django.db.models import F, Q
 
 from django_outbox.encryption import compat
 from django_outbox.encryption.blind_index import BlindIndexField
-from django_outbox.encryption.conversion.stored_checks import check_recorded_contexts
 
 _Key = tuple[str, str, str]
 
@@ -45,6 +44,9 @@ class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
         found = super().changes(*args, **kwargs)
         output = getattr(self.questioner, "prompt_output", None)
         if output is not None:
+            # Every process imports this module, but only makemigrations needs the checks.
+            from django_outbox.encryption.conversion.stored_checks import check_recorded_contexts
+
             problems = check_recorded_contexts(self._field_before)
             for problem in problems:
                 output.write(f"{problem.msg}\n{problem.hint}")

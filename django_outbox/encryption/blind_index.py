@@ -30,7 +30,6 @@ from django.utils.translation import gettext as _
 
 from django_outbox.encryption import crypto, empty_tag, patches, untagged
 from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring, require_index
-from django_outbox.encryption.conversion.spellings import stored_spellings
 from django_outbox.encryption.databases import without_like_index
 from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.keys.fingerprints import verify_for_searching, verify_for_writing
@@ -535,6 +534,9 @@ class BlindExact(Lookup):
         tags = list(chain.from_iterable(map(index.tags, texts, repeat(using))))
         if not allows_plaintext(field.seal_context):
             return index, tags, []
+        # Only a column that is being converted needs this module.
+        from django_outbox.encryption.conversion.spellings import stored_spellings
+
         is_meant = partial(empty_tag.is_meant, index, texts)
         texts = sorted({*texts, *stored_spellings(index, texts, tags, using)})
         if self._would_match_empty(index):

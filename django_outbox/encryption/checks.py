@@ -37,6 +37,7 @@ from django_outbox.encryption.guards.queries import encrypted_field_at, label_of
 from django_outbox.encryption.guards.uniqueness import may_keep_unique_index
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState
+from django_outbox.encryption.keys.persons import LOAD_NEWEST_DUMP
 from django_outbox.encryption.keys.report import find_unreadable, unreadable
 from django_outbox.encryption.other_packages.event_tables import is_filled_by_trigger
 from django_outbox.encryption.providers import FileKeys, load_topic_keys
@@ -44,8 +45,6 @@ from django_outbox.encryption.scanning.locations import Location, tenants_to_che
 from django_outbox.encryption.scanning.survey import tables_of
 from django_outbox.encryption.search import searched_fields
 from django_outbox.encryption.search_box import index_at
-from django_outbox.encryption.subjects import keys as subject_keys
-from django_outbox.encryption.subjects.rotation import SubjectKeySource
 from django_outbox.foundation.orm.databases import uses_sql
 
 
@@ -221,7 +220,7 @@ def _check_keys_of_values(
     for source in rotation.sources():
         # Restoring one table or tenant brings back persons' keys under a key that the database has
         # recorded as destroyed, so they are counted even if no key is missing.
-        may_be_restored = isinstance(source, SubjectKeySource) and conf.SUBJECTS in by_name
+        may_be_restored = conf.SUBJECTS in by_name and _holds_persons_keys(source)
         try:
             if not ((is_missing or may_be_restored) and rotation.is_on(source, alias)):
                 continue
@@ -249,13 +248,19 @@ def _check_keys_of_values(
                 yield finding("E013", f"{each}{where}", _hint_for_missing_key(each.keyring, key))
 
 
+def _holds_persons_keys(source: rotation.Source) -> bool:
+    from django_outbox.encryption.erasure.rotation import SubjectKeySource  # It is optional.
+
+    return isinstance(source, SubjectKeySource)
+
+
 def _hint_for_missing_key(ring: str, key: Key | None) -> str:
     option = " --index" if ring == conf.INDEX else ""
     reencrypt = f"run outbox_reencrypt{option}, and then remove the key with outbox_keys destroy."
     is_destroyed = key is not None and key.state is KeyState.DESTROYED
     if ring == conf.SUBJECTS:
         otherwise = f"\nIf the key was never destroyed, list it as retired instead, {reencrypt}"
-        return subject_keys.LOAD_NEWEST_DUMP + ("" if is_destroyed else otherwise)
+        return LOAD_NEWEST_DUMP + ("" if is_destroyed else otherwise)
     if not is_destroyed:
         return f"Put the original key back into the keyring as retired, {reencrypt}"
     if ring == conf.INDEX:

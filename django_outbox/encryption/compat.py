@@ -31,6 +31,15 @@ from django_outbox.foundation.libraries.names import (
     UNIQUE_INDEXES,
 )
 
+#: The parameters of ``bulk_create()`` after ``objs``.
+BULK_CREATE_OPTIONS = (
+    "batch_size",
+    "ignore_conflicts",
+    "update_conflicts",
+    "update_fields",
+    "unique_fields",
+)
+
 
 def check_private_names(**kwargs: Any) -> list[CheckMessage]:
     """Report the private names that this app needs, but that the installed libraries lack."""

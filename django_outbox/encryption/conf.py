@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
-from typing import Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from django.conf import settings as django_settings
 from django.core.signals import setting_changed
@@ -28,15 +28,18 @@ from django_outbox.encryption.keys.keyrings import (
     weakness,
 )
 from django_outbox.encryption.keys.reloading import LoadedKeys
-from django_outbox.encryption.kms import KeyService, WrappedKeys
 from django_outbox.encryption.providers import (
     EnvironmentKeys,
+    FileKeys,
     KeyProvider,
     SettingsKeys,
     TopicKeyProvider,
     load_ring,
     load_topic_keys,
 )
+
+if TYPE_CHECKING:
+    from django_outbox.encryption.kms import KeyService
 
 Keys = TypeVar("Keys")
 
@@ -106,6 +109,11 @@ def encryption_settings() -> EncryptionSettings:
     if problems:
         raise EncryptionSettingsError("\n".join(" ".join(each).strip() for each in problems))
     return parsed
+
+
+def has_subjects_keyring() -> bool:
+    """Return whether the keyring ``subjects``, which per-person keys need, is configured."""
+    return SUBJECTS in encryption_settings().providers
 
 
 def allows_plaintext(context: str) -> bool:
@@ -479,6 +487,11 @@ def _key_services(
     ):
         problems.append((f"{container} must be a dict of dicts, each with a BACKEND.", hint))
         return {}
+    needs_no_service = SettingsKeys | EnvironmentKeys | FileKeys
+    if not entries and all(isinstance(each, needs_no_service) for each in providers.values()):
+        return {}
+    from django_outbox.encryption.kms import KeyService, WrappedKeys  # It is optional.
+
     services: dict[str, KeyService] = {}
     for name, entry in entries.items():
         try:

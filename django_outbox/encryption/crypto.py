@@ -142,6 +142,11 @@ def subject_key_id(stored: str) -> str | None:
     return None if match is None else match[1]
 
 
+def is_per_subject(stored: str) -> bool:
+    """Return whether a stored value is encrypted with a person's key, or is the marker of an erased one."""
+    return stored == ERASED or subject_key_id(stored) is not None
+
+
 def looks_encrypted(stored: str) -> bool:
     """Return whether the text starts like an encrypted value. It may still be damaged or forged."""
     return _SEALED.match(stored) is not None

@@ -5,6 +5,8 @@ Values are encrypted when Django prepares them for the database, and decrypted i
 string is encrypted even if it already looks like ciphertext, unless it is deserialised inside a
 ``stored_values()`` block.
 
+The ``subject`` option is implemented in ``erasure.fields``, which only a field with that option imports.
+
 Functions here that handle plaintext set ``__traceback_hide__``, so that Django's exception pages do
 not show their variables.
 """
@@ -38,7 +40,6 @@ from django_outbox.encryption.exceptions import (
     DecryptionFailed,
     EncryptionError,
     EncryptionSettingsError,
-    InvalidSubject,
     KeyringError,
     PlaintextFound,
     SubjectErased,
@@ -46,6 +47,7 @@ from django_outbox.encryption.exceptions import (
 )
 from django_outbox.encryption.guards import overwrites, uniqueness
 from django_outbox.encryption.guards.queries import expression_to_save, stored_text
+from django_outbox.encryption.keys import persons
 from django_outbox.encryption.keys.fingerprints import (
     key_problem,
     known_fingerprints,
@@ -62,13 +64,10 @@ from django_outbox.encryption.masking import (
     is_searching,
     masking,
     must_open,
+    needs_key,
 )
 from django_outbox.encryption.other_packages.event_tables import tracked_field
-from django_outbox.encryption.subjects import Erased, declaration, owners
-from django_outbox.encryption.subjects import fields as subject_fields
-from django_outbox.encryption.subjects import keys as subject_keys
-from django_outbox.encryption.subjects.fields import Owned
-from django_outbox.encryption.subjects.ids import subject_column
+from django_outbox.encryption.subjects import Erased, Owned, declaration
 from django_outbox.foundation.libraries.loggers import lasting_logger
 
 logger = lasting_logger("django_outbox.encryption")
@@ -137,7 +136,9 @@ class EncryptedField(models.Field):
         self.previously = checked_decryptors(previously)
         self.subject = None if subject is None else declaration(subject, "customer_uid")
         if self.subject is not None:
-            subject_fields.install()
+            from django_outbox.encryption.erasure.fields import install
+
+            install()
         self._given_context = context
         if not isinstance(context, str):
             context = None  # A dict is resolved when the field is attached to its model.
@@ -246,7 +247,7 @@ class EncryptedField(models.Field):
         text = self.to_clear(plaintext, connection)
         if "\0" in text and connection.features.prohibits_null_characters_in_text_exception:
             return None
-        is_ours = crypto.contains_token(text) or self._is_per_subject(text)
+        is_ours = crypto.contains_token(text) or crypto.is_per_subject(text)
         return None if is_ours or self._is_of_other_library(text) else text
 
     def read_plaintext(self, raw: str) -> Any:
@@ -313,9 +314,9 @@ class EncryptedField(models.Field):
         decrypt_token: Any = open_stored
         key: Any = field_keyring
         if wrapped is not None:
-            decrypt_token, key = crypto.open_for_subject, subject_keys.unwrap(wrapped)
+            decrypt_token, key = crypto.open_for_subject, persons.unwrap(wrapped)
         elif crypto.SUBJECT_PREFIX in raw and (key_id := crypto.subject_key_id(raw)):
-            decrypt_token, key = crypto.open_for_subject, subject_keys.secret_by_id(key_id, using)
+            decrypt_token, key = crypto.open_for_subject, persons.secret_by_id(key_id, using)
         elif raw == crypto.ERASED:
             raise SubjectErased("the value has been erased.")
         try:
@@ -343,7 +344,7 @@ class EncryptedField(models.Field):
         if isinstance(value, StoredValue):
             is_final = isinstance(value, Undecryptable | VerifiedValue)
             if is_final or not self.is_clear(value.raw, connection.alias):
-                return self._stored(value, connection.alias)
+                return self.verified_text(value, connection.alias)
             value = self.read_plaintext(value.raw)
         plaintext = self.plaintext_of(value)
         if (text := self.clear_text(plaintext, connection)) is not None:
@@ -381,63 +382,10 @@ class EncryptedField(models.Field):
             return expression_to_save(self, value)
         overwrites.refuse_mask(value)
         if self.subject is not None:
-            owner = owner or subject_fields.raw_owner(self, value)
-            return self._for_subject(value, owner, connection)
+            from django_outbox.encryption.erasure.fields import text_to_store
+
+            return text_to_store(self, value, owner, connection)
         return self.get_db_prep_value(value, connection)
-
-    def _for_subject(self, value: Any, owner: models.Model | None, connection: Any) -> Any:
-        """Encrypt the value with the key of the person whose id is in the instance ``owner``.
-
-        If that id was cleared, use the person whose key encrypts the stored value. Without a person,
-        raise ``InvalidSubject``, unless the value is empty, the field's default or unchanged. Raise
-        ``SubjectErased`` if the person is erased, unless the value is empty or is for a history
-        table.
-        """
-        __traceback_hide__ = True
-        using = connection.alias
-        subject = None if owner is None else subject_fields.subject_of(self, owner)
-        if type(value) is StoredValue and not self._is_per_subject(value.raw):
-            # A fixture from before the subject was declared must not bring an erased person back.
-            if self.is_clear(value.raw, using):
-                value = self.read_plaintext(value.raw)
-            elif subject is not None:
-                value = self.from_plaintext(self.decrypt(self._stored(value, using), keyring()))
-        if not owners.needs_key(value):
-            return self.get_db_prep_value(value, connection)
-        # Empty and default values are not personal, and migrations write them without an instance.
-        is_impersonal = subject_fields.is_empty(value) or value == self.default
-        if subject is None and owner is not None and not (is_impersonal and owner._state.adding):
-            subject = owners.former_subject(self, owner, using)
-        if subject is None:
-            if is_impersonal or (owner is not None and owners.is_stored(self, owner, value, using)):
-                return self.get_db_prep_value(value, connection)
-            raise InvalidSubject(self._why_no_subject(owner), place=self.seal_context)
-        key = subject_fields.secret_for(self, subject, using)
-        if key is None:
-            if subject_fields.is_empty(value) and writes_plaintext(self.seal_context):
-                return self.get_db_prep_value(value, connection)
-            # A history table records the deletion of an instance that was loaded before the erasure.
-            if subject_fields.is_empty(value) or self.original_context is not None:
-                return crypto.ERASED
-            raise subject_keys.erased_error(subject, self.seal_context)
-        plaintext = self.plaintext_of(value)
-        if (text := self.clear_text(plaintext, connection)) is not None:
-            return text
-        tags = self.tags_for(plaintext, using)
-        return crypto.seal_for_subject(plaintext, key, self.seal_context, *tags)
-
-    @staticmethod
-    def _is_per_subject(raw: str) -> bool:
-        return raw == crypto.ERASED or crypto.subject_key_id(raw) is not None
-
-    def _why_no_subject(self, owner: models.Model | None) -> str:
-        if owner is None:
-            return (
-                "update() and expressions do not say whose key should encrypt the value. Assign the"
-                " value to instances, and use save() or bulk_update()."
-            )
-        name = subject_column(self).name
-        return f"the value is encrypted with a person's key, so {name!r} must be set before saving."
 
     def pre_save(self, model_instance: models.Model, add: bool) -> Any:
         """Return the value to save, paired with its instance if ``get_db_prep_save()`` needs that.
@@ -454,7 +402,7 @@ class EncryptedField(models.Field):
         overwrites.refuse_derived(self, model_instance)
         if add and overwrites.has_mask(value):
             value = model_instance.__dict__[self.attname] = overwrites.replacing(None, value)
-        if not owners.needs_key(value):
+        if not needs_key(value):
             return value
         if uniqueness.index_may_miss_duplicates(self):
             return Owned(value, model_instance, may_be_duplicate=True)
@@ -496,7 +444,8 @@ class EncryptedField(models.Field):
                 f"{self.seal_context}: text with lone surrogates is not Unicode."
             ) from None
 
-    def _stored(self, value: StoredValue, using: str) -> str:
+    def verified_text(self, value: StoredValue, using: str) -> str:
+        """Return the text to store for ciphertext, or raise ``EncryptionError`` if it does not fit here."""
         if value.context != self.seal_context:
             if value.context == self.original_context:
                 return value.raw
@@ -510,7 +459,7 @@ class EncryptedField(models.Field):
             except SubjectErased:
                 return crypto.ERASED
             except EncryptionError as error:
-                if isinstance(error, UnknownKey) and subject_fields.verify_later(self, value.raw):
+                if isinstance(error, UnknownKey) and persons.verify_later(self, value.raw):
                     return value.raw
                 error.place = self.seal_context
                 raise
@@ -529,7 +478,7 @@ class EncryptedField(models.Field):
         __traceback_hide__ = True
         if not allows_plaintext(self.seal_context):
             return bool(self.previously) and not crypto.looks_encrypted(raw)
-        if self._is_per_subject(raw):
+        if crypto.is_per_subject(raw):
             return False
         if not crypto.is_well_formed(raw):
             return True
@@ -558,7 +507,7 @@ class EncryptedField(models.Field):
             value = column_text(value)
         wrapped = None
         if self.subject is not None:
-            value, wrapped = subject_fields.split_selected(value)
+            value, wrapped = persons.split_selected(value)
         if carries_stored():
             return self._without_decrypting(value)
         # Outside of the try: a missing keyring is a configuration error, not an unreadable row.
@@ -638,7 +587,9 @@ class EncryptedField(models.Field):
         # A subquery passes the stored text on, and the outermost query adds the key.
         if self.subject is None or compiler.query.subquery or carries_stored():
             return sql, params
-        return subject_fields.select_with_key(compiler.connection, sql, params)
+        from django_outbox.encryption.erasure.fields import select_with_key
+
+        return select_with_key(compiler.connection, sql, params)
 
     def get_lookup(self, lookup_name: str) -> Any:
         """Return the lookup class, or raise ``FieldError`` if encrypted values do not
@@ -694,7 +645,9 @@ class EncryptedField(models.Field):
             overwrites.refuse_derived(self, model_instance)
             self._forget_tag(model_instance)
             if self.subject is not None:
-                subject_fields.validate(self, value, model_instance)
+                from django_outbox.encryption.erasure.fields import validate
+
+                validate(self, value, model_instance)
         return value
 
     def formfield(self, **kwargs: Any) -> Any:

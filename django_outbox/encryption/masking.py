@@ -162,6 +162,18 @@ _searching: ContextVar[bool] = ContextVar("django_outbox_encryption_searched", d
 is_searching = _searching.get
 
 
+def needs_key(value: Any) -> bool:
+    """Return whether the value is plaintext that must be encrypted when it is saved.
+
+    None, ciphertext, ``Erased`` and query expressions are not.
+    """
+    return not (
+        value is None
+        or isinstance(value, StoredValue | Erased)
+        or hasattr(value, "resolve_expression")
+    )
+
+
 @contextmanager
 def searched_values() -> Iterator[None]:
     """Decrypt values inside the block, and read unreadable ones as ``Undecryptable``, unlogged."""

@@ -21,9 +21,7 @@ from django_outbox.encryption.guards.uniqueness import (
     rules_with,
 )
 from django_outbox.encryption.masking import ERASED_REFUSED, MASK, MASK_REFUSED, StoredValue
-from django_outbox.encryption.subjects import Erased
-from django_outbox.encryption.subjects import fields as subject_fields
-from django_outbox.encryption.subjects.ids import subject_column
+from django_outbox.encryption.subjects import Erased, subject_column, subject_fields_of
 
 
 def install() -> None:
@@ -104,7 +102,9 @@ def _to_internal_value(original: Any, serializer: Any, data: Any) -> Any:
     model, instance = serializer.Meta.model, _instance_of(serializer)
     names = {each.source: name for name, each in serializer.fields.items() if each.source in values}
     errors = {}
-    for source in subject_fields.subject_fields_of(model):
+    for source in subject_fields_of(model):
+        from django_outbox.encryption.erasure.fields import is_for_erased  # It is optional.
+
         column = subject_column(source)
         given = next((each for each in (column.name, column.attname) if each in values), None)
         # If the request only moves the row to another person, saving encrypts the old value again.
@@ -118,7 +118,7 @@ def _to_internal_value(original: Any, serializer: Any, data: Any) -> Any:
             kept = vars(instance).get(source.attname)
         else:
             kept = None if serializer.root.partial else source.get_default()
-        if subject_fields.is_for_erased(source, values.get(source.name, kept), identifier):
+        if is_for_erased(source, values.get(source.name, kept), identifier):
             errors[name] = [ERASED_REFUSED]
     if errors:
         from rest_framework import exceptions  # The framework is optional.

@@ -32,7 +32,7 @@ from django.db.models import (
 from django.db.models.functions import StrIndex, Substr
 from django.db.models.lookups import Exact, GreaterThan, Regex
 
-from django_outbox.encryption import conf, crypto
+from django_outbox.encryption import conf, crypto, hooks
 from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring, writes_plaintext
 from django_outbox.encryption.conversion.damage import refuse_damaged
 from django_outbox.encryption.crypto import open_stored, seal
@@ -154,13 +154,6 @@ class Source(Protocol):
         ...
 
 
-#: The functions that return the registered ``Source`` objects, in the order of registration.
-_registered: dict[object, Callable[[], Iterable[Source]]] = {}
-#: Functions that return additional ``Source`` objects. ``subject_rotation`` adds one for the fields
-#: that use per-person keys.
-source_finders: set[Callable[[], Iterable[Source]]] = set()
-
-
 def register_source(source: Source) -> None:
     """Make ``outbox_keys`` and ``outbox_reencrypt`` process values stored outside model fields.
 
@@ -168,12 +161,7 @@ def register_source(source: Source) -> None:
 
     :param source: The object that holds the values. It replaces any source with the same name.
     """
-    _registered[source.name] = lambda: [source]
-
-
-def register_sources(find: Callable[[], Iterable[Source]]) -> None:
-    """Register the sources that ``find`` returns. It is not called before they are needed."""
-    _registered[find] = find
+    hooks.sources.add(source.name, source)
 
 
 def sources() -> list[Source]:
@@ -182,14 +170,13 @@ def sources() -> list[Source]:
     The model fields come first, sorted by name, and then the objects from ``register_source()``.
     """
     columns: list[Source] = [FieldSource(f) for f in encrypted_fields() if f.subject is None]
-    columns += (source for find in source_finders for source in find())
+    columns += (source for find in hooks.column_finders for source in find())
     columns.sort(key=lambda source: source.name)
     # Re-encrypting a table that django-pghistory tracks adds rows to its event tables.
     columns.sort(
         key=lambda each: isinstance(each, FieldSource) and is_filled_by_trigger(each.field)
     )
-    registered = {source.name: source for find in _registered.values() for source in find()}
-    return [*columns, *registered.values()]
+    return [*columns, *hooks.sources.by_name().values()]
 
 
 def is_on(source: Source, alias: str) -> bool:

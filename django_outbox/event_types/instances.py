@@ -8,7 +8,6 @@ from typing import Any, TypeVar
 
 from django_outbox.encryption.wrapper import WRAPPER
 from django_outbox.event_types.adapters import UnreadablePayload, instance_reader
-from django_outbox.event_types.erased_instances import instance_with_erased
 from django_outbox.event_types.erased_message import ErasedMessage
 from django_outbox.event_types.registry import EventType, event_types_of
 from django_outbox.event_types.schemas import escape_step
@@ -65,6 +64,8 @@ def _instance(message: Message, kind: Any, event_type: EventType) -> Any:
                 member.value.refuse()
     try:
         if isinstance(message, ErasedMessage):
+            from django_outbox.event_types.erased_instances import instance_with_erased
+
             return instance_with_erased(kind, message.unread().payload)
         return instance_reader(kind)(message.body)
     except UnreadablePayload as error:

@@ -179,17 +179,18 @@ def _is_about_erased_person(received: EventType, payload: Any) -> bool:
     because an erasure cannot rewrite the copies that wait in a broker.
     """
     __traceback_hide__ = True
-    from django_outbox.encryption.subjects import keys as subject_keys
+    from django_outbox.encryption.conf import has_subjects_keyring
     from django_outbox.event_types.sealing import subject_in
 
     subject = subject_in(received, payload)
-    if subject is None or not subject_keys.is_configured():
+    if subject is None or not has_subjects_keyring():
         return False
+    from django_outbox.encryption.erasure.keys import is_erased
     from django_outbox.encryption.jwe import member_subject_key
     from django_outbox.event_types.sealing import find_encrypted_fields
 
     tokens = [field.value[WRAPPER] for field in find_encrypted_fields(payload)]
-    return not all(map(member_subject_key, tokens)) and subject_keys.is_erased(subject)
+    return not all(map(member_subject_key, tokens)) and is_erased(subject)
 
 
 def _other_source(message: Message) -> str:

@@ -41,10 +41,10 @@ from django_outbox.encryption.jwe import (
 )
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.encryption.keys.keyrings import Key, Keyring, blind_tag
+from django_outbox.encryption.keys.persons import secret_reader
 from django_outbox.encryption.masking import MASK
 from django_outbox.encryption.normalisers import normalise
 from django_outbox.encryption.subjects import Erased, Subject
-from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.event_types.registry import UNSEALED_SECRETS, EventType, all_event_types
 from django_outbox.event_types.schemas import escape_step, member_at
 from django_outbox.event_types.sealed_member import SealedMember
@@ -93,10 +93,15 @@ def keys_for(events: Sequence[tuple[Subject, str]], using: str) -> Iterator[Subj
     :raises SubjectErased: If the next person was erased.
     """
     __traceback_hide__ = True
-    keys = subject_keys.secrets_for_writing({subject for subject, _ in events}, using)
+    from django_outbox.encryption.erasure.keys import (  # It is optional.
+        erased_error,
+        secrets_for_writing,
+    )
+
+    keys = secrets_for_writing({subject for subject, _ in events}, using)
     for subject, topic in events:
         if (key := keys[subject]) is None:
-            raise subject_keys.erased_error(subject, topic)
+            raise erased_error(subject, topic)
         yield key
 
 
@@ -159,7 +164,7 @@ def decrypt_fields(
     :raises KeyDestroyed: If a field's key was destroyed.
     """
     __traceback_hide__ = True
-    secrets = None if own_keyring is None else subject_keys.secret_reader()
+    secrets = None if own_keyring is None else secret_reader()
     are_decrypted = True
     for field in fields:
         encrypted = field.value
@@ -267,7 +272,7 @@ def is_foreign(field: Member, topic: str, message_id: UUID | str) -> bool:
         if binding is None or binding == field.binding(topic, message_id):
             return False
         own_keyring = keyring_if_configured()
-        exported, secrets = topic_keys(binding["topic"]), subject_keys.secret_reader()
+        exported, secrets = topic_keys(binding["topic"]), secret_reader()
         open_member(
             token, keyring=own_keyring, topic_keys=exported, subject_secrets=secrets, **binding
         )

@@ -12,6 +12,7 @@ from typing import Any
 from django.db.models import Q
 
 from django_outbox.conf import outbox_settings
+from django_outbox.encryption.rotation import Source
 from django_outbox.idempotency.calls import outcome_in
 from django_outbox.idempotency.sealing import encrypted_response, outcome_binding, response_in
 from django_outbox.models import CallState, ExternalCall, StoredResponse
@@ -61,6 +62,6 @@ class OutcomeSource(JsonColumnSource):
         return {"outcome": binding.encrypt(json.dumps(self.read(row)))}
 
 
-def sources() -> list[JsonColumnSource]:
-    """Return the columns of this package for key rotation."""
-    return [ResponseSource(), OutcomeSource()]
+def sources() -> dict[str, Source]:
+    """Return the columns of this package for key rotation, by name."""
+    return {source.name: source for source in (ResponseSource(), OutcomeSource())}

@@ -6,8 +6,6 @@ from functools import partial
 
 from django.apps import apps
 
-from django_outbox.conf import outbox_settings, settings_problems
-from django_outbox.databases import serving
 from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.models import DeadLetterStatus
 from django_outbox.operations.dead_letters.status import StoredLettersStatus
@@ -27,24 +25,3 @@ def install() -> None:
         from django_outbox.operations.tenants import watch_tenants
 
         watch_tenants()
-    if apps.is_installed("django_outbox.encryption"):
-        _install_encryption()
-
-
-def _install_encryption() -> None:
-    from django_outbox.encryption.audit import action_starting
-    from django_outbox.encryption.rotation import register_source, register_sources
-    from django_outbox.encryption.scanning.inventory import messaging
-    from django_outbox.encryption.shards import shards
-    from django_outbox.operations.personal_data import erasure
-    from django_outbox.operations.personal_data.reencryption import PayloadSource
-
-    shards.listed = lambda: () if settings_problems() else outbox_settings().databases
-    shards.serving = serving
-    messaging.uses_broker = on_use("operations.receivers.uses_broker")
-    messaging.sends_to_others = on_use("operations.receivers.sends_to_others")
-    register_source(PayloadSource())
-    register_sources(on_use("idempotency.reencryption.sources"))
-    register_sources(on_use("operations.personal_data.answer_reencryption.sources"))
-    erasure.install()
-    action_starting.connect(on_use("operations.audit.record_report"))

@@ -15,12 +15,13 @@ from django.db.models import CharField, F, Q, TextField, Value
 
 from django_outbox.encryption import crypto
 from django_outbox.encryption.conversion.damage import refuse_damaged
+from django_outbox.encryption.erasure import keys as subject_keys
+from django_outbox.encryption.erasure.columns import may_be_of_other_tenant, named_subject
 from django_outbox.encryption.exceptions import EncryptionError, SubjectErased, ValueWouldChange
+from django_outbox.encryption.keys.persons import rows_by_id
 from django_outbox.encryption.masking import VerifiedValue
 from django_outbox.encryption.rotation import FieldSource, Rewrite, Task
-from django_outbox.encryption.subjects import keys as subject_keys
-from django_outbox.encryption.subjects.columns import may_be_of_other_tenant, named_subject
-from django_outbox.encryption.subjects.ids import subject_column
+from django_outbox.encryption.subjects import subject_column
 
 
 class DecryptingSource(FieldSource):
@@ -43,7 +44,7 @@ class DecryptingSource(FieldSource):
         __traceback_hide__ = True
         using = task.using
         batch = [row for row in batch if not self._is_done(row[1], using)]
-        keys = subject_keys.rows_by_id((crypto.subject_key_id(raw) for _, raw, _ in batch), using)
+        keys = rows_by_id((crypto.subject_key_id(raw) for _, raw, _ in batch), using)
         persons = {pk: named_subject(self.field, identifier) for pk, _, identifier in batch}
         current = subject_keys.current_rows(set(filter(None, persons.values())), using)
         # A value from before the field had a subject can be decrypted without the person's key.

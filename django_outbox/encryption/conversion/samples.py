@@ -15,7 +15,7 @@ from django_outbox.encryption.conversion.damage import has_remains
 from django_outbox.encryption.exceptions import DecryptionFailed, EncryptionError
 from django_outbox.encryption.fields import column_text
 from django_outbox.encryption.guards.queries import stored_text
-from django_outbox.encryption.subjects import keys as subject_keys
+from django_outbox.encryption.keys.persons import rows_by_id, secret_of
 from django_outbox.foundation.orm.tables import all_rows
 
 #: The number of rows at each end of a table that are searched, and of the values taken from them.
@@ -98,7 +98,7 @@ def contexts_of(
 
 def persons_keys(stored: Iterable[str], using: str) -> Mapping[Any, Any]:
     """Fetch the persons' keys that these stored values name."""
-    return subject_keys.rows_by_id(map(crypto.subject_key_id, stored), using)
+    return rows_by_id(map(crypto.subject_key_id, stored), using)
 
 
 def open_any(raw: str, contexts: Iterable[str], keys: Mapping[Any, Any]) -> Opened | None:
@@ -112,7 +112,7 @@ def open_any(raw: str, contexts: Iterable[str], keys: Mapping[Any, Any]) -> Open
     if key_id := crypto.subject_key_id(raw):
         if key_id not in keys:
             raise EncryptionError("the person's key is missing.", kid=key_id)
-        secret = subject_keys.secret_of(keys[key_id])
+        secret = secret_of(keys[key_id])
     for context in contexts:
         with suppress(DecryptionFailed):
             if secret is None:

@@ -20,15 +20,14 @@ from django.utils.translation import gettext_lazy as _
 
 from django_outbox.encryption.audit import audited
 from django_outbox.encryption.databases import alias_of
-from django_outbox.encryption.erasure import erase
+from django_outbox.encryption.erasure.columns import subject_fields
+from django_outbox.encryption.erasure.erasing import erase
+from django_outbox.encryption.erasure.ids import conflict
+from django_outbox.encryption.erasure.keys import keys_alias, searched_databases
 from django_outbox.encryption.erasure.places import Erasure
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.shards import shard_aliases
-from django_outbox.encryption.subjects import Subject
-from django_outbox.encryption.subjects.columns import subject_fields
-from django_outbox.encryption.subjects.fields import subject_fields_of
-from django_outbox.encryption.subjects.ids import conflict
-from django_outbox.encryption.subjects.keys import keys_alias, searched_databases
+from django_outbox.encryption.subjects import Subject, subject_fields_of
 from django_outbox.foundation.orm.tables import all_rows
 
 PERMISSION = "django_outbox_encryption.erase_subject"

@@ -14,34 +14,23 @@ from django.db import transaction
 from django.db.models import QuerySet
 from django.utils.translation import gettext, gettext_noop
 
-from django_outbox.encryption import conf
-from django_outbox.encryption.erasure import (
-    addresses,
-    clean,
-    destroy,
-    journal,
-    never_reached,
-    record_on_commit,
-)
+from django_outbox.encryption import addresses, conf
+from django_outbox.encryption.erasure import journal
+from django_outbox.encryption.erasure import keys as subject_keys
+from django_outbox.encryption.erasure.columns import may_be_of_other_tenant
+from django_outbox.encryption.erasure.erasing import clean, destroy, never_reached, record_on_commit
+from django_outbox.encryption.erasure.fields import rows_with_keys
+from django_outbox.encryption.erasure.keys import RETIRED, has_keys, keys_alias
 from django_outbox.encryption.erasure.places import Erasure, Person
 from django_outbox.encryption.exceptions import DecryptionFailed, ErasureRefused, KeyDestroyed
 from django_outbox.encryption.fields import encrypted_fields
 from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
+from django_outbox.encryption.keys.persons import in_chunks, key_rows, secret_of
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.locations import every_tenant, in_tenant, table_identity
 from django_outbox.encryption.scanning.views import shows_another_field
 from django_outbox.encryption.subjects import Subject
-from django_outbox.encryption.subjects import keys as subject_keys
-from django_outbox.encryption.subjects.columns import may_be_of_other_tenant
-from django_outbox.encryption.subjects.fields import rows_with_keys
-from django_outbox.encryption.subjects.keys import (
-    RETIRED,
-    has_keys,
-    in_chunks,
-    key_rows,
-    keys_alias,
-)
 from django_outbox.foundation.orm.tables import has_table, is_configured
 from django_outbox.foundation.orm.tenancy import UnknownTenant
 
@@ -100,7 +89,7 @@ def move_key(row: SubjectKey, tenant: str, using: str) -> None:
     __traceback_hide__ = True
     secret = None
     with suppress(DecryptionFailed, KeyDestroyed):  # Nothing can read such a key, wherever it is.
-        secret = subject_keys.secret_of(row).secret if row.wrapped else None
+        secret = secret_of(row).secret if row.wrapped else None
     row.tenant = tenant
     if row.digest != row.id:  # Otherwise no person is looked up by it.
         row.digest = Subject.of(row.subject).digest(tenant)

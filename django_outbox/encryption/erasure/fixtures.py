@@ -13,7 +13,9 @@ from django.db import transaction
 
 from django_outbox.encryption import conf, crypto
 from django_outbox.encryption.erasure import journal, restores
+from django_outbox.encryption.erasure import keys as subject_keys
 from django_outbox.encryption.erasure.deleted_tenants import move_key
+from django_outbox.encryption.erasure.keys import family_of
 from django_outbox.encryption.exceptions import (
     DecryptionFailed,
     EncryptionError,
@@ -22,10 +24,9 @@ from django_outbox.encryption.exceptions import (
     KeyDisabled,
     UnknownKey,
 )
+from django_outbox.encryption.keys.persons import key_rows, secret_of
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.subjects import Subject
-from django_outbox.encryption.subjects import keys as subject_keys
-from django_outbox.encryption.subjects.keys import family_of, key_rows
 
 
 def merge_key(instance: SubjectKey, raw: bool, using: str, **kwargs: Any) -> None:
@@ -71,7 +72,7 @@ def _adopt_tenant(loaded: SubjectKey, stored: SubjectKey, using: str) -> None:
 
 def _unwraps(row: SubjectKey) -> bool:
     try:
-        subject_keys.secret_of(row)
+        secret_of(row)
     except (DecryptionFailed, KeyDestroyed, KeyDisabled, UnknownKey):
         return False
     return True

@@ -21,14 +21,13 @@ from django.core.files.base import ContentFile
 from django.core.files.storage import Storage, storages
 from django.utils import timezone
 
-from django_outbox.encryption import crypto
+from django_outbox.encryption import addresses, crypto
 from django_outbox.encryption.conf import encryption_settings
-from django_outbox.encryption.erasure import addresses
 from django_outbox.encryption.exceptions import EncryptionSettingsError, JournalError
+from django_outbox.encryption.keys.persons import key_rows
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
 from django_outbox.encryption.scanning.locations import in_tenant
 from django_outbox.encryption.subjects import Subject
-from django_outbox.encryption.subjects.keys import key_rows
 from django_outbox.foundation.orm.tenancy import UnknownTenant
 
 _T = TypeVar("_T")

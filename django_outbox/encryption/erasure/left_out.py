@@ -5,11 +5,11 @@ from __future__ import annotations
 from django.db import Error as DatabaseError
 from django.db import connections, router
 
+from django_outbox.encryption.keys.persons import key_rows
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.locations import is_replica
 from django_outbox.encryption.shards import keys_alias, shard_aliases
 from django_outbox.encryption.subjects import Subject
-from django_outbox.encryption.subjects.keys import key_rows
 from django_outbox.foundation.orm.databases import uses_sql
 from django_outbox.foundation.orm.tables import database_identity, has_table, is_configured
 from django_outbox.foundation.orm.tenancy import detected

@@ -15,22 +15,24 @@ from typing import Any
 from django.db.models import F, QuerySet
 
 from django_outbox.encryption import crypto
-from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.fields import column_text
-from django_outbox.encryption.guards.queries import stored_text
-from django_outbox.encryption.masking import opened_values
-from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.scanning.locations import in_tenant, table_identity
-from django_outbox.encryption.scanning.views import shows_another_field
-from django_outbox.encryption.subjects import Subject, ids
-from django_outbox.encryption.subjects import keys as subject_keys
-from django_outbox.encryption.subjects.columns import (
+from django_outbox.encryption.erasure import ids
+from django_outbox.encryption.erasure import keys as subject_keys
+from django_outbox.encryption.erasure.columns import (
     may_be_of_other_tenant,
     named_subject,
     subject_fields,
 )
-from django_outbox.encryption.subjects.fields import is_empty, rows_with_keys
-from django_outbox.encryption.subjects.keys import RETIRED, family_of, in_chunks, key_rows
+from django_outbox.encryption.erasure.fields import is_empty, rows_with_keys
+from django_outbox.encryption.erasure.keys import RETIRED, family_of
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.fields import column_text
+from django_outbox.encryption.guards.queries import stored_text
+from django_outbox.encryption.keys.persons import in_chunks, key_rows, rows_by_id
+from django_outbox.encryption.masking import opened_values
+from django_outbox.encryption.models import SubjectKey
+from django_outbox.encryption.scanning.locations import in_tenant, table_identity
+from django_outbox.encryption.scanning.views import shows_another_field
+from django_outbox.encryption.subjects import Subject, subject_column
 from django_outbox.foundation.orm.tables import all_rows, has_table
 
 
@@ -118,7 +120,7 @@ def find(tenants: Iterable[str | None], *, scan: bool) -> list[Leftover]:
 
 
 def _with_ids(field: Any, persons: Iterable[Subject], using: str) -> Iterator[QuerySet[Any]]:
-    column = ids.subject_column(field)
+    column = subject_column(field)
     of_kind = (each for each in persons if each.kind == field.subject[0])
     for part in in_chunks({value for each in of_kind for value in ids.spellings(column, each)}):
         yield all_rows(field.model, using).filter(**{f"{column.attname}__in": part})
@@ -130,14 +132,14 @@ def _erased_keys(
     """Yield a key of each erased person who has a value in these rows."""
     __traceback_hide__ = True  # A stored value may be in plaintext.
     stored = rows.alias(outbox_stored=stored_text(field)).filter(outbox_stored__isnull=False)
-    selected = ("pk", stored_text(field), F(ids.subject_column(field).attname))
+    selected = ("pk", stored_text(field), F(subject_column(field).attname))
     values = [
         (pk, crypto.subject_key_id(column_text(text)), named_subject(field, identifier))
         for pk, text, identifier in stored.exclude(outbox_stored=crypto.ERASED).values_list(
             *selected
         )
     ]
-    keys = subject_keys.rows_by_id((key_id for _, key_id, _ in values), rows.db)
+    keys = rows_by_id((key_id for _, key_id, _ in values), rows.db)
     is_shared = may_be_of_other_tenant(field.model)
     for pk, key_id, subject in values:
         key, person = keys.get(key_id), subject and persons.get(subject)

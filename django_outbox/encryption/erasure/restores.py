@@ -13,18 +13,26 @@ from dataclasses import dataclass, replace
 from django.db import transaction
 from django.utils.translation import gettext, gettext_noop
 
-from django_outbox.encryption.erasure import (
+from django_outbox.encryption import addresses
+from django_outbox.encryption.erasure import journal, subject_erasing
+from django_outbox.encryption.erasure import keys as subject_keys
+from django_outbox.encryption.erasure.columns import (
+    Columns,
+    has_erased_values,
+    has_id_from_sequence,
+    has_own_row,
+    lacks_rows,
+)
+from django_outbox.encryption.erasure.deleted_tenants import is_retired_name, refuse_keys_in_use
+from django_outbox.encryption.erasure.erasing import (
     NOT_FOUND,
-    addresses,
     clean,
     destroy,
     erase_in_tenant,
-    journal,
     report_not_found,
-    subject_erasing,
 )
-from django_outbox.encryption.erasure.deleted_tenants import is_retired_name, refuse_keys_in_use
 from django_outbox.encryption.erasure.journal import Entry, in_tenant_if_known
+from django_outbox.encryption.erasure.keys import RETIRED, family_of, keys_alias
 from django_outbox.encryption.erasure.leftovers import Leftover
 from django_outbox.encryption.erasure.places import Erasure, Person
 from django_outbox.encryption.erasure.uncovered import report_uncovered
@@ -34,26 +42,18 @@ from django_outbox.encryption.exceptions import (
     KeyDestroyed,
     UnknownKey,
 )
+from django_outbox.encryption.keys.persons import (
+    active_tenant,
+    in_chunks,
+    key_rows,
+    rows_by_id,
+    secret_of,
+)
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.locations import in_tenant
 from django_outbox.encryption.scanning.survey import locations_of
 from django_outbox.encryption.shards import shard_aliases
 from django_outbox.encryption.subjects import Subject, has_uuid
-from django_outbox.encryption.subjects import keys as subject_keys
-from django_outbox.encryption.subjects.columns import (
-    Columns,
-    has_erased_values,
-    has_id_from_sequence,
-    has_own_row,
-    lacks_rows,
-)
-from django_outbox.encryption.subjects.keys import (
-    RETIRED,
-    family_of,
-    in_chunks,
-    key_rows,
-    keys_alias,
-)
 from django_outbox.foundation.orm.tables import has_table, is_configured
 
 #: The name in ``Erasure.not_reached`` for data that was stored under the id of an erased person
@@ -147,7 +147,7 @@ def _without_predecessors(
 
 
 def _families(entries: Iterable[Entry], using: str) -> dict[str, list[SubjectKey]]:
-    rows = subject_keys.rows_by_id((entry.key_id for entry in entries), using)
+    rows = rows_by_id((entry.key_id for entry in entries), using)
     for part in in_chunks({row.digest for row in rows.values()}):
         rows |= {row.id: row for row in key_rows(using).filter(digest__in=part)}
     families = defaultdict[str, list[SubjectKey]](list)
@@ -226,7 +226,7 @@ def repeat(
         key_ids = frozenset([*family, *(row.id for row in recorded)])
         person = Person(subject, tenant, using, key_ids, is_current, is_erased=True)
         # If the tenant is deleted, receivers would take the subject for a person of no tenant.
-        is_in_tenant = tenant == subject_keys.active_tenant()
+        is_in_tenant = tenant == active_tenant()
         is_unknown = is_in_tenant and not (rows or family)
         is_keyless = is_unknown or (is_in_tenant and has_leftovers and not report.had_key)
         has_row = is_keyless and has_own_row(person)
@@ -302,7 +302,7 @@ def _send_erasing(person: Person, family: Collection[SubjectKey]) -> bool:
     clean(person, plan)  # Raises if the erasure is refused.
     for row in family:
         try:
-            subject_keys.secret_of(row)
+            secret_of(row)
         except (KeyDestroyed, UnknownKey):
             # Receivers then read the values as erased, instead of failing on them.
             destroy([row], person.using, announce=False)

@@ -19,10 +19,11 @@ from django.utils.translation import gettext
 
 from django_outbox.encryption import crypto
 from django_outbox.encryption.blind_index import BlindIndexField
+from django_outbox.encryption.erasure import ids
+from django_outbox.encryption.erasure.columns import is_password, subject_fields
 from django_outbox.encryption.erasure.places import Erasure, Person
 from django_outbox.encryption.guards.queries import stored_text
-from django_outbox.encryption.subjects import ids
-from django_outbox.encryption.subjects.columns import is_password, subject_fields
+from django_outbox.encryption.subjects import subject_column
 from django_outbox.foundation.orm.tables import all_rows, database_identity, has_table
 from django_outbox.foundation.orm.tenancy import detected
 
@@ -58,7 +59,7 @@ def report_uncovered(person: Person, report: Erasure) -> None:
 def uncovered(person: Person) -> dict[str, list[str]]:
     """Return the names of the fields that keep text about the person, by the label of the model."""
     fields = [each for each in subject_fields() if each.subject[0] == person.subject.kind]
-    columns = set(map(ids.subject_column, fields))
+    columns = set(map(subject_column, fields))
     columns |= set(map(ids.origin_of, columns))
     found = defaultdict[str, set[str]](set)
     for rows in _referring(person, columns):

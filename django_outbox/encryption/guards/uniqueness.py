@@ -34,8 +34,7 @@ from django_outbox.encryption.conf import (
     writes_plaintext,
 )
 from django_outbox.encryption.masking import SentMask, StoredValue, set_to
-from django_outbox.encryption.subjects import Erased
-from django_outbox.encryption.subjects.fields import Owned
+from django_outbox.encryption.subjects import Erased, Owned
 
 
 @dataclass(frozen=True)

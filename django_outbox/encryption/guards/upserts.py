@@ -10,10 +10,10 @@ from typing import Any
 from django.db.models import Model, QuerySet
 
 from django_outbox.encryption import compat
+from django_outbox.encryption.compat import BULK_CREATE_OPTIONS
 from django_outbox.encryption.conf import writes_plaintext
 from django_outbox.encryption.guards.queries import refusal
 from django_outbox.encryption.guards.uniqueness import rules_of
-from django_outbox.encryption.subjects.fields import BULK_CREATE_OPTIONS
 
 
 def install() -> None:

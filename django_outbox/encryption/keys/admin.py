@@ -10,9 +10,7 @@ from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 
-from django_outbox.encryption.keys.report import key_report
 from django_outbox.encryption.models import KeyFingerprint
-from django_outbox.encryption.scanning.inventory import in_this_project
 from django_outbox.foundation.orm.tenancy import confined_tenant
 
 
@@ -33,6 +31,10 @@ class KeyFingerprintAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # generi
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
         """Render the key report. For a POST request, also count the values of each key."""
+        # Every process imports this module, but only the page needs the report.
+        from django_outbox.encryption.keys.report import key_report
+        from django_outbox.encryption.scanning.inventory import in_this_project
+
         if not self.has_view_permission(request):
             raise PermissionDenied
         is_counted = request.method == "POST"

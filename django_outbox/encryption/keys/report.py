@@ -6,12 +6,13 @@ import shlex
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from django_outbox.encryption import conf, rotation
 from django_outbox.encryption.exceptions import EncryptionError, KeyDestroyed, one_line
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.keyrings import Keyring, KeyState
+from django_outbox.encryption.keys.persons import LOAD_NEWEST_DUMP
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.encryption.rotation import OF_A_PERSON, Census, Source, Task
 from django_outbox.encryption.scanning.inventory import (
@@ -25,8 +26,9 @@ from django_outbox.encryption.scanning.inventory import (
 )
 from django_outbox.encryption.scanning.locations import Location
 from django_outbox.encryption.scanning.survey import Inspectable, locations_of, survey
-from django_outbox.encryption.subjects.keys import LOAD_NEWEST_DUMP
-from django_outbox.encryption.subjects.rotation import PendingErasure, pending_erasures
+
+if TYPE_CHECKING:
+    from django_outbox.encryption.erasure.rotation import PendingErasure
 
 
 @dataclass(frozen=True, slots=True)
@@ -407,6 +409,10 @@ def key_report(*, count: bool = True, ignore: Collection[str] = ()) -> KeyReport
                 lost += without_key
                 problems += (f"{each} {each.hint}" for each in failed)
     exports = list(_exports(rings[conf.DEFAULT])) if conf.DEFAULT in rings else []
-    pending = list(pending_erasures(rings[conf.SUBJECTS])) if conf.SUBJECTS in rings else []
+    pending = []
+    if conf.SUBJECTS in rings:
+        from django_outbox.encryption.erasure.rotation import pending_erasures  # It is optional.
+
+        pending = list(pending_erasures(rings[conf.SUBJECTS]))
     problems += map(str, lost)
     return KeyReport(keys, topics, exports, values, problems, lost, pending, unseen)

@@ -7,7 +7,7 @@ they cannot disagree on whether a key is in use.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
@@ -15,6 +15,7 @@ from django.apps import apps
 from django.db import Error
 
 from django_outbox.encryption import conf
+from django_outbox.encryption.hooks import messaging
 from django_outbox.encryption.models import ExportedKey
 from django_outbox.encryption.scanning.locations import Location
 from django_outbox.encryption.scanning.survey import Gap, Locatable, Survey, locations_of
@@ -169,17 +170,6 @@ def unseen_places(
     holders = sorted({name for (_, name), kids in exported if kid is None or kid in kids})
     known = f", such as {', '.join(holders)}" if holders else ""
     return [_QUEUES, _SERVICES % known, _BACKUPS]
-
-
-@dataclass(slots=True)
-class _Messaging:
-    """The app ``django_outbox`` replaces these functions with those that read its settings."""
-
-    uses_broker: Callable[[], bool] = bool
-    sends_to_others: Callable[[], bool] = bool
-
-
-messaging = _Messaging()
 
 
 def in_this_project(places: Sequence[str]) -> list[str]:

@@ -1,1 +1,1 @@
-"""Erase, export, find and re-encrypt the personal data that the outbox stores."""
+"""Find and re-encrypt the personal data that the outbox stores."""

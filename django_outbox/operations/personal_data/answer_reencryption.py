@@ -22,7 +22,7 @@ from django_outbox.encryption.conf import DEFAULT, encryption_settings, keyring
 from django_outbox.encryption.exceptions import EncryptionError, KeyDisabled
 from django_outbox.encryption.jwe import member_subject_key
 from django_outbox.encryption.keys.fingerprints import key_problem, known_fingerprints
-from django_outbox.encryption.rotation import Census, Step, Task, UnchangedRow
+from django_outbox.encryption.rotation import Census, Source, Step, Task, UnchangedRow
 from django_outbox.encryption.scanning.locations import databases_with
 from django_outbox.foundation.orm.tables import all_rows
 from django_outbox.models import (
@@ -271,6 +271,6 @@ class TracebackSource(JsonColumnSource):
         return {"traceback": encrypted_traceback(row, self.read(row))}
 
 
-def sources() -> list[JsonColumnSource]:
-    """Return the columns of dead letters and tracebacks for key rotation."""
-    return [DeadLetterSource(), TracebackSource()]
+def sources() -> dict[str, Source]:
+    """Return the columns of dead letters and tracebacks for key rotation, by name."""
+    return {source.name: source for source in (DeadLetterSource(), TracebackSource())}

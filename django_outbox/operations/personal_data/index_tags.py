@@ -24,8 +24,8 @@ from django_outbox.encryption.conf import INDEX, keyring, keyring_if_configured
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import WRAPPER, member_binding, open_member
 from django_outbox.encryption.keys.fingerprints import verify_for_searching
+from django_outbox.encryption.keys.persons import secret_reader
 from django_outbox.encryption.normalisers import casefold, nfkc, pinned
-from django_outbox.encryption.subjects.keys import secret_reader
 from django_outbox.event_types.registry import EventType, all_event_types, find_event_type
 from django_outbox.event_types.sealing import find_encrypted_fields, indexed_text, tag_under
 from django_outbox.foundation.startup.parts import outbox_mailers

@@ -39,10 +39,10 @@ from django_outbox.encryption.jwe import (
     wrap,
 )
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
-from django_outbox.encryption.rotation import Census, Step, Task, UnchangedRow
+from django_outbox.encryption.keys.persons import secret_reader
+from django_outbox.encryption.rotation import Census, Source, Step, Task, UnchangedRow
 from django_outbox.encryption.scanning.bulk_update import Change, in_statements, update_rows
 from django_outbox.encryption.scanning.locations import databases_with
-from django_outbox.encryption.subjects.keys import secret_reader
 from django_outbox.event_types.registry import UNSEALED_SECRETS, all_event_types, find_event_type
 from django_outbox.event_types.sealing import CONTENT, find_encrypted_fields, is_foreign, tag_of
 from django_outbox.event_types.sensitive_fields import Mark, Member
@@ -432,3 +432,8 @@ def _unsealed(message: _Row | OutboxMessage) -> Iterator[Any]:
             is_masked_secret = member.is_secret and member.value in UNSEALED_SECRETS
             if not is_wrapper(member.value) and not is_masked_secret:
                 yield member
+
+
+def sources() -> dict[str, Source]:
+    """Return the object through which a key rotation reaches the payloads, by name."""
+    return {PayloadSource.name: PayloadSource()}

@@ -2,8 +2,8 @@
 
 from django.apps import apps
 
-from django_outbox.checks.event_types import check_subjects
 from django_outbox.conf import settings_problems
+from django_outbox.encryption.erasure.outbox.checks import check_subjects
 
 
 def test_the_erasure_event_needs_a_route(outbox_settings):

@@ -92,9 +92,11 @@ def test_a_right_project_has_nothing_to_mend(database: Any):
 
 
 def test_every_check_is_registered():
-    registered = set(checks.registry.registry.get_checks())
+    registered = {
+        (each.__module__, each.__name__) for each in checks.registry.registry.get_checks()
+    }
     expected = {check_keyrings, check_fingerprints, check_models, check_stored, check_admin}
-    assert expected <= registered
+    assert {(each.__module__, each.__name__) for each in expected} <= registered
 
 
 def test_every_id_has_its_line_and_every_line_its_id():

@@ -13,7 +13,7 @@ from django.core.management import CommandError, call_command
 from django.db import OperationalError, ProgrammingError, connection, models
 from django.test.utils import isolate_apps
 
-from django_outbox.encryption import EncryptedTextField, keyring, rotation
+from django_outbox.encryption import EncryptedTextField, hooks, keyring, rotation
 from django_outbox.encryption.crypto import seal
 from django_outbox.encryption.exceptions import KeyringError, StillInUse, UnknownKey, WrongKey
 from django_outbox.encryption.guards.queries import stored_text
@@ -502,4 +502,4 @@ def test_values_of_a_registered_source_are_counted_and_reencrypted_and_prevent_a
         assert "outbox payloads (default): 5 re-encrypted, 0 left" in out.getvalue()
         rotation.destroy("default", "a", lambda seconds: None)
     finally:
-        del rotation._registered[payloads.name]
+        del hooks.sources._finders[payloads.name]

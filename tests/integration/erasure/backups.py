@@ -9,9 +9,9 @@ from contextlib import closing
 from django.db import connection
 
 from django_outbox.encryption import rotation
+from django_outbox.encryption.erasure.checks import check_journal
+from django_outbox.encryption.erasure.rotation import SubjectKeySource
 from django_outbox.encryption.models import DatabaseAddress, KeyFingerprint, SubjectKey
-from django_outbox.encryption.subjects.checks import check_journal
-from django_outbox.encryption.subjects.rotation import SubjectKeySource
 from django_outbox.models import OutboxMessage
 from tests.integration.erasure.models import Patient
 from tests.support import services

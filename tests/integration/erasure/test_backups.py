@@ -10,14 +10,14 @@ from django.db import connection
 from django_outbox.encryption import Erased, begin_anew, erase, is_erased, keyring, rotation
 from django_outbox.encryption.crypto import SubjectSecret, open_for_subject, open_stored, parse
 from django_outbox.encryption.erasure import subject_erased
+from django_outbox.encryption.erasure.rotation import pending_erasures
 from django_outbox.encryption.exceptions import (
     EncryptionError,
     KeyDestroyed,
     UnknownKey,
 )
+from django_outbox.encryption.keys.persons import WRAPPING_CONTEXT
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.subjects.keys import WRAPPING_CONTEXT
-from django_outbox.encryption.subjects.rotation import pending_erasures
 from django_outbox.event_types.reading import read_message
 from django_outbox.models import OutboxMessage
 from tests.integration.encryption.conftest import destroys_keys, entry, stored

@@ -8,11 +8,11 @@ import pytest
 from django.db import models
 from django.test.utils import isolate_apps
 
-from django_outbox.checks import event_types
 from django_outbox.encryption import EncryptedCharField, EncryptedTextField, compat
+from django_outbox.encryption.compat import BULK_CREATE_OPTIONS
+from django_outbox.encryption.erasure import checks as subject_checks
+from django_outbox.encryption.erasure.outbox import checks as outbox_checks
 from django_outbox.encryption.exceptions import InvalidSubject
-from django_outbox.encryption.subjects import checks as subject_checks
-from django_outbox.encryption.subjects.fields import BULK_CREATE_OPTIONS
 from tests.integration.encryption.conftest import entry
 from tests.support.databases import on_mongodb
 
@@ -69,13 +69,13 @@ def test_keys_must_be_in_the_database_of_the_values(clinic_app, topics, settings
         pytest.skip("needs two databases")
     settings.DATABASE_ROUTERS = [KeysElsewhere()]
     assert ids(subject_checks.check_subjects()) == ["E083"]
-    assert ids(event_types.check_subjects()) == ["django_outbox.E150"]
+    assert ids(outbox_checks.check_subjects()) == ["django_outbox.E150"]
 
 
 @on_mongodb
 def test_mongodb_is_refused(database, clinic_app, topics):
     assert ids(subject_checks.check_subjects()) == ["E083"]
-    assert ids(event_types.check_subjects()) == ["django_outbox.E150"]
+    assert ids(outbox_checks.check_subjects()) == ["django_outbox.E150"]
 
 
 @pytest.mark.parametrize(

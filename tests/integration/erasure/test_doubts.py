@@ -8,10 +8,10 @@ import pytest
 from django.db import connection, connections, models, transaction
 
 from django_outbox.encryption import Erased, erase, export_subject, is_erased
+from django_outbox.encryption.erasure.checks import check_subjects
+from django_outbox.encryption.erasure.columns import OTHER_KEYS
 from django_outbox.encryption.exceptions import ErasureRefused, InvalidSubject, SubjectErased
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.subjects.checks import check_subjects
-from django_outbox.encryption.subjects.columns import OTHER_KEYS
 from tests.integration.erasure.columns import text_of, texts
 from tests.integration.erasure.conftest import nurse, patient, refused, run, subject
 from tests.integration.erasure.models import Nurse, Patient, Visit

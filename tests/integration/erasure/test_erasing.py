@@ -22,6 +22,8 @@ from django_outbox.encryption import (
     keyring,
 )
 from django_outbox.encryption.decryptors import EncryptedModelFields
+from django_outbox.encryption.erasure.outbox.messages import LeftoverSource
+from django_outbox.encryption.erasure.rotation import SubjectFieldSource
 from django_outbox.encryption.exceptions import (
     EncryptionSettingsError,
     ErasureRefused,
@@ -31,12 +33,10 @@ from django_outbox.encryption.exceptions import (
 from django_outbox.encryption.jwe import exported_jwk
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.rotation import Task, reencrypt
-from django_outbox.encryption.subjects.rotation import SubjectFieldSource
 from django_outbox.event_types import event_type
 from django_outbox.event_types.reading import read_message
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.archive import ArchiveInUse, JsonLinesArchive
-from django_outbox.operations.personal_data.erasure import LeftoverSource
 from django_outbox.webhooks.outgoing.payloads import body_builder
 from tests.integration.encryption.conftest import entry, put_stored, stored
 from tests.integration.erasure.columns import under_the_ring

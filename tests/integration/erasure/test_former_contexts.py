@@ -3,7 +3,7 @@
 import pytest
 
 from django_outbox.encryption import crypto, erase
-from django_outbox.encryption.subjects.keys import secret_by_id
+from django_outbox.encryption.keys.persons import secret_by_id
 from tests.integration.encryption.conftest import put_stored, stored
 from tests.integration.erasure.conftest import destroy_key, patient, run, subject
 from tests.integration.erasure.models import Patient

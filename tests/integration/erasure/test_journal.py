@@ -9,12 +9,11 @@ from django.core import checks
 from django.core.management import CommandError, call_command
 from django.db import OperationalError, connection, transaction
 
-from django_outbox.encryption import begin_anew, erase, erasure, is_erased
+from django_outbox.encryption import addresses, begin_anew, erase, erasure, is_erased
 from django_outbox.encryption.conf import keyring
-from django_outbox.encryption.erasure import addresses
+from django_outbox.encryption.erasure.rotation import pending_erasures
 from django_outbox.encryption.exceptions import ErasureRefused, KeyDestroyed
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
-from django_outbox.encryption.subjects.rotation import pending_erasures
 from django_outbox.models import OutboxMessage
 from tests.integration.encryption.conftest import entry
 from tests.integration.erasure.backups import KEYS, backup, problems, rewrap

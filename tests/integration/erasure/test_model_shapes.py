@@ -9,8 +9,8 @@ from django.db import connection, models
 
 from django_outbox.encryption import EncryptedTextField, Erased, erase, export_subject
 from django_outbox.encryption.checks import _check_contexts
+from django_outbox.encryption.erasure import columns
 from django_outbox.encryption.exceptions import InvalidSubject
-from django_outbox.encryption.subjects import columns
 from tests.integration.erasure.columns import text_of, texts
 from tests.integration.erasure.conftest import patient, refused, run, subject
 from tests.integration.erasure.models import Patient

@@ -9,10 +9,10 @@ from django.db import connection, transaction
 
 from django_outbox.encryption import begin_anew, erase, erasure, is_erased, rotation
 from django_outbox.encryption.crypto import SubjectSecret, open_for_subject, subject_key_id
+from django_outbox.encryption.erasure.rotation import NewKeys
 from django_outbox.encryption.exceptions import DecryptionFailed
+from django_outbox.encryption.keys.persons import secret_of
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.subjects.keys import secret_of
-from django_outbox.encryption.subjects.rotation import NewKeys
 from django_outbox.event_types.reading import read_message
 from tests.integration.encryption.conftest import entry, stored
 from tests.integration.erasure.backups import KEYS, backup, problems

@@ -9,13 +9,13 @@ from django.utils.translation import trans_real
 
 from django_outbox.brokers.celery.events.format import to_celery
 from django_outbox.encryption import erase, export_subject
+from django_outbox.encryption.erasure.outbox.messages import LeftoverDeadLetters
 from django_outbox.encryption.jwe import is_erased_member, member_kid
 from django_outbox.encryption.rotation import Task, reencrypt
 from django_outbox.event_types.reading import read_message
 from django_outbox.models import OutboxMessage, StoredDeadLetter
 from django_outbox.operations.dead_letters.events import stored_events
 from django_outbox.operations.pauses import pause, resume
-from django_outbox.operations.personal_data.erasure import LeftoverDeadLetters
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
 from tests.integration.encryption.conftest import entry

@@ -10,17 +10,18 @@ from django.db import connection, models
 from django_outbox.encryption import (
     EncryptedTextField,
     Erased,
+    addresses,
     begin_anew,
     erase,
     is_erased,
     rotation,
 )
-from django_outbox.encryption.erasure import addresses, journal, subject_erased, subject_erasing
+from django_outbox.encryption.erasure import journal, subject_erased, subject_erasing
+from django_outbox.encryption.erasure.columns import OTHER_KEYS, subject_fields
+from django_outbox.encryption.erasure.rotation import SubjectFieldSource
 from django_outbox.encryption.exceptions import ErasureRefused
 from django_outbox.encryption.management.commands import outbox_keys
 from django_outbox.encryption.models import KeyFingerprint, SubjectKey
-from django_outbox.encryption.subjects.columns import OTHER_KEYS, subject_fields
-from django_outbox.encryption.subjects.rotation import SubjectFieldSource
 from django_outbox.models import OutboxMessage
 from tests.integration.encryption.conftest import entry, stored
 from tests.integration.erasure.backups import backup, problems, rewrap

@@ -13,12 +13,12 @@ from django_outbox import enqueue
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.encryption import Erased, begin_anew, erase, export_subject, rotation
 from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.erasure.outbox.messages import LeftoverSource
 from django_outbox.encryption.exceptions import StillInUse
 from django_outbox.encryption.jwe import exported_jwk, member_kid, seal_member, wrap
 from django_outbox.encryption.keys.keyrings import Key, Keyring
 from django_outbox.event_types.reading import read_message
 from django_outbox.models import Delivery, OutboxMessage, StoredFailure
-from django_outbox.operations.personal_data.erasure import LeftoverSource
 from django_outbox.operations.personal_data.reencryption import PayloadSource
 from django_outbox.testing import make_message
 from tests.integration.encryption.conftest import destroys_keys, entry

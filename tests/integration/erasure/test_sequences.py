@@ -37,6 +37,7 @@ from django_outbox.encryption import (
     is_erased,
     keyring,
 )
+from django_outbox.encryption.erasure.checks import check_journal
 from django_outbox.encryption.exceptions import (
     EncryptionError,
     ErasureRefused,
@@ -44,7 +45,6 @@ from django_outbox.encryption.exceptions import (
     SubjectErased,
 )
 from django_outbox.encryption.guards.queries import stored_text
-from django_outbox.encryption.subjects.checks import check_journal
 from django_outbox.event_types.reading import read_message
 from django_outbox.exceptions import TransactionMisused
 from tests.integration.encryption.conftest import entry

@@ -16,10 +16,19 @@ from django.test import Client
 from django.urls import path
 
 from django_outbox import current_outbox, enqueue, using_outbox
-from django_outbox.encryption import Erased, begin_anew, erase, export_subject, is_erased, keyring
+from django_outbox.encryption import (
+    Erased,
+    addresses,
+    begin_anew,
+    erase,
+    export_subject,
+    is_erased,
+    keyring,
+)
 from django_outbox.encryption.admin import EraseMixin
 from django_outbox.encryption.crypto import seal, subject_key_id
-from django_outbox.encryption.erasure import NOT_FOUND, addresses, subject_erased
+from django_outbox.encryption.erasure import subject_erased
+from django_outbox.encryption.erasure.erasing import NOT_FOUND
 from django_outbox.encryption.exceptions import SubjectErased
 from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.encryption.models import SubjectKey

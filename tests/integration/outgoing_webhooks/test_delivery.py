@@ -12,7 +12,7 @@ from sentry_sdk.integrations.aiohttp import AioHttpIntegration
 from standardwebhooks import Webhook, WebhookVerificationError
 
 from django_outbox import enqueue, webhooks
-from django_outbox.encryption.erasure import erase
+from django_outbox.encryption.erasure.erasing import erase
 from django_outbox.event_types.registry import event_type, find_event_type
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.publishers import locmem

@@ -24,8 +24,9 @@ from django_outbox import Unique, enqueue
 from django_outbox.consumers import process_once
 from django_outbox.databases import outbox_alias
 from django_outbox.encryption import Subject
-from django_outbox.encryption.erasure import erase
-from django_outbox.encryption.subjects.keys import is_erased, key_rows
+from django_outbox.encryption.erasure.erasing import erase
+from django_outbox.encryption.erasure.keys import is_erased
+from django_outbox.encryption.keys.persons import key_rows
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.operations.tenants import retire_tenant
 from django_outbox.tenants import TENANT_HEADER, UnknownTenant

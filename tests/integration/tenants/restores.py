@@ -12,9 +12,9 @@ from django.test import override_settings
 from shop.models import Customer
 
 from django_outbox.encryption import erase, rotation
+from django_outbox.encryption.erasure.keys import keys_alias
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.locations import in_tenant
-from django_outbox.encryption.subjects.keys import keys_alias
 
 NEW_KEY = "t:primary:3Jv0m0p8mJ0m1wq3cQ0yq1o7h0nq3o0m9c2b1a8Zx4Y="
 

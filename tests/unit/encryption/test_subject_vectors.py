@@ -10,7 +10,7 @@ from django_outbox import encryption
 from django_outbox.encryption import Subject, crypto, exceptions, jwe
 from django_outbox.encryption.exceptions import DecryptionFailed, UnknownKey
 from django_outbox.encryption.keys.keyrings import Key
-from django_outbox.encryption.subjects.keys import WRAPPING_CONTEXT
+from django_outbox.encryption.keys.persons import WRAPPING_CONTEXT
 
 VECTORS = json.loads((Path(__file__).parents[2] / "vectors" / "subjects.json").read_text("utf-8"))
 FIELD, MEMBER = VECTORS["field"], VECTORS["member"]

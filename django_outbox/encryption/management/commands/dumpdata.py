@@ -8,11 +8,11 @@ from django.core.management.base import CommandError, CommandParser
 from django.core.management.commands.dumpdata import Command as DumpData
 from django.db import router
 
+from django_outbox.encryption.keys.persons import active_tenant
 from django_outbox.encryption.management.natural_keys import model_with_unusable_key
 from django_outbox.encryption.masking import opened_values, stored_values
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.survey import locations_of
-from django_outbox.encryption.subjects.keys import active_tenant
 from django_outbox.foundation.orm.tenancy import detected
 
 _KEYS = SubjectKey._meta.label_lower

@@ -10,8 +10,8 @@ from django.core.management.commands.loaddata import Command as LoadData
 from django.core.serializers.base import DeserializationError
 
 from django_outbox.encryption.debug import mask_field_value
+from django_outbox.encryption.keys.persons import keys_may_follow
 from django_outbox.encryption.masking import stored_values
-from django_outbox.encryption.subjects.fields import keys_may_follow
 
 
 class Command(LoadData):

@@ -10,9 +10,9 @@ from django.core.management.base import CommandError
 from django_outbox.encryption import conf, rotation
 from django_outbox.encryption.audit import audited
 from django_outbox.encryption.conversion.decryption import DecryptingSource
+from django_outbox.encryption.erasure.checks import check_journal
 from django_outbox.encryption.management import errors_in_words
 from django_outbox.encryption.management.rewriting import RewritingCommand, selected_sources
-from django_outbox.encryption.subjects.checks import check_journal
 
 #: The checks that report erasures which a restore has undone, or an unreadable journal.
 _UNDONE_ERASURES = ("E086", "E087")

@@ -10,18 +10,14 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_outbox.encryption.audit import AuditReport, audited
-from django_outbox.encryption.erasure import (
-    NOT_FOUND,
-    deleted_tenants,
-    erase,
-    journal,
-    leftovers,
-    restores,
-)
+from django_outbox.encryption.erasure import deleted_tenants, journal, leftovers, restores
+from django_outbox.encryption.erasure.erasing import NOT_FOUND, erase
+from django_outbox.encryption.erasure.keys import databases_with_keys
 from django_outbox.encryption.erasure.left_out import ADVICE, left_out
 from django_outbox.encryption.erasure.places import Erasure
 from django_outbox.encryption.erasure.restores import ID_IN_USE
 from django_outbox.encryption.exceptions import EncryptionError, one_line
+from django_outbox.encryption.keys.persons import key_rows
 from django_outbox.encryption.management import (
     add_tenant_arguments,
     chosen_tenant,
@@ -31,7 +27,6 @@ from django_outbox.encryption.management import (
 from django_outbox.encryption.scanning.locations import every_tenant, in_tenant
 from django_outbox.encryption.shards import in_shard
 from django_outbox.encryption.subjects import Subject
-from django_outbox.encryption.subjects.keys import databases_with_keys, key_rows
 from django_outbox.foundation.libraries.commands import StrictCommand
 from django_outbox.foundation.orm.tenancy import detected
 

@@ -7,7 +7,7 @@ from argparse import ArgumentParser
 from typing import Any
 
 from django_outbox.encryption.audit import audited
-from django_outbox.encryption.erasure import export_subject
+from django_outbox.encryption.erasure.erasing import export_subject
 from django_outbox.encryption.erasure.left_out import ADVICE, left_out
 from django_outbox.encryption.management import (
     add_tenant_arguments,

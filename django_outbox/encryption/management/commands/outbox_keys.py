@@ -17,6 +17,7 @@ from django.db import close_old_connections
 
 from django_outbox.encryption import conf, jwe, rotation
 from django_outbox.encryption.audit import audited
+from django_outbox.encryption.erasure import dumps
 from django_outbox.encryption.keys.keyrings import KEY_BYTES, Key, KeyState, entry_of
 from django_outbox.encryption.keys.report import key_report
 from django_outbox.encryption.kms import KeyService, WrappedKeys
@@ -29,7 +30,7 @@ from django_outbox.encryption.management import (
 )
 from django_outbox.encryption.models import ExportedKey
 from django_outbox.encryption.scanning.inventory import not_counted, unseen_places
-from django_outbox.encryption.subjects import dumps, topic_subjects
+from django_outbox.encryption.subjects import topic_subjects
 from django_outbox.foundation.libraries.commands import StrictCommand, SubcommandParser
 
 _COST_OF_DESTROYING = (

@@ -13,6 +13,7 @@ from django_outbox.encryption import conf, rotation
 from django_outbox.encryption.audit import audited
 from django_outbox.encryption.conversion.contexts import FormerContextSource
 from django_outbox.encryption.conversion.lineage import Lineage
+from django_outbox.encryption.erasure.rotation import NewKeys
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.keys.keyrings import Keyring
 from django_outbox.encryption.keys.report import (
@@ -32,7 +33,6 @@ from django_outbox.encryption.scanning.inventory import (
     unseen_places,
 )
 from django_outbox.encryption.scanning.survey import Survey, locations_of, survey
-from django_outbox.encryption.subjects.rotation import NewKeys
 
 _OTHER_CONTEXT = "If they were encrypted for another context, name it with --from-context."
 

@@ -19,12 +19,20 @@ from typing import Any, NamedTuple
 from django.db import transaction
 from django.db.models import Count, Exists, F, Model, OuterRef, Q, QuerySet
 
-from django_outbox.encryption import conf, crypto
-from django_outbox.encryption.erasure import addresses, journal
+from django_outbox.encryption import addresses, conf, crypto
+from django_outbox.encryption.erasure import journal, moves
+from django_outbox.encryption.erasure import keys as subject_keys
+from django_outbox.encryption.erasure.columns import (
+    may_be_of_other_tenant,
+    named_subject,
+    subject_fields,
+)
+from django_outbox.encryption.erasure.keys import family_of
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.keyrings import Keyring, KeyState
+from django_outbox.encryption.keys.persons import active_tenant, key_rows, rows_by_id, secret_of
 from django_outbox.encryption.masking import VerifiedValue
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.rotation import (
@@ -42,15 +50,7 @@ from django_outbox.encryption.scanning.bulk_update import Change, in_statements,
 from django_outbox.encryption.scanning.locations import databases_with, in_tenant
 from django_outbox.encryption.scanning.survey import locations_of
 from django_outbox.encryption.shards import in_shard
-from django_outbox.encryption.subjects import Subject, moves
-from django_outbox.encryption.subjects import keys as subject_keys
-from django_outbox.encryption.subjects.columns import (
-    may_be_of_other_tenant,
-    named_subject,
-    subject_fields,
-)
-from django_outbox.encryption.subjects.ids import subject_column
-from django_outbox.encryption.subjects.keys import family_of, key_rows
+from django_outbox.encryption.subjects import Subject, subject_column
 from django_outbox.foundation.orm.inserting import insert_missing
 
 _RESTORED = "was erased. Run outbox_erase --again."
@@ -63,7 +63,7 @@ def sources() -> Iterator[Source]:
     per-person keys if those keys are configured.
     """
     yield from map(SubjectFieldSource, subject_fields())
-    if not conf.settings_problems() and subject_keys.is_configured():
+    if not conf.settings_problems() and conf.has_subjects_keyring():
         yield SubjectKeySource()
 
 
@@ -116,9 +116,9 @@ class SubjectFieldSource(FieldSource):
     def _outdated(self, batch: list[Any], task: Task) -> Iterator[_Outdated]:
         __traceback_hide__ = True
         key_ids = [crypto.subject_key_id(raw) for _, raw, _ in batch]
-        keys = subject_keys.rows_by_id(key_ids, task.using)
+        keys = rows_by_id(key_ids, task.using)
         newest = subject_keys.newest_rows({key.digest for key in keys.values()}, task.using)
-        is_shared, tenant = may_be_of_other_tenant(self.field.model), subject_keys.active_tenant()
+        is_shared, tenant = may_be_of_other_tenant(self.field.model), active_tenant()
         owner = "" if is_shared else tenant
         for pk, raw, identifier in batch:
             if raw == crypto.ERASED or self._stays_plaintext(raw, task.using):
@@ -190,7 +190,7 @@ class SubjectFieldSource(FieldSource):
         if task.dry_run:
             return raw
         if key is not None and value.target is None:
-            secret = subject_keys.secret_of(value.successor or key)
+            secret = secret_of(value.successor or key)
         elif (secret := secrets[value.target]) is None:
             return crypto.ERASED
         tags = field.tags_for(plaintext, task.using)
@@ -362,7 +362,7 @@ def _replace(row: SubjectKey, using: str) -> bool:
 
 def _rewrapped(row: SubjectKey, ring: Keyring, task: Task) -> Change:
     __traceback_hide__ = True
-    secret = subject_keys.secret_of(row).secret
+    secret = secret_of(row).secret
     key = ring.primary if task.dry_run else fingerprints.verify_for_writing(ring, task.using)
     kept = [kid for kid in row.wrapped_by.split() if not _is_destroyed(ring, kid)]
     wrapped_by = " ".join(dict.fromkeys([*kept, key.kid]))

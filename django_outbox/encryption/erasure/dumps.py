@@ -14,7 +14,10 @@ from urllib.parse import quote
 from django.core import serializers
 
 from django_outbox.encryption import crypto
+from django_outbox.encryption.erasure.keys import has_keys, keys_alias
+from django_outbox.encryption.erasure.rotation import SubjectKeySource
 from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.keys.persons import key_rows, secret_of
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.rotation import next_batch
 from django_outbox.encryption.scanning.locations import (
@@ -24,8 +27,6 @@ from django_outbox.encryption.scanning.locations import (
     table_identity,
 )
 from django_outbox.encryption.scanning.survey import survey
-from django_outbox.encryption.subjects.keys import has_keys, key_rows, keys_alias, secret_of
-from django_outbox.encryption.subjects.rotation import SubjectKeySource
 
 _AGAIN = (
     "Run outbox_reencrypt django_outbox_encryption, and then outbox_keys dump with a new directory."

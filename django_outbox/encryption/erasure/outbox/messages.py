@@ -23,11 +23,17 @@ from django.utils.translation import gettext, gettext_lazy, gettext_noop
 
 from django_outbox.consumers.failures import forget_tracebacks
 from django_outbox.databases import main_alias, outbox_alias
-from django_outbox.encryption import erasure
 from django_outbox.encryption.conf import keyring, keyring_if_configured
+from django_outbox.encryption.erasure import keys as subject_keys
+from django_outbox.encryption.erasure.columns import may_be_of_other_tenant
 from django_outbox.encryption.erasure.deleted_tenants import is_retired_name
 from django_outbox.encryption.erasure.journal import in_tenant_if_known
-from django_outbox.encryption.erasure.places import Erasure, Person
+from django_outbox.encryption.erasure.outbox.uncovered_events import (
+    report_uncovered_events,
+    subject_option,
+    uncovered_received_topics,
+)
+from django_outbox.encryption.erasure.places import Erasure, Person, Place
 from django_outbox.encryption.exceptions import KeyDestroyed, KeyDisabled, UnknownKey
 from django_outbox.encryption.jwe import (
     WRAPPER,
@@ -38,11 +44,10 @@ from django_outbox.encryption.jwe import (
     wrap,
 )
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
-from django_outbox.encryption.rotation import Census, Step, Task, register_source
+from django_outbox.encryption.keys.persons import active_tenant, in_chunks, key_rows
+from django_outbox.encryption.rotation import Census, Source, Step, Task
 from django_outbox.encryption.shards import in_shard, shard_aliases
 from django_outbox.encryption.subjects import Subject, topic_subjects
-from django_outbox.encryption.subjects import keys as subject_keys
-from django_outbox.encryption.subjects.columns import may_be_of_other_tenant
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.event_types.schemas import member_at
 from django_outbox.event_types.sealing import (
@@ -59,12 +64,6 @@ from django_outbox.messages.routing import Kind
 from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredDeadLetter
 from django_outbox.operations.dead_letters.events import StoredEvent, stored_events
 from django_outbox.operations.messages.story import as_received
-from django_outbox.operations.personal_data import announcements
-from django_outbox.operations.personal_data.uncovered_events import (
-    report_uncovered_events,
-    subject_option,
-    uncovered_received_topics,
-)
 from django_outbox.producer.validation import byte_length, write_json
 from django_outbox.tenants import TENANT_HEADER, is_of_predecessor
 
@@ -113,23 +112,23 @@ _UNREACHED: dict[str, str | Promise] = {
 }
 
 
-def install() -> None:
-    """Register the outbox's messages and stored dead letters with ``erase()`` and ``export_subject()``.
+def places() -> dict[str, Place]:
+    """Return the outbox's stores of personal data, for ``erase()`` and ``export_subject()``."""
+    return {"outbox": Messages(), "dead letters": DeadLetters()}
 
-    This also sets up the erasure event. It is called when the app is ready and event types are
-    known.
-    """
-    erasure.register_place("outbox", Messages())
-    erasure.register_place("dead letters", DeadLetters())
-    for name, explanation in _UNREACHED.items():
-        erasure.register_unreached(name, explanation)
+
+def unreached() -> dict[str, str | Promise]:
+    """Return the stores of the outbox that an erasure cannot clean, each with an explanation."""
+    explanations = dict(_UNREACHED)
     if apps.is_installed("django_outbox.webhooks"):
         text = gettext_lazy("The start of an endpoint's response is stored with each attempt.")
-        erasure.register_unreached(gettext_noop("webhook responses"), text)
-    if topic_subjects:
-        register_source(LeftoverSource())
-        register_source(LeftoverDeadLetters())
-    announcements.install()
+        explanations[gettext_noop("webhook responses")] = text
+    return explanations
+
+
+def sources() -> dict[str, Source]:
+    """Return the objects through which ``outbox_reencrypt`` erases what an erasure has missed."""
+    return {source.name: source for source in (LeftoverSource(), LeftoverDeadLetters())}
 
 
 class Messages:
@@ -235,7 +234,7 @@ def _has_tenant_of(person: Person, message: OutboxMessage) -> bool:
         return is_of_predecessor(name, message.created_at)
     if name != person.tenant:
         return False
-    return name != subject_keys.active_tenant() or not is_of_predecessor(name, message.created_at)
+    return name != active_tenant() or not is_of_predecessor(name, message.created_at)
 
 
 def _tenant_of(message: OutboxMessage) -> str:
@@ -356,8 +355,8 @@ def _of_erased(messages: list[OutboxMessage]) -> Iterator[OutboxMessage]:
     subjects = {subject for _, subject, _ in named if subject is not None}
     rows = subject_keys.current_rows(subjects, subject_keys.keys_alias())
     erased_keys: set[str] = set()
-    for part in subject_keys.in_chunks({key for _, _, keys in named for key in keys}):
-        erased = subject_keys.key_rows().filter(pk__in=part, wrapped="")
+    for part in in_chunks({key for _, _, keys in named for key in keys}):
+        erased = key_rows().filter(pk__in=part, wrapped="")
         erased_keys.update(erased.values_list("pk", flat=True))
     for message, subject, keys in named:
         if keys & erased_keys or (subject in rows and not rows[subject].wrapped):
@@ -446,7 +445,7 @@ def _may_name_a_person() -> Q:
 
 def _dead_letters_alias() -> str:
     """Return the database that stores the brokers' dead letters, which a tenant may have for itself."""
-    return outbox_alias() if subject_keys.active_tenant() else main_alias()
+    return outbox_alias() if active_tenant() else main_alias()
 
 
 def _dead_letters_of(

@@ -17,6 +17,9 @@ from django.utils.translation import gettext, gettext_noop
 
 from django_outbox.encryption import crypto
 from django_outbox.encryption.blind_index import BlindIndexField
+from django_outbox.encryption.erasure import history, ids, moves
+from django_outbox.encryption.erasure.fields import subject_named
+from django_outbox.encryption.erasure.keys import RETIRED, database_problem
 from django_outbox.encryption.erasure.places import Erasure, Person
 from django_outbox.encryption.exceptions import (
     EncryptionError,
@@ -28,23 +31,14 @@ from django_outbox.encryption.exceptions import (
 )
 from django_outbox.encryption.fields import column_text, encrypted_fields
 from django_outbox.encryption.guards.queries import label_of, stored_text
+from django_outbox.encryption.keys.persons import in_chunks, key_rows, rows_by_id, secret_of
 from django_outbox.encryption.masking import opened_values
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.other_packages.event_tables import is_filled_by_trigger
 from django_outbox.encryption.scanning.locations import has_hidden_rows
 from django_outbox.encryption.scanning.views import shows_another_field
 from django_outbox.encryption.shards import shard_aliases
-from django_outbox.encryption.subjects import Erased, Subject, has_uuid, history, ids, moves
-from django_outbox.encryption.subjects.fields import subject_named
-from django_outbox.encryption.subjects.ids import subject_column
-from django_outbox.encryption.subjects.keys import (
-    RETIRED,
-    database_problem,
-    in_chunks,
-    key_rows,
-    rows_by_id,
-    secret_of,
-)
+from django_outbox.encryption.subjects import Erased, Subject, has_uuid, subject_column
 from django_outbox.foundation.orm.tables import all_rows, has_table
 from django_outbox.foundation.orm.tenancy import detected
 

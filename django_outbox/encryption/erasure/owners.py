@@ -16,11 +16,11 @@ from django.db.models import Case, CharField, Model, Q, QuerySet, TextField, Whe
 
 from django_outbox.encryption import crypto
 from django_outbox.encryption.databases import ignores_case
+from django_outbox.encryption.erasure.ids import origin_of
 from django_outbox.encryption.guards.queries import stored_text
-from django_outbox.encryption.masking import StoredValue
-from django_outbox.encryption.subjects import Erased, Subject
-from django_outbox.encryption.subjects.ids import origin_of, subject_column
-from django_outbox.encryption.subjects.keys import active_tenant, key_rows
+from django_outbox.encryption.keys.persons import active_tenant, key_rows
+from django_outbox.encryption.masking import needs_key
+from django_outbox.encryption.subjects import Subject, subject_column
 from django_outbox.foundation.orm.tables import all_rows
 
 #: The number of instances whose rows one query looks up.
@@ -118,18 +118,6 @@ def _conflict(instance: Model, groups: Iterable[Sequence[str]]) -> Q:
         if all(map(needs_key, values.values())):
             condition |= Q(*map(_equal_to, fields, map(values.get, attnames)))
     return condition
-
-
-def needs_key(value: Any) -> bool:
-    """Return whether the value is plaintext that must be encrypted when it is saved.
-
-    None, ciphertext, ``Erased`` and query expressions are not.
-    """
-    return not (
-        value is None
-        or isinstance(value, StoredValue | Erased)
-        or hasattr(value, "resolve_expression")
-    )
 
 
 def adopt_spellings(fields: Iterable[Any], instances: Sequence[Model], using: str) -> None:

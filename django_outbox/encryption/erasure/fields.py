@@ -8,29 +8,35 @@ the stored text, so that both come from one statement and one snapshot.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
 from contextvars import ContextVar
 from copy import copy
-from dataclasses import dataclass
 from typing import Any
 
 from django.core.exceptions import ValidationError
-from django.db import connections, router, transaction
+from django.db import router, transaction
 from django.db.models import CharField, Func, Model, QuerySet, Value
 from django.db.models.lookups import In
 from django.utils.translation import gettext as _
 
 from django_outbox.encryption import compat, crypto
+from django_outbox.encryption.compat import BULK_CREATE_OPTIONS
+from django_outbox.encryption.conf import keyring, writes_plaintext
 from django_outbox.encryption.crypto import SubjectSecret
 from django_outbox.encryption.databases import can_cut_text, concat, text_after
+from django_outbox.encryption.erasure import keys as subject_keys
+from django_outbox.encryption.erasure import owners
 from django_outbox.encryption.exceptions import EncryptionSettingsError, InvalidSubject
 from django_outbox.encryption.guards.queries import label_of, stored_text
-from django_outbox.encryption.masking import ERASED_REFUSED, StoredValue, set_to
+from django_outbox.encryption.keys.persons import KEY_SEPARATOR, active_tenant
+from django_outbox.encryption.masking import ERASED_REFUSED, StoredValue, needs_key, set_to
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.subjects import Erased, Subject, owners
-from django_outbox.encryption.subjects import keys as subject_keys
-from django_outbox.encryption.subjects.ids import subject_column
-from django_outbox.encryption.subjects.owners import needs_key
+from django_outbox.encryption.subjects import (
+    Erased,
+    Owned,
+    Subject,
+    subject_column,
+    subject_fields_of,
+)
 from django_outbox.foundation.orm.tables import all_rows
 from django_outbox.foundation.orm.tenancy import detected
 
@@ -54,31 +60,12 @@ def subject_of(field: Any, instance: Model) -> Subject | None:
     return subject_named(field, getattr(instance, subject_column(field).attname))
 
 
-def subject_fields_of(model: type[Model]) -> list[Any]:
-    """Return the model's encrypted fields that have the ``subject`` option."""
-    return [each for each in model._meta.concrete_fields if _names_subject(each)]
-
-
-def _names_subject(field: Any) -> bool:
-    return hasattr(field, "is_encrypted") and field.subject is not None
-
-
 def is_empty(value: Any) -> bool:
     """Return whether the value is empty text or empty bytes, which say nothing about a person."""
     return isinstance(value, str | bytes) and not value
 
 
 # Writing.
-
-
-@dataclass(slots=True, repr=False, eq=False)
-class Owned:
-    """A value being saved, paired with its model instance so that its person's key can be found."""
-
-    value: Any
-    instance: Model
-    may_be_duplicate: bool = False
-    """Whether a query must check that the value is unique, because the blind index cannot."""
 
 
 class _Write:
@@ -94,7 +81,7 @@ class _Write:
         The first call fetches the keys for all instances that are being saved.
         """
         __traceback_hide__ = True
-        tenant = subject_keys.active_tenant()
+        tenant = active_tenant()
         if (using, tenant, subject) not in self._secrets:
             wanted = {subject, *(() if self._secrets else self._subjects())}
             for each, secret in subject_keys.secrets_for_writing(wanted, using).items():
@@ -113,7 +100,62 @@ class _Write:
 _write: ContextVar[_Write | None] = ContextVar("django_outbox_encryption_write", default=None)
 
 
-def secret_for(field: Any, subject: Subject, using: str) -> SubjectSecret | None:
+def text_to_store(field: Any, value: Any, owner: Model | None, connection: Any) -> Any:
+    """Encrypt the value with the key of the person whose id is in the instance ``owner``.
+
+    If that id was cleared, use the person whose key encrypts the stored value. Without a person,
+    raise ``InvalidSubject``, unless the value is empty, the field's default or unchanged. Raise
+    ``SubjectErased`` if the person is erased, unless the value is empty or is for a history
+    table.
+    """
+    __traceback_hide__ = True
+    owner = owner or _raw_owner(field, value)
+    using = connection.alias
+    subject = None if owner is None else subject_of(field, owner)
+    if type(value) is StoredValue and not crypto.is_per_subject(value.raw):
+        # A fixture from before the subject was declared must not bring an erased person back.
+        if field.is_clear(value.raw, using):
+            value = field.read_plaintext(value.raw)
+        elif subject is not None:
+            value = field.from_plaintext(
+                field.decrypt(field.verified_text(value, using), keyring())
+            )
+    if not needs_key(value):
+        return field.get_db_prep_value(value, connection)
+    # Empty and default values are not personal, and migrations write them without an instance.
+    is_impersonal = is_empty(value) or value == field.default
+    if subject is None and owner is not None and not (is_impersonal and owner._state.adding):
+        subject = owners.former_subject(field, owner, using)
+    if subject is None:
+        if is_impersonal or (owner is not None and owners.is_stored(field, owner, value, using)):
+            return field.get_db_prep_value(value, connection)
+        raise InvalidSubject(_why_no_subject(field, owner), place=field.seal_context)
+    key = _secret_for(field, subject, using)
+    if key is None:
+        if is_empty(value) and writes_plaintext(field.seal_context):
+            return field.get_db_prep_value(value, connection)
+        # A history table records the deletion of an instance that was loaded before the erasure.
+        if is_empty(value) or field.original_context is not None:
+            return crypto.ERASED
+        raise subject_keys.erased_error(subject, field.seal_context)
+    plaintext = field.plaintext_of(value)
+    if (text := field.clear_text(plaintext, connection)) is not None:
+        return text
+    tags = field.tags_for(plaintext, using)
+    return crypto.seal_for_subject(plaintext, key, field.seal_context, *tags)
+
+
+def _why_no_subject(field: Any, owner: Model | None) -> str:
+    if owner is None:
+        return (
+            "update() and expressions do not say whose key should encrypt the value. Assign the"
+            " value to instances, and use save() or bulk_update()."
+        )
+    name = subject_column(field).name
+    return f"the value is encrypted with a person's key, so {name!r} must be set before saving."
+
+
+def _secret_for(field: Any, subject: Subject, using: str) -> SubjectSecret | None:
     """Return the key with which the field encrypts for this person, or None if they are erased.
 
     A person who has no key yet gets a new one.
@@ -129,7 +171,7 @@ def secret_for(field: Any, subject: Subject, using: str) -> SubjectSecret | None
     return (_write.get() or _Write((), (), raw=False)).secret(subject, using)
 
 
-def raw_owner(field: Any, value: Any) -> Model | None:
+def _raw_owner(field: Any, value: Any) -> Model | None:
     """Return the model instance that this value belongs to during a raw save, or else None.
 
     A raw save, as in ``loaddata``, skips the field's ``pre_save()``, which normally supplies the
@@ -159,39 +201,6 @@ def validate(field: Any, value: Any, instance: Model) -> None:
     __traceback_hide__ = True
     if is_for_erased(field, value, getattr(instance, subject_column(field).attname)):
         raise ValidationError(ERASED_REFUSED, code="erased")
-
-
-_unverified: ContextVar[dict[str, tuple[Any, str]] | None] = ContextVar(
-    "django_outbox_encryption_unverified", default=None
-)
-
-
-@contextmanager
-def keys_may_follow(using: str) -> Iterator[None]:
-    """Allow saving ciphertext inside the block before its per-person key is in the database.
-
-    A fixture may list a row before the key that decrypts it. Saving normally checks at once that
-    ciphertext can be decrypted. If the key is missing, that check is made at the end of the block
-    instead, against the database ``using``.
-    """
-    __traceback_hide__ = True
-    unverified: dict[str, tuple[Any, str]] = {}
-    with set_to(_unverified, unverified):
-        yield
-    for field, raw in unverified.values():
-        field.get_db_prep_value(StoredValue(raw, field.seal_context), connections[using])
-
-
-def verify_later(field: Any, raw: str) -> bool:
-    """Queue a value whose per-person key is missing, for ``keys_may_follow()`` to verify later.
-
-    Return whether it was queued, which is possible only inside such a block.
-    """
-    unverified, key_id = _unverified.get(), crypto.subject_key_id(raw)
-    if unverified is None or key_id is None:
-        return False
-    unverified[key_id] = field, raw
-    return True
 
 
 def install() -> None:
@@ -252,16 +261,6 @@ def _database_of(queryset: Any) -> str:
     return using
 
 
-#: The parameters of ``bulk_create()`` after ``objs``.
-BULK_CREATE_OPTIONS = (
-    "batch_size",
-    "ignore_conflicts",
-    "update_conflicts",
-    "update_fields",
-    "unique_fields",
-)
-
-
 def _bulk_create(
     original: Any, queryset: Any, objs: Iterable[Model], *args: Any, **kwargs: Any
 ) -> Any:
@@ -320,9 +319,6 @@ def _bulk_update(
 
 # Reading.
 
-#: Separates the stored value from the person's encrypted key, which a query appends to it.
-_SEPARATOR = "#ob1#"
-
 
 def select_with_key(connection: Any, sql: str, params: Sequence[Any]) -> tuple[str, Any]:
     """Extend a column's SQL so that it returns the stored value and the person's encrypted key.
@@ -334,7 +330,7 @@ def select_with_key(connection: Any, sql: str, params: Sequence[Any]) -> tuple[s
     key_id = _key_id_sql(connection, sql)
     table = connection.ops.quote_name(SubjectKey._meta.db_table)
     row = f"FROM {table} outbox_key WHERE outbox_key.id = {key_id}"
-    wrapped = concat(connection, f"'{_SEPARATOR}'", "outbox_key.wrapped")
+    wrapped = concat(connection, f"'{KEY_SEPARATOR}'", "outbox_key.wrapped")
     both = concat(connection, sql, f"COALESCE((SELECT {wrapped} {row}), '')")
     return both, (*params, *params, *params)
 
@@ -357,15 +353,6 @@ def rows_with_keys(field: Any, keys: QuerySet[SubjectKey]) -> QuerySet[Any]:
     """Return the rows whose value in this field is encrypted with one of these persons' keys."""
     uses_key = In(_KeyId(stored_text(field)), keys.values("pk"))
     return all_rows(field.model, keys.db).filter(uses_key)
-
-
-def split_selected(selected: str) -> tuple[str, str | None]:
-    """Split a query's result into the stored value and the person's encrypted key.
-
-    The key is None if the query did not append one.
-    """
-    stored, separator, wrapped = selected.rpartition(_SEPARATOR)
-    return (stored, wrapped) if separator and crypto.SUBJECT_PREFIX in stored else (selected, None)
 
 
 def _lookup_field(original: Any, *args: Any, **kwargs: Any) -> Any:

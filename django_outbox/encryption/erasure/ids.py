@@ -14,12 +14,7 @@ from django.db.models import AutoField, IntegerField
 
 from django_outbox.encryption.exceptions import InvalidSubject
 from django_outbox.encryption.guards.queries import label_of
-from django_outbox.encryption.subjects import Subject
-
-
-def subject_column(field: Any) -> Any:
-    """Return the model field with the id of the person to whom this encrypted field belongs."""
-    return field.model._meta.get_field(field.subject[1])
+from django_outbox.encryption.subjects import Subject, subject_column
 
 
 def origin_of(column: Any) -> Any:

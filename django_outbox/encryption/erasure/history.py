@@ -11,9 +11,10 @@ from collections.abc import Collection
 from typing import Any
 
 from django_outbox.encryption import crypto
+from django_outbox.encryption.erasure import ids
 from django_outbox.encryption.guards.queries import stored_text
-from django_outbox.encryption.subjects import Subject, ids
-from django_outbox.encryption.subjects.keys import in_chunks
+from django_outbox.encryption.keys.persons import in_chunks
+from django_outbox.encryption.subjects import Subject, subject_column
 from django_outbox.foundation.orm.tables import all_rows
 
 
@@ -30,7 +31,7 @@ def copies_generated_ids(field: Any) -> bool:
 
 def includes_others(field: Any, pks: Collection[Any], subject: Subject, using: str) -> bool:
     """Return whether these history rows copy somebody else's row, which once shared the id."""
-    link, column = field.original_model._meta.pk.attname, ids.subject_column(field)
+    link, column = field.original_model._meta.pk.attname, subject_column(field)
     originals = set[Any]()
     for part in in_chunks(pks):
         rows = all_rows(field.model, using).filter(pk__in=part)
@@ -47,7 +48,7 @@ def includes_others(field: Any, pks: Collection[Any], subject: Subject, using: s
 def has_values_under_other_ids(field: Any, subject: Subject, using: str) -> bool:
     """Return whether the history of the person's own row has values under another id."""
     link = field.original_model._meta.pk.attname
-    having = _having(ids.subject_column(field), subject)
+    having = _having(subject_column(field), subject)
     own = all_rows(field.original_model, using).filter(**having).values("pk")
     rows = all_rows(field.model, using).filter(**{f"{link}__in": own}).exclude(**having)
     rows = rows.alias(outbox_stored=stored_text(field)).filter(outbox_stored__isnull=False)

@@ -13,18 +13,18 @@ from django.db.models import NOT_PROVIDED, AutoField, EmailField, GenericIPAddre
 
 from django_outbox.encryption import conf
 from django_outbox.encryption.checks import finding
-from django_outbox.encryption.erasure import declared_kinds, journal, leftovers, restores
+from django_outbox.encryption.erasure import ids, journal, leftovers, restores
+from django_outbox.encryption.erasure import keys as subject_keys
+from django_outbox.encryption.erasure.columns import subject_fields
+from django_outbox.encryption.erasure.erasing import declared_kinds
+from django_outbox.encryption.erasure.owners import unique_groups
 from django_outbox.encryption.exceptions import JournalError
 from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.locations import tenants_to_check
 from django_outbox.encryption.scanning.survey import locations_of
 from django_outbox.encryption.shards import in_shard, shard_aliases
-from django_outbox.encryption.subjects import ids
-from django_outbox.encryption.subjects import keys as subject_keys
-from django_outbox.encryption.subjects.columns import subject_fields
-from django_outbox.encryption.subjects.ids import subject_column
-from django_outbox.encryption.subjects.owners import unique_groups
+from django_outbox.encryption.subjects import subject_column
 from django_outbox.foundation.orm.tables import database_identity
 from django_outbox.foundation.orm.tenancy import detected
 
@@ -39,7 +39,7 @@ def check_subjects(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]
         found += _check_kinds()
     if conf.settings_problems() or not declared_kinds():
         return found
-    if not subject_keys.is_configured():
+    if not conf.has_subjects_keyring():
         text = 'OUTBOX_ENCRYPTION["KEYRINGS"]["subjects"] is not set, but a subject is declared.'
         hint = "Generate a key with: manage.py outbox_keys generate --ring subjects"
         found.append(finding("W084", text, hint))

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 from uuid import UUID
 
-from django.conf import settings
-
 from django_outbox.conf import outbox_settings, settings_problems
 from django_outbox.databases import database_for, outbox_alias
-from django_outbox.encryption import erasure
 from django_outbox.encryption.subjects import Subject
 from django_outbox.event_types.registry import event_type, latest_version
 from django_outbox.foundation.logs.safety import get_logger
@@ -37,16 +33,11 @@ class SubjectBeganAnewEvent:
     schema = _SCHEMA
 
 
-def install() -> None:
-    """Register the event types, and connect to the signals of erasure."""
-    # Parsing caches the settings, which a project without the events may still want to replace.
-    given = getattr(settings, "OUTBOX", None)
-    names = {"ERASURE_TOPIC", "BEGIN_ANEW_TOPIC"}
-    if isinstance(given, Mapping) and names & given.keys() and not settings_problems():
+def declare_event_types() -> None:
+    """Register the event types of the topics that the settings name."""
+    if not settings_problems():
         _declare(outbox_settings().erasure_topic, SubjectErasedEvent)
         _declare(outbox_settings().begin_anew_topic, SubjectBeganAnewEvent)
-    erasure.subject_erased.connect(send_erasure_event, dispatch_uid=__name__)
-    erasure.subject_began_anew.connect(send_begin_anew_event, dispatch_uid=__name__)
 
 
 def _declare(topic: str, cls: type) -> None:

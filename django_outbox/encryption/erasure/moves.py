@@ -13,9 +13,9 @@ from typing import Any
 
 from django.db.models import QuerySet
 
+from django_outbox.encryption.keys.persons import in_chunks, key_rows
 from django_outbox.encryption.models import KeyMove, SubjectKey
 from django_outbox.encryption.scanning.locations import home_of
-from django_outbox.encryption.subjects.keys import in_chunks, key_rows
 from django_outbox.foundation.orm.inserting import insert_missing
 from django_outbox.foundation.orm.tables import all_rows, has_table
 

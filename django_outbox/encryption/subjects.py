@@ -1,7 +1,8 @@
 """Subjects, which are the persons whom encrypted values belong to, and the marker ``Erased``.
 
 A field or an event type with the ``subject`` option encrypts its values with that person's own key.
-Erasing the person destroys the key. This module performs no I/O.
+Erasing the person destroys the key. The package ``erasure`` does that work. This module has only the
+values and declarations that all code may meet, and performs no I/O. Pickles name its classes.
 """
 
 from __future__ import annotations
@@ -9,12 +10,15 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 from hashlib import sha256
-from typing import Any, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 from uuid import UUID
 
 from django.utils.functional import Promise
 
 from django_outbox.encryption.exceptions import InvalidSubject, SubjectErased
+
+if TYPE_CHECKING:
+    from django.db.models import Model
 
 _KIND = re.compile(r"[a-z][a-z0-9_-]{0,49}")
 _UUID = re.compile(r"[0-9a-f]{8}(-?)(?:[0-9a-f]{4}\1){3}[0-9a-f]{12}", re.ASCII | re.IGNORECASE)
@@ -133,6 +137,30 @@ class TopicSubject:
 #: The ``subject`` option of each event type that has one, by (topic, version). ``@event_type``
 #: fills it in.
 topic_subjects: dict[tuple[str, int], TopicSubject] = {}
+
+
+def subject_column(field: Any) -> Any:
+    """Return the model field with the id of the person to whom this encrypted field belongs."""
+    return field.model._meta.get_field(field.subject[1])
+
+
+def subject_fields_of(model: type[Model]) -> list[Any]:
+    """Return the model's encrypted fields that have the ``subject`` option."""
+    return [each for each in model._meta.concrete_fields if _names_subject(each)]
+
+
+def _names_subject(field: Any) -> bool:
+    return hasattr(field, "is_encrypted") and field.subject is not None
+
+
+@dataclass(slots=True, repr=False, eq=False)
+class Owned:
+    """A value being saved, paired with its model instance so that its person's key can be found."""
+
+    value: Any
+    instance: Model
+    may_be_duplicate: bool = False
+    """Whether a query must check that the value is unique, because the blind index cannot."""
 
 
 class Erased(str, Promise):

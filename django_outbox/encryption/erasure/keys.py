@@ -4,35 +4,33 @@ A key is read from the database again for each operation, such as a ``save()``. 
 this would keep decrypting after an erasure, and could encrypt with a key whose row has been rolled
 back.
 
-A stored key is *wrapped*: it is encrypted with the keyring ``subjects``, in the same format as the
-value of a column. ``<key id>:<digest of the subject>`` takes the place of the blind index tag, so
-the wrapped key cannot be moved to another row or person.
+The module ``encryption.keys.persons`` describes how a key is stored, and decrypts it.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import suppress
-from functools import cache, partial
+from collections.abc import Collection, Iterable
 from typing import Any
 
-from django.db import Error as DatabaseError
 from django.db import connections, router
-from django.db.models import QuerySet
 
 from django_outbox.encryption import conf, crypto
 from django_outbox.encryption.crypto import SubjectSecret
 from django_outbox.encryption.databases import fresh_read_clause
 from django_outbox.encryption.exceptions import (
-    DecryptionFailed,
     EncryptionSettingsError,
-    KeyDestroyed,
     SubjectErased,
-    UnknownKey,
 )
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
-from django_outbox.encryption.keys.keyrings import KEY_BYTES, Key, Keyring
+from django_outbox.encryption.keys.keyrings import KEY_BYTES, Key
+from django_outbox.encryption.keys.persons import (
+    WRAPPING_CONTEXT,
+    active_tenant,
+    in_chunks,
+    key_rows,
+    secret_of,
+)
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.shards import in_shard, shard_aliases
 from django_outbox.encryption.shards import keys_alias as keys_alias
@@ -41,28 +39,12 @@ from django_outbox.foundation.orm import tables
 from django_outbox.foundation.orm.databases import uses_sql
 from django_outbox.foundation.orm.inserting import insert_missing
 from django_outbox.foundation.orm.tables import (
-    all_rows,
     database_identity,
     has_table,
 )
-from django_outbox.foundation.orm.tenancy import detected
 
-WRAPPING_CONTEXT = "django_outbox_encryption.subjectkey.wrapped"
-#: The step that is missing if a restored backup has persons' keys that cannot be decrypted.
-LOAD_NEWEST_DUMP = (
-    "If you have restored a backup, load the newest dump of django_outbox_encryption.SubjectKey"
-    " over it: manage.py loaddata keys.json. If a tenant has its own table of keys, load the"
-    " tenant's file while the tenant is active."
-)
 #: Follows the name of a deleted tenant in its persons' keys.
 RETIRED = " (retired "
-#: The number of values in one ``IN`` list. SQLite may allow only 999 parameters.
-_CHUNK = 900
-
-
-def key_rows(using: str | None = None) -> QuerySet[SubjectKey]:
-    """Return all rows of the table of persons' keys."""
-    return all_rows(SubjectKey, using or keys_alias())
 
 
 def has_keys(using: str) -> bool:
@@ -98,24 +80,6 @@ def databases_with_keys() -> list[str]:
 def _is_routed(alias: str) -> bool:
     with in_shard(alias):
         return router.db_for_write(SubjectKey) == alias
-
-
-def active_tenant() -> str:
-    """Return the name of the active tenant, or an empty string."""
-    hook = detected()
-    name = None if hook is None else hook.current()
-    return "" if name is None else str(name)
-
-
-def is_configured() -> bool:
-    """Return whether the keyring ``subjects``, which per-person keys need, is configured."""
-    return conf.SUBJECTS in conf.encryption_settings().providers
-
-
-def in_chunks(items: Iterable[Any]) -> Iterator[list[Any]]:
-    """Yield the items in lists that are short enough for one ``IN`` condition."""
-    listed = list(items)
-    return (listed[start : start + _CHUNK] for start in range(0, len(listed), _CHUNK))
 
 
 def new_row(subject: Subject, generation: int = 0) -> SubjectKey:
@@ -175,91 +139,6 @@ def joint_wrappers(*copies: SubjectKey) -> str:
 
 # Reading.
 
-#: A cache of the per-person key that was decrypted last, with its encrypted text, so that the other
-#: columns of the same row can reuse it. After an erasure the database no longer returns that text,
-#: so the entry is never used again.
-_last: list[tuple[str, Keyring, SubjectSecret] | None] = [None]
-
-
-def forget_last_key() -> None:
-    """Clear the cache of the most recently decrypted per-person key."""
-    _last[0] = None
-
-
-conf.on_change.append(forget_last_key)
-
-
-def unwrap(wrapped: str) -> SubjectSecret:
-    """Decrypt a person's key from ``wrapped``, the text that a ``SubjectKey`` row stores.
-
-    Raise ``SubjectErased`` if the text is empty. The key's id is read from the text, not from the
-    row. So if the text was copied from another person's row, the result is that other person's key,
-    which cannot decrypt the values of the row's owner.
-    """
-    __traceback_hide__ = True
-    if not wrapped:
-        raise SubjectErased("the person has been erased.")
-    ring, last = conf.keyring(conf.SUBJECTS), _last[0]
-    if last is not None and last[0] == wrapped and last[1] is ring:
-        return last[2]
-    try:
-        secret = crypto.open_stored(wrapped, ring, WRAPPING_CONTEXT)
-    except KeyDestroyed as error:
-        error.reason = f"has been destroyed, but still wraps this person's key. {LOAD_NEWEST_DUMP}"
-        raise
-    key = SubjectSecret(wrapped[: crypto.KEY_ID_LENGTH], secret)
-    _last[0] = wrapped, ring, key
-    return key
-
-
-def secret_of(row: SubjectKey) -> SubjectSecret:
-    """Decrypt and return the person's key in a ``SubjectKey`` row.
-
-    Raise ``SubjectErased`` if the key is erased, and ``DecryptionFailed`` if it was copied from
-    another row.
-    """
-    __traceback_hide__ = True
-    if row.wrapped and not row.wrapped.startswith(f"{row.id}:{row.digest}"):
-        raise DecryptionFailed("the person's key was copied from another row.", kid=row.id)
-    return unwrap(row.wrapped)
-
-
-def secret_by_id(key_id: str, using: str | None = None) -> SubjectSecret:
-    """Look up a person's key by its id, with one query.
-
-    :raises SubjectErased: If the person has been erased.
-    :raises UnknownKey: If the table has no such key.
-    """
-    __traceback_hide__ = True
-    return unwrap(_wrapped_by_id(key_id, using))
-
-
-def _wrapped_by_id(key_id: str, using: str | None) -> str:
-    for wrapped in key_rows(using).filter(pk=key_id).values_list("wrapped", flat=True):
-        return wrapped
-    # A handler does not run in the request whose shard has the key. Ids are random, so they are unique.
-    for alias in shard_aliases() if using is None else ():
-        with suppress(DatabaseError):  # The message is retried.
-            for wrapped in key_rows(alias).filter(pk=key_id).values_list("wrapped", flat=True):
-                return wrapped
-    raise UnknownKey(
-        "is a person's key that is missing from the table of SubjectKey. Load the dump of that"
-        " table, or activate the person's tenant.",
-        kid=key_id,
-    )
-
-
-def secret_reader(using: str | None = None) -> Callable[[str], bytes] | None:
-    """Return a function that looks up per-person keys by id, to decrypt the fields of one message.
-
-    The function caches the keys, so discard it afterwards: it would not notice an erasure. Return
-    None if the keyring ``subjects`` is not configured.
-    """
-    if not is_configured():
-        return None
-    wrapped_by_id = cache(partial(_wrapped_by_id, using=using))
-    return lambda key_id: unwrap(wrapped_by_id(key_id)).secret
-
 
 def current_rows(subjects: Collection[Subject], using: str) -> dict[Subject, SubjectKey]:
     """Return the newest ``SubjectKey`` of each of these persons in the active tenant.
@@ -281,12 +160,6 @@ def rows_of(digest: str, using: str, *, lock: bool = False) -> list[SubjectKey]:
     while len(locked := list(rows.select_for_update())) > len(found):
         found = locked
     return locked
-
-
-def rows_by_id(key_ids: Iterable[str | None], using: str) -> dict[str | None, SubjectKey]:
-    """Return the stored keys that have these ids, by id. None and unknown ids are skipped."""
-    parts = in_chunks(set(key_ids) - {None})
-    return {row.id: row for part in parts for row in key_rows(using).filter(pk__in=part)}
 
 
 def newest_rows(digests: Iterable[str], using: str) -> dict[str, SubjectKey]:
