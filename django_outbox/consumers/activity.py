@@ -69,7 +69,7 @@ class Unfinished:
     """A message that has failed or was postponed, and will be tried again.
 
     A broker cannot list such messages, so the worker that made the attempt reports them. The times
-    are in seconds. In a ``ActivityReport`` they count from the heartbeat, so past times are negative.
+    are in seconds. In an ``ActivityReport`` they count from the heartbeat, so past times are negative.
     """
 
     id: str
@@ -170,12 +170,10 @@ class ActivityReport:
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> ActivityReport:
-        """Build a ``ActivityReport`` from its stored JSON, ignoring any keys that a newer release has
-        added.
-        """
+        """Build a report from its stored JSON, ignoring any keys that a newer release has added."""
         known = _fields_of(cls, stored)
         known["unfinished"] = tuple(
-            Unfinished(**_fields_of(Unfinished, each)) for each in known.get("unfinished", ())
+            Unfinished(**_fields_of(Unfinished, entry)) for entry in known.get("unfinished", ())
         )
         known["celery_queues"] = tuple(known.get("celery_queues", ()))
         if running := known.get("running_message"):
@@ -184,7 +182,8 @@ class ActivityReport:
 
 
 def _fields_of(cls: Any, stored: Mapping[str, Any]) -> dict[str, Any]:
-    return {each.name: stored[each.name] for each in fields(cls) if each.name in stored}
+    names = [declared.name for declared in fields(cls)]
+    return {name: stored[name] for name in names if name in stored}
 
 
 def attempted(message_id: object, topic: str, attempt: int) -> Attempted:
@@ -236,7 +235,8 @@ class Activity:
 
         ``subscriptions`` lists the (queue, consumer) pairs that the worker serves.
         """
-        self.transport, self._subscriber = transport, subscriber
+        self.transport = transport
+        self._subscriber = subscriber
         self.is_connected = False
         self.problem = ""
         """Why the worker is not connected, or which exception ended it."""
@@ -253,7 +253,8 @@ class Activity:
         self._lock = threading.Lock()
         self._counters: dict[tuple[str, str], _Counters] = {}
         self._running: _Call | None = None
-        self._busy_since = self._ended_at = -inf
+        self._busy_since = -inf
+        self._ended_at = -inf
         self._reported_at = monotonic()
         for key in subscriptions:
             self.subscribe(*key)
@@ -270,7 +271,8 @@ class Activity:
         ends.
         """
         is_new = is_connected != self.is_connected or bool(problem) != bool(self.problem)
-        self.is_connected, self.problem = is_connected, shortened(problem, _TEXT_LENGTH)
+        self.is_connected = is_connected
+        self.problem = shortened(problem, _TEXT_LENGTH)
         if is_new:
             self.has_changed.set()
 
@@ -278,7 +280,8 @@ class Activity:
         self, queue: str, consumer: str, age: float | None, messages: Sequence[Message] = ()
     ) -> None:
         """Record that a handler starts. ``age`` is the message's age in seconds, or None for a retry."""
-        now, key = monotonic(), (queue, consumer)
+        now = monotonic()
+        key = (queue, consumer)
         with self._lock:
             counters = self._of(key)
             if now - self._ended_at > _IDLE_GAP:
@@ -310,7 +313,8 @@ class Activity:
         with self._lock:
             counters = self._of((queue, consumer))
             self._end_streak_after_success((queue, consumer), counters)
-            counters.last_result_at = now = monotonic()
+            now = monotonic()
+            counters.last_result_at = now
             if cause is None:
                 counters.handled += 1
                 counters.streak = 0
@@ -320,7 +324,8 @@ class Activity:
                 counters.streak += 1
                 if counters.streak == 1:
                     counters.failing_since = now
-                counters.cause, counters.error = cause, error
+                counters.cause = cause
+                counters.error = error
 
     def expect_again(
         self,
@@ -363,7 +368,7 @@ class Activity:
         now = monotonic()
         with self._lock:
             self._reported_at = now
-            return [self._report(key, each, now) for key, each in self._counters.items()]
+            return [self._report(key, counters, now) for key, counters in self._counters.items()]
 
     def reports_on(self, consumers: Iterable[str]) -> list[ActivityReport]:
         """Return the statistics of only these consumers, whose messages are stored in the database."""
@@ -374,7 +379,8 @@ class Activity:
     def _of(self, key: tuple[str, str]) -> _Counters:
         counters = self._counters.get(key)
         if counters is None:
-            counters = self._counters[key] = _Counters(history=deque([(self._reported_at, 0, 0)]))
+            counters = _Counters(history=deque([(self._reported_at, 0, 0)]))
+            self._counters[key] = counters
         return counters
 
     def _end_streak_after_success(self, key: tuple[str, str], counters: _Counters) -> None:
@@ -383,7 +389,9 @@ class Activity:
 
     def _report(self, key: tuple[str, str], counters: _Counters, now: float) -> ActivityReport:
         self._end_streak_after_success(key, counters)
-        history, running = counters.history, self._running
+        queue, consumer = key
+        history = counters.history
+        running = self._running  # The worker's thread may clear the attribute meanwhile.
         while len(history) > 1 and history[1][0] <= now - WINDOW:
             history.popleft()
         since, handled, failed = history[0]
@@ -397,16 +405,14 @@ class Activity:
         elif not call:
             counters.last_wait = None
         counters.shortest_wait = inf
-        subscriber, messages = self._subscriber, call.messages if call else ()
-        held = subscriber.unacknowledged if subscriber else 0
-        prefetched = max(held - (len(running.messages) if running else 0), 0)
-        if call:
-            call.waited_for_since = (call.waited_for_since or now) if prefetched else None
-        bindings = subscriber.bindings if subscriber and not key[1] else {}
-        return ActivityReport(
+        prefetched = self._prefetched(running)
+        last_result_ago = None
+        if counters.last_result_at is not None:
+            last_result_ago = round(now - counters.last_result_at, 3)
+        report = ActivityReport(
             transport=self.transport,
-            queue=key[0],
-            consumer=key[1],
+            queue=queue,
+            consumer=consumer,
             handled=counters.handled,
             failed=counters.failed,
             recently_handled=counters.handled - handled,
@@ -416,17 +422,56 @@ class Activity:
             failing_for=round(now - counters.failing_since, 3) if counters.streak else 0.0,
             cause=counters.cause,
             error=shortened(counters.error, SHOWN_ERROR_LENGTH),
-            running_for=round(now - call.began, 3) if call else 0.0,
-            last_result_ago=counters.last_result_at and round(now - counters.last_result_at, 3),
+            last_result_ago=last_result_ago,
             busy_for=round(now - self._busy_since, 3) if is_busy else 0.0,
             wait=counters.last_wait,
-            running=len(messages),
-            running_message=next((attempted(e.id, e.topic, e.attempt) for e in messages), None),
             prefetched=prefetched,
-            prefetched_for=round(now - (call.waited_for_since or now), 3) if call else 0.0,
             unfinished=_oldest_unfinished(counters.unfinished, now),
-            bindings={pattern: it for (queue, pattern), it in bindings.items() if queue == key[0]},
+            bindings=self._bindings(queue, consumer),
         )
+        if call:
+            return _with_running_call(report, call, now)
+        return report
+
+    def _prefetched(self, running: _Call | None) -> int:
+        """Return how many messages the worker holds in addition to those of the running call."""
+        if not self._subscriber:
+            return 0
+        held = self._subscriber.unacknowledged
+        if running:
+            held -= len(running.messages)
+        return max(held, 0)
+
+    def _bindings(self, queue: str, consumer: str) -> dict[str, bool]:
+        """Return whether each pattern is bound to the queue. Only the report without a consumer has them."""
+        if consumer or not self._subscriber:
+            return {}
+        return {
+            pattern: is_bound
+            for (name, pattern), is_bound in self._subscriber.bindings.items()
+            if name == queue
+        }
+
+
+def _with_running_call(report: ActivityReport, call: _Call, now: float) -> ActivityReport:
+    """Add the running call to the report, and note in ``call`` since when other messages wait for it."""
+    prefetched_for = 0.0
+    if report.prefetched:
+        call.waited_for_since = call.waited_for_since or now
+        prefetched_for = round(now - call.waited_for_since, 3)
+    else:
+        call.waited_for_since = None
+    running_message = None
+    if call.messages:
+        first = call.messages[0]
+        running_message = attempted(first.id, first.topic, first.attempt)
+    return replace(
+        report,
+        running_for=round(now - call.began, 3),
+        running=len(call.messages),
+        running_message=running_message,
+        prefetched_for=prefetched_for,
+    )
 
 
 def _oldest_unfinished(unfinished: dict[str, Unfinished], now: float) -> tuple[Unfinished, ...]:
@@ -434,20 +479,25 @@ def _oldest_unfinished(unfinished: dict[str, Unfinished], now: float) -> tuple[U
     # Most of them were handled by other workers, so they must not fill the memory.
     kept_for = _MEMORY if len(unfinished) < _REMEMBERED // 2 else REDELIVERY_GRACE
     by_cause = defaultdict[str, list[Unfinished]](list)
-    for each in list(unfinished.values()):
-        if now > each.due_at + kept_for:
-            del unfinished[each.id]
+    for message in list(unfinished.values()):
+        if now > message.due_at + kept_for:
+            del unfinished[message.id]
         else:
-            by_cause[each.cause].append(each)
+            by_cause[message.cause].append(message)
+
+    def rank(message: Unfinished) -> tuple[bool, float]:
+        is_overdue = now > message.due_at + REDELIVERY_GRACE
+        return is_overdue, message.first_at
+
+    oldest: list[Unfinished] = []
+    for messages in by_cause.values():
+        oldest += nsmallest(REPORTED, messages, key=rank)
     return tuple(
         replace(
-            each,
-            first_at=round(each.first_at - now, 3),
-            last_at=round(each.last_at - now, 3),
-            due_at=round(each.due_at - now, 3),
+            message,
+            first_at=round(message.first_at - now, 3),
+            last_at=round(message.last_at - now, 3),
+            due_at=round(message.due_at - now, 3),
         )
-        for alike in by_cause.values()
-        for each in nsmallest(
-            REPORTED, alike, key=lambda it: (now > it.due_at + REDELIVERY_GRACE, it.first_at)
-        )
+        for message in oldest
     )

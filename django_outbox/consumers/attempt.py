@@ -65,12 +65,12 @@ class HeldLease(Protocol):
 
     @property
     def unknown_for(self) -> timedelta:
-        """For how long no worker has known the message's topic, task or schema version."""
+        """How long the message has waited for a worker that knows its topic, task or schema version."""
 
     def holding(self) -> AbstractContextManager[object]:
         """Return a transaction during which nobody can take the lease over.
 
-        :raises LeaseLost: Somebody already has.
+        :raises LeaseLost: Another worker has already taken the lease over.
         """
 
     def note_outage(self, topic: str, error: str, requests: Requests) -> timedelta | None:
@@ -113,14 +113,19 @@ class Attempt:
         ``lease`` is None unless the message comes from the database transport.
         ``before_commit`` acknowledges the message in the handler's transaction.
         """
-        self.consumer, self.message = consumer, message
-        self.lease, self.before_commit = lease, before_commit
+        self.consumer = consumer
+        self.message = message
+        self.lease = lease
+        self.before_commit = before_commit
         self._requests = Requests()
-        if local_outages and (known := local_outages.get(self._service)):
-            self._failures_before = known.failures
+        if local_outages:
+            outage = local_outages.get(self._service)
+            if outage:
+                self._failures_before = outage.failures
 
     @property
     def _service(self) -> tuple[str, str]:
+        """The key of the consumer's service in ``local_outages``."""
         return self.consumer.name, self.consumer.outage_topic(self.message)
 
     @property
@@ -166,7 +171,7 @@ class Attempt:
         return processed
 
     def process_directly(self) -> Processed:
-        """Process the message for a caller that is no worker, and so shares its context variables."""
+        """Process the message for a caller other than a worker, and share the caller's context variables."""
         return run_for_caller(own_context(), partial(self.process, is_direct=True))
 
     def apply(self, message: Message) -> Processed:
@@ -178,7 +183,8 @@ class Attempt:
             return returned if isinstance(returned, Processed) else Processed.HANDLED
         if consumer.mode is Mode.SEEN:
             return apply_unless_seen(consumer, message)
-        return apply_once(consumer, [message], Effect(), before_commit=self.before_commit)[0]
+        [processed] = apply_once(consumer, [message], Effect(), before_commit=self.before_commit)
+        return processed
 
     def catch(self, error: BaseException) -> Failed:
         """Return the result for an exception of ``process()``, or raise it if it is Ctrl-C."""
@@ -211,21 +217,27 @@ class Attempt:
         if isinstance(result, Failed) and options.means_outage(
             result.exception, result.refused_because
         ):
-            self._outage_result = self._outage_result or self._note_outage(result)
+            if self._outage_result is None:
+                self._outage_result = self._note_outage(result)
             return self._outage_result
-        if result is Processed.HANDLED and self.lease:
-            self.lease.note_success(self._service[1], self._requests)
-        elif result is Processed.HANDLED and (known := local_outages.get(self._service)):
-            known.note_success(self._failures_before, self._requests)
+        if result is Processed.HANDLED:
+            self._note_success()
         return result
+
+    def _note_success(self) -> None:
+        if self.lease:
+            self.lease.note_success(self.consumer.outage_topic(self.message), self._requests)
+        elif outage := local_outages.get(self._service):
+            outage.note_success(self._failures_before, self._requests)
 
     def _note_outage(self, failed: Failed) -> Failed:
         error = failed.report.exception if failed.report else failed.reason
         if self.lease:
-            pause = self.lease.note_outage(self._service[1], error, self._requests)
+            topic = self.consumer.outage_topic(self.message)
+            pause = self.lease.note_outage(topic, error, self._requests)
         else:
-            known = local_outages.setdefault(self._service, LocalOutage())
-            pause = known.note_failure(self.message, self._requests)
+            outage = local_outages.setdefault(self._service, LocalOutage())
+            pause = outage.note_failure(self.message, self._requests)
         if pause is None:  # Without its exception, the failure is retried whatever retry_on says.
             return replace(failed, exception=None, refused_because=None)
         return waiting(error, pause, failed.report)
@@ -239,7 +251,8 @@ class Attempt:
 
     def record(self, result: Result, disposition: Disposition) -> None:
         """Log the outcome, and store a failure for the admin."""
-        consumer, message = self.consumer, self.message
+        consumer = self.consumer
+        message = self.message
         if isinstance(result, Processed):
             if logger.isEnabledFor(logging.DEBUG):  # This runs for every message.
                 logger.debug(
@@ -268,8 +281,8 @@ class Attempt:
 
     def announce_dead(self, reason: str) -> None:
         """Tell the consumer that the message is about to be dead-lettered. This may be repeated."""
-        if hook := self.consumer.on_dead_letter:
-            hook(self.message.identified(), reason)
+        if self.consumer.on_dead_letter:
+            self.consumer.on_dead_letter(self.message.identified(), reason)
 
 
 def new_attempt(
@@ -421,7 +434,8 @@ def report_failure(
     text = "%s: %s (%r), attempt %d: %s%s"
     traceback: Traceback | str = ""
     if failed.failure is Failure.RAISED:
-        text, traceback = "%s: %s (%r), attempt %d: %s\n%s", Traceback(error)
+        text = "%s: %s (%r), attempt %d: %s\n%s"
+        traceback = Traceback(error)
     logger.warning(
         text,
         consumer.name,

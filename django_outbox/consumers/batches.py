@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import groupby, repeat
+from itertools import groupby
 from typing import TypeAlias
 
 from django_outbox.consumers.attempt import (
@@ -74,10 +74,12 @@ def deliver_batch(
         before_commit=before_commit,
         on_error=on_error,
     )
-    return [
-        new_attempt(consumer, message, lease).execute(result)
-        for message, lease, result in zip(messages, leases or repeat(None), results, strict=False)
-    ]
+    dispositions = []
+    for position, result in enumerate(results):
+        lease = leases[position] if leases else None
+        attempt = new_attempt(consumer, messages[position], lease)
+        dispositions.append(attempt.execute(result))
+    return dispositions
 
 
 def process_batch(
@@ -104,7 +106,7 @@ def process_batch(
     message that must be dead-lettered.
     """
     results: dict[int, Result] = {}
-    hold: Failed | None = None
+    hold: Failed | None = None  # A postponement of the whole consumer applies to all tenants.
     for group in _by_tenant(messages, in_order=in_order):
         batch = _Batch(
             consumer,
@@ -132,7 +134,7 @@ _Group: TypeAlias = list[tuple[int, Message]]
 def _by_tenant(messages: Sequence[Message], *, in_order: bool) -> list[_Group]:
     """Split the messages by tenant. With ``in_order``, only consecutive messages are grouped."""
     if in_order:
-        runs = groupby(enumerate(messages), key=lambda each: tenant_of(each[1]))
+        runs = groupby(enumerate(messages), key=lambda pair: tenant_of(pair[1]))
         return [list(run) for _, run in runs]
     groups: dict[str | None, _Group] = {}
     for position, message in enumerate(messages):
@@ -162,8 +164,9 @@ class _Batch:
     def process_in_tenant(self, group: _Group) -> None:
         """Activate the messages' tenant, validate and decrypt them, and process those that are valid."""
         with ExitStack() as stack:
+            _, first = group[0]
             try:
-                stack.enter_context(in_tenant_of(group[0][1]))
+                stack.enter_context(in_tenant_of(first))
             except Exception as error:
                 self._fail(group, error)
                 return
@@ -199,11 +202,13 @@ class _Batch:
         for position, message in group:
             if self.is_over:
                 return
-            self.results[position] = failed = failure_of(error, inbox_alias(self.consumer))
+            failed = failure_of(error, inbox_alias(self.consumer))
+            self.results[position] = failed
             self.on_failure(message, error, failed)
             options = self.consumer.options_for(message)
             is_outage = options.means_outage(failed.exception, failed.refused_because)
-            self.in_a_row += is_outage
+            if is_outage:
+                self.in_a_row += 1
             if self.in_order:
                 disposition = decide(failed, message.attempt, retry_policy(self.consumer))
                 self.is_over = self.stop_at_dead or is_outage or not isinstance(disposition, GiveUp)
@@ -242,9 +247,9 @@ class _Batch:
                 self._process(group)
             elif len(group) == 1:
                 context.run(self._fail, group, error)
-            elif any(each.id in stopped for each in messages):
+            elif any(message.id in stopped for message in messages):
                 # Fail the messages that an operator has stopped, and process the others again.
-                for is_stopped, run in groupby(group, lambda each: each[1].id in stopped):
+                for is_stopped, run in groupby(group, lambda pair: pair[1].id in stopped):
                     if is_stopped:
                         self._fail(list(run), error)
                     else:
@@ -252,8 +257,9 @@ class _Batch:
             else:
                 if isinstance(error, MessageInProgress):
                     self.lock_timeout = _SHORT_LOCK_TIMEOUT
-                self._process(group[: len(group) // 2])
-                self._process(group[len(group) // 2 :])
+                middle = len(group) // 2
+                self._process(group[:middle])
+                self._process(group[middle:])
 
     def _apply(self, messages: Sequence[Message]) -> list[Processed]:
         work = Consuming(self.consumer.name, list(messages))

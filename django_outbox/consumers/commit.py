@@ -1,6 +1,6 @@
 """The transaction in which a consumer's handler runs.
 
-It distinguishes an error in an ``on_commit`` callback from a failed commit, and logs conflicts.
+It distinguishes an error in an ``on_commit`` callback from a failed commit, and retries conflicts.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def effect_transaction(
     When the handler has returned, add its messages to the list that is yielded. A connection that
     turns out to be lost after that, for example at the commit, is counted against them.
     """
-    name, began = consumer.name, monotonic()
+    began = monotonic()
     handled: list[Message] = []
     is_outermost = not database.is_in_transaction
     is_committed = False
@@ -86,57 +86,71 @@ def effect_transaction(
     except BaseException as error:
         note_failure()
         if handled and not is_committed and isinstance(error, Exception) and lost_connection(error):
-            count_lost_connection(name, database.alias, handled, error, monotonic() - began)
+            seconds = monotonic() - began
+            count_lost_connection(consumer.name, database.alias, handled, error, seconds)
         if not is_committed or is_interrupt(error):
             raise
-        which: object = messages[0].id
-        if len(messages) > 1:
-            which = f"the batch that starts with {which}"
-        logger.error(
-            "%s: %s (%r) is processed, but an on_commit callback raised %s. Neither that callback nor the"
-            " ones after it are retried.\n%s",
-            name,
-            which,
-            messages[0].topic,
-            class_name(error),
-            Traceback(error),
-            extra={
-                "event": "on_commit_failed",
-                "consumer": name,
-                "message_id": str(messages[0].id),
-                "topic": messages[0].topic,
-                "error": class_name(error),
-                "raised_at": raised_at(error),
-            },
-        )
+        _log_failed_callback(consumer.name, messages, error)
 
 
-class ReportingConflicts:
-    """Logs a conflict that has rolled the block's transaction back, such as a deadlock.
+def _log_failed_callback(consumer: str, messages: Sequence[Message], error: BaseException) -> None:
+    first = messages[0]
+    subject: object = first.id
+    if len(messages) > 1:
+        subject = f"the batch that starts with {first.id}"
+    logger.error(
+        "%s: %s (%r) is processed, but an on_commit callback raised %s. Neither that callback nor the"
+        " ones after it are retried.\n%s",
+        consumer,
+        subject,
+        first.topic,
+        class_name(error),
+        Traceback(error),
+        extra={
+            "event": "on_commit_failed",
+            "consumer": consumer,
+            "message_id": str(first.id),
+            "topic": first.topic,
+            "error": class_name(error),
+            "raised_at": raised_at(error),
+        },
+    )
 
-    The transaction is repeated without counting an attempt, so nothing else shows why a consumer is slow.
+
+class RetryingConflicts:
+    """Suppresses a conflict such as a deadlock a few times, so that a loop can repeat its transaction.
+
+    The conflict is logged. It counts no attempt, so nothing else shows why a consumer is slow.
     """
 
-    __slots__ = ("_consumer", "_message", "is_in_handler")
+    __slots__ = ("_consumer", "_message", "_retries", "is_in_handler")
 
-    def __init__(self, consumer: Consumer, messages: Sequence[Message]) -> None:
-        self._consumer, self._message = consumer.name, messages[0]
+    def __init__(self, database: Database, consumer: Consumer, messages: Sequence[Message]) -> None:
+        self._retries = database.retries()
+        self._consumer = consumer.name
+        self._message = messages[0]
 
     def __enter__(self) -> None:
+        self._retries.__enter__()
         self.is_in_handler = False
         """Whether the handler has begun. Before that, waiting for another worker's inbox row is normal."""
 
-    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        if error is None or not is_retryable(error):
-            return
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if error is not None and is_retryable(error):
+            self._log(error)
+        return self._retries.__exit__(kind, error, traceback)
+
+    def _log(self, error: BaseException) -> None:
         if is_deadlock(error):
             reason = "a deadlock"
         elif not self.is_in_handler:
             return
         elif is_serialization_failure(error):
             reason = "a serialization failure"
+        elif is_lock_timeout(error):
+            reason = "a lock timeout"
         else:
-            reason = "a lock timeout" if is_lock_timeout(error) else "a conflict"
+            reason = "a conflict"
         logger.warning(
             "%s: the transaction for %s (%r) was rolled back by %s at %s. If this happens often, make all"
             " transactions change their rows in the same order, or lock a common row first.",

@@ -73,7 +73,9 @@ class AttemptRecord:
         ``CONSUMER_TIMEOUT`` has passed.
         """
         with self._in_tenant() as is_active:
-            return self._unfinished(max_attempts) if is_active else None
+            if not is_active:
+                return None
+            return self._unfinished(max_attempts)
 
     def _unfinished(self, max_attempts: int) -> tuple[int, Result] | None:
         attempt = self._recorded_attempt()
@@ -81,14 +83,14 @@ class AttemptRecord:
             return None
         # Check the locks first. If another worker commits between the two checks, the second one
         # sees it.
-        at_work = any(self._is_locked(each) for each in self.consumers)
-        missing = [each for each in self.consumers if not self._is_processed(each)]
-        if missing and (at_work or (attempt >= max_attempts and self._may_be_at_work(missing))):
-            reason = "another worker may still be processing the message"
-            return attempt, Failed(Failure.POSTPONED, reason, _ASK_AGAIN)
+        is_locked = any(self._is_locked(consumer) for consumer in self.consumers)
+        missing = [consumer for consumer in self.consumers if not self._is_processed(consumer)]
         if not missing:
             self._delete()
             return attempt, Processed.DUPLICATE
+        if is_locked or (attempt >= max_attempts and self._may_be_running(missing)):
+            reason = "another worker may still be processing the message"
+            return attempt, Failed(Failure.POSTPONED, reason, _ASK_AGAIN)
         if not self.is_kept:
             self._delete()
         return attempt, PROCESS_ENDED
@@ -110,10 +112,14 @@ class AttemptRecord:
             self._delete()
 
     def leave(self, attempt: int | None) -> None:
-        """Leave a record of this unfinished attempt for the next worker, or with None, leave none."""
+        """Record this unfinished attempt for the next worker, or delete the record if ``attempt`` is None."""
         with self._in_tenant() as is_active:
-            if is_active:
-                self._delete() if attempt is None else self._add(attempt)
+            if not is_active:
+                return
+            if attempt is None:
+                self._delete()
+            else:
+                self._add(attempt)
 
     @contextmanager
     def _in_tenant(self) -> Iterator[bool]:
@@ -165,14 +171,14 @@ class AttemptRecord:
         except Exception:  # Each cache backend raises its own errors when it is down.
             return False
 
-    def _may_be_at_work(self, consumers: Sequence[Consumer]) -> bool:
+    def _may_be_running(self, consumers: Sequence[Consumer]) -> bool:
         """Return whether another worker may still be running the handler of a ``mode="seen"``
         consumer.
 
         Such a consumer holds no lock, so it counts as running until the consumer timeout has
         passed.
         """
-        if all(each.mode is not Mode.SEEN for each in consumers):
+        if all(consumer.mode is not Mode.SEEN for consumer in consumers):
             return False
         timeout = outbox_settings().consumers.consumer_timeout
         return not self._rows.older_than(timeout).exists()

@@ -1,17 +1,18 @@
 """Apply the effect of a message once: the inbox row and the handler's changes.
 
-``apply_once`` is the transaction of an attempt (attempt.py) and of a batch (batches.py).
+``apply_once`` is the transaction of an attempt (attempt.py) and of a batch (batches.py). It calls the
+handler itself and has context managers for everything else, which keeps a handler's traceback short.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 
 from django.db import IntegrityError
 
-from django_outbox.consumers.commit import BeforeCommit, ReportingConflicts, effect_transaction
+from django_outbox.consumers.commit import BeforeCommit, RetryingConflicts, effect_transaction
 from django_outbox.consumers.guard import RefusingUndoneErasure, restoring_state
 from django_outbox.consumers.inbox import (
     inbox_alias,
@@ -26,12 +27,13 @@ from django_outbox.consumers.other_databases import in_database
 from django_outbox.consumers.policy import Processed
 from django_outbox.consumers.registry import Consumer, Mode
 from django_outbox.context import HandlingContext, InContext, context, uncommitted_consumer
-from django_outbox.databases import database_for, set_to
+from django_outbox.databases import Database, database_for
 from django_outbox.databases.transactions import INBOX_LOCK_TIMEOUT
 from django_outbox.encryption.exceptions import is_about_erased
 from django_outbox.event_types.reading import read_message
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
+from django_outbox.runtime.limits import Call
 from django_outbox.tenants import restoring_tenant
 
 logger = get_logger("django_outbox.consumers")
@@ -56,41 +58,97 @@ def apply_once(
     known = processed_unbound(database.alias, inbox_name(consumer), messages)
     if len(known) == len(messages):
         return [Processed.DUPLICATE] * len(messages)
-    retries, conflicts = database.retries(), ReportingConflicts(consumer, messages)
+    transaction = _InboxTransaction(database, consumer, messages, before_commit)
     try:
         with RefusingUndoneErasure():
             while True:  # The transaction is repeated after a deadlock.
-                transaction = effect_transaction(database, consumer, messages, before_commit)
-                with retries, conflicts, transaction as handled:
+                with transaction.retrying_conflicts, transaction.atomic() as handled:
                     outcomes = record(database, consumer, messages, known, max_wait)
-                    new = [
-                        messages[n]
-                        for n, outcome in enumerate(outcomes)
-                        if outcome is Processed.HANDLED
-                    ]
+                    new = _new_messages(messages, outcomes)
                     if effect is None or not new:
                         return _as_erased(outcomes)
-                    savepoint, conflicts.is_in_handler = database.begin_effect(), True
-                    with (
-                        effect.prepared(consumer, new) as handler,
-                        CountingLosses(consumer.name, database.alias, new),
-                    ):
-                        with (
-                            restoring_tenant(),
-                            set_to(uncommitted_consumer, consumer.name),
-                            in_database(database.alias, consumer.name, new[0]),
-                            restoring_state(consumer, new, effect.on_abandon) as call,
-                        ):
+                    with transaction.applying(effect, new, handled) as handler:
+                        with transaction.guarding_handler(effect, new) as call:
                             returned = call.invoke(handler)
                         effect.store(returned)
-                    handled += new
-                    database.refuse_undone(savepoint)
                     return outcomes
     except Exception as error:
         # A batch is split first, to find the message about the erased person.
         if effect is None or len(messages) > 1 or not is_about_erased(error):
             raise
     return apply_once(consumer, messages, None, max_wait, before_commit=before_commit)
+
+
+class _InboxTransaction:
+    """The blocks of ``apply_once()``, from the outermost to the innermost."""
+
+    def __init__(
+        self,
+        database: Database,
+        consumer: Consumer,
+        messages: Sequence[Message],
+        before_commit: BeforeCommit | None,
+    ) -> None:
+        self._database = database
+        self._consumer = consumer
+        self._messages = messages
+        self._before_commit = before_commit
+        # This must stay a block of its own around atomic(). If one context manager both committed
+        # and suppressed a conflict of the commit, the block's return statement would still succeed.
+        self.retrying_conflicts = RetryingConflicts(database, consumer, messages)
+
+    def atomic(self) -> AbstractContextManager[list[Message]]:
+        """Return the transaction. It yields the list of handled messages, which ``applying()`` fills."""
+        return effect_transaction(
+            self._database, self._consumer, self._messages, self._before_commit
+        )
+
+    @contextmanager
+    def applying(
+        self, effect: Effect, new: list[Message], handled: list[Message]
+    ) -> Iterator[Callable[[], object]]:
+        """Yield the handler for the new messages, and afterwards check that its changes can commit.
+
+        A database connection that is lost in the block is counted against the messages.
+        """
+        __traceback_hide__ = True
+        savepoint = self._database.begin_effect()
+        self.retrying_conflicts.is_in_handler = True
+        with (
+            effect.prepared(self._consumer, new) as handler,
+            CountingLosses(self._consumer.name, self._database.alias, new),
+        ):
+            yield handler
+        handled.extend(new)
+        self._database.refuse_undone(savepoint)
+
+    @contextmanager
+    def guarding_handler(self, effect: Effect, new: list[Message]) -> Iterator[Call]:
+        """Yield the ``Call`` that runs the handler with its time limit, and restore the thread's state.
+
+        Messages that the handler enqueues are written in this transaction.
+        """
+        __traceback_hide__ = True
+        name = self._consumer.name
+        with restoring_tenant():
+            token = uncommitted_consumer.set(name)
+            try:
+                with (
+                    in_database(self._database.alias, name, new[0]),
+                    restoring_state(self._consumer, new, effect.on_abandon) as call,
+                ):
+                    yield call
+            finally:
+                uncommitted_consumer.reset(token)
+
+
+def _new_messages(messages: Sequence[Message], outcomes: Sequence[Processed]) -> list[Message]:
+    """Return the messages that are neither duplicates nor stale."""
+    new = []
+    for position, outcome in enumerate(outcomes):
+        if outcome is Processed.HANDLED:
+            new.append(messages[position])
+    return new
 
 
 def _as_erased(outcomes: Sequence[Processed]) -> list[Processed]:
@@ -117,10 +175,12 @@ def apply_without_transaction(consumer: Consumer, message: Message, effect: Effe
 
 def apply_unless_seen(consumer: Consumer, message: Message) -> Processed:
     """Handle the message without a transaction unless the inbox has it, and then record it."""
-    alias, name, processed = inbox_alias(consumer), inbox_name(consumer), Processed.HANDLED
+    alias = inbox_alias(consumer)
+    name = inbox_name(consumer)
     seen = inbox_for(alias, Mode.SEEN)
     if seen.contains(name, message):
         return Processed.DUPLICATE
+    processed = Processed.HANDLED
     try:
         apply_without_transaction(consumer, message, Effect())
     except Exception as error:
@@ -137,7 +197,7 @@ def apply_unless_seen(consumer: Consumer, message: Message) -> Processed:
 
 
 def report_unrecorded(consumer: Consumer, message: Message) -> None:
-    """Log that a handler without a transaction has succeeded, but the id of its inbox row was taken.
+    """Log that a handler without a transaction has succeeded, but its inbox row's id was already in use.
 
     The message must still be acknowledged, because each retry would repeat the effect.
     """
@@ -174,11 +234,13 @@ class Effect:
         The handler gets its own copy of each payload, so its changes do not affect other handlers.
         """
         if not self._is_read:
-            new = [read_message(each, may_decrypt=consumer.open) for each in new]
-        copies, name = [each.unread() for each in new], consumer.name
+            new = [read_message(message, may_decrypt=consumer.open) for message in new]
+        copies = [message.unread() for message in new]
         argument = copies if consumer.batch else copies[0]
-        # A batch has no single causation id. The handler can choose one with handling().
-        cause = caused_by(name, copies[0]) if len(copies) == 1 else context(consumer=name)
+        if len(copies) == 1:
+            cause: AbstractContextManager[object] = caused_by(consumer.name, copies[0])
+        else:  # A batch has no single causation id. The handler can choose one with handling().
+            cause = context(consumer=consumer.name)
         with cause:
             yield partial(consumer.call, argument)
 

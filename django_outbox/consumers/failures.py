@@ -19,13 +19,13 @@ from django.db.models.functions import Coalesce
 
 from django_outbox.causes import Cause
 from django_outbox.consumers.policy import (
-    Ack,
     Disposition,
     ErrorReport,
     Failed,
     Failure,
     GiveUp,
     Postpone,
+    RetryLater,
 )
 from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.clock import DatabaseNow
@@ -68,7 +68,8 @@ def report_of(error: BaseException) -> ErrorReport:
     __traceback_hide__ = True
     text = ""
     with suppress(Exception):  # Invalid settings or a broken exception must not hide the failure.
-        text = full_traceback(error) if has_keyring() or shows_details() else ""
+        if has_keyring() or shows_details():
+            text = full_traceback(error)
     return ErrorReport(printable(class_name(error)), printable(raised_at(error, 2)), text)
 
 
@@ -84,8 +85,10 @@ def store_failure(
 
     Call this after the attempt's transaction has ended. ``disposition`` is what happens to the
     message next, or None if the relay decides that. In that case, ``is_last`` says that the relay
-    will not retry it. Observers are told too. A failure that a database outage caused is not stored. An error while storing
-    is logged instead of raised.
+    will not retry it.
+
+    Observers are told too. A failure that a database outage caused is not stored. An error while
+    storing is logged instead of raised.
     """
     __traceback_hide__ = True
     attempt_failed(consumer, message, failed, is_last=is_last or isinstance(disposition, GiveUp))
@@ -98,7 +101,9 @@ def store_failure(
         _warn(message, "failure", error)
 
 
-def _store(consumer: str, message: Message, failed: Failed, then: Disposition | None) -> None:
+def _store(
+    consumer: str, message: Message, failed: Failed, disposition: Disposition | None
+) -> None:
     __traceback_hide__ = True
     rows = _rows_of(message)
     row = StoredFailure(message_id=_stored_id(message), consumer=printable(consumer)[:100])
@@ -107,17 +112,22 @@ def _store(consumer: str, message: Message, failed: Failed, then: Disposition | 
         "reason": shortened(printable(failed.reason), _MAX_REASON),
         "cause": failed.cause.value,
         "failed_at": DatabaseNow(),
-        "outcome": _outcome(then),
-        "delay": None if isinstance(then, Ack | GiveUp | None) else then.delay.total_seconds(),
+        "outcome": _outcome(disposition),
+        "delay": None,
     }
-    if isinstance(then, GiveUp):
+    if isinstance(disposition, RetryLater | Postpone):
+        values["delay"] = disposition.delay.total_seconds()
+    if isinstance(disposition, GiveUp):
         values["lost_connections"] = None  # A requeued message starts again.
+    if failed.report:
+        values["exception"] = shortened(failed.report.exception, 255)
+        values["location"] = shortened(failed.report.location, 255)
+        values["traceback"] = _storable(row, failed.report.traceback, message, rows.db)
     # A postponement is not an error, so the exception of an earlier attempt stays.
-    if failed.report or failed.failure not in (Failure.POSTPONED, Failure.UNAVAILABLE):
-        report = failed.report
-        values["exception"] = shortened(report.exception, 255) if report else ""
-        values["location"] = shortened(report.location, 255) if report else ""
-        values["traceback"] = report and _storable(row, report.traceback, message, rows.db)
+    elif failed.failure not in (Failure.POSTPONED, Failure.UNAVAILABLE):
+        values["exception"] = ""
+        values["location"] = ""
+        values["traceback"] = None
     database = database_for(rows.db)
     # If the caller has a transaction open, an error must not break it.
     with database.atomic():
@@ -150,15 +160,17 @@ def _outcome(disposition: Disposition | None) -> str:
         return ""
     if isinstance(disposition, GiveUp):
         return FailureOutcome.DEAD
-    is_counted = not isinstance(disposition, Postpone)
-    return FailureOutcome.RETRYING if is_counted else FailureOutcome.POSTPONED
+    if isinstance(disposition, Postpone):
+        return FailureOutcome.POSTPONED
+    return FailureOutcome.RETRYING
 
 
 def _trim(alias: str) -> None:
     rows = StoredFailure.objects.using(alias)
     newest_first = rows.order_by("-pk").values_list("pk", flat=True)
-    for last in newest_first[MAX_ROWS : MAX_ROWS + 1]:
-        oldest = rows.filter(pk__lte=last).order_by("pk").values_list("pk", flat=True)
+    excess = list(newest_first[MAX_ROWS : MAX_ROWS + 1])
+    if excess:
+        oldest = rows.filter(pk__lte=excess[0]).order_by("pk").values_list("pk", flat=True)
         rows.filter(pk__in=list(oldest[:_TRIM_AT_ONCE])).delete()
 
 

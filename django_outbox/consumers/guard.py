@@ -1,4 +1,4 @@
-"""Call a handler so that nothing it does can spoil the next one.
+"""Call a handler so that nothing it leaves behind affects the next handler.
 
 The handler gets its time limit. Afterwards, the transactions that it has left open are rolled back,
 and autocommit, the language, the time zone and the handlers of the stop signals are restored.
@@ -26,7 +26,7 @@ from django.utils import timezone, translation
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.options import AttemptOptions
 from django_outbox.consumers.registry import Consumer
-from django_outbox.consumers.sessions import checked_before_use, note_failure
+from django_outbox.consumers.sessions import CheckedBeforeUse, note_failure
 from django_outbox.databases import compat
 from django_outbox.databases.errors import lost_connection
 from django_outbox.databases.features import is_in_this_process, uses_sql
@@ -61,7 +61,8 @@ _CLOSED: Final = (
 
 def time_limit(consumer: Consumer, messages: Sequence[Message] = ()) -> float | None:
     """Return the seconds for which one call of the consumer's handler may run, or None for no limit."""
-    return _limit_in(consumer.options_for(messages[0] if messages else None))
+    first = messages[0] if messages else None
+    return _limit_in(consumer.options_for(first))
 
 
 def _limit_in(options: AttemptOptions) -> float | None:
@@ -84,22 +85,27 @@ def restoring_state(
     :raises TransactionMisused: The handler left a transaction open, or closed the connection inside one.
     """
     __traceback_hide__ = True
-    pid, language, zone = os.getpid(), translation.get_language(), timezone.get_current_timezone()
-    known = [each for each in connections.all(initialized_only=True) if uses_sql(each)]
-    depths = {each: compat.transaction_depth(each) for each in known}
+    pid = os.getpid()
+    language = translation.get_language()
+    zone = timezone.get_current_timezone()
+    known = list(filter(uses_sql, connections.all(initialized_only=True)))
+    depths = {connection: compat.transaction_depth(connection) for connection in known}
     limit = _limit_in(options) if options else time_limit(consumer, messages)
     call = Call(consumer.name, messages, limit, known)
-    if on_abandon:  # Of nested calls, only the outer one can be interrupted.
-        (running_in(call.thread) or call).on_abandon = on_abandon
+    if on_abandon:
+        # If calls are nested, only the outermost one can be interrupted.
+        outermost = running_in(call.thread) or call
+        outermost.on_abandon = on_abandon
     signals = _stop_handlers()
     try:
-        with checked_before_use(known), labelled_statements() if call.limit else nullcontext():
+        labelling = labelled_statements() if call.limit else nullcontext()
+        with CheckedBeforeUse(known), labelling:
             yield call
     except BaseException as error:
         if os.getpid() != pid:
             _exit_child(error)
         note_failure()
-        closed = [each for each in call.connections if compat.take_closed_in_transaction(each)]
+        closed = _closed_in_transaction(call)
         _clean_up(call, depths, language, zone)
         if is_interrupt(error) and (process.is_owned or is_in_command()):
             # The command handles Ctrl-C itself, so this is a failure of the handler.
@@ -112,12 +118,18 @@ def restoring_state(
         _restore_handlers(signals)
     if os.getpid() != pid:
         _exit_child(SystemExit(0))
-    closed = [each for each in call.connections if compat.take_closed_in_transaction(each)]
+    closed = _closed_in_transaction(call)
     left_open = _clean_up(call, depths, language, zone)
-    if broken := [each for each in closed if depths.get(each)]:
-        raise TransactionMisused(_CLOSED.format(broken[0].alias))
+    for connection in closed:
+        if depths.get(connection):
+            raise TransactionMisused(_CLOSED.format(connection.alias))
     if left_open:
         raise TransactionMisused(_LEFT_OPEN.format(left_open))
+
+
+def _closed_in_transaction(call: Call) -> list[BaseDatabaseWrapper]:
+    """Return the connections that the handler has closed inside a transaction, and clear their flag."""
+    return list(filter(compat.take_closed_in_transaction, call.connections))
 
 
 class RefusingUndoneErasure:
@@ -137,9 +149,12 @@ class RefusingUndoneErasure:
         erasures_made.reset(self._token)
         if not self._made:
             return
-        if (outer := erasures_made.get()) is not None:  # A handler may process messages itself.
-            outer += self._made
-        if error is not None and is_about_erased(error) and not all(each() for each in self._made):
+        outer = erasures_made.get()
+        if outer is not None:  # A handler may process messages itself.
+            outer.extend(self._made)
+        if error is None or not is_about_erased(error):
+            return
+        if not all(is_still_erased() for is_still_erased in self._made):
             raise TransactionMisused(
                 "the handler called erase() and then raised SubjectErased, which rolled the erasure"
                 " back. Save the person's rows before erase(), or use save(update_fields=[...])"
@@ -223,8 +238,10 @@ def _exit_child(error: BaseException) -> NoReturn:
         traceback.print_tb(error.__traceback__)
     with suppress(Exception):
         sys.stdout.flush()
-    if not isinstance(code, int):
-        code = int(code is not None)
+    if code is None:
+        code = 0
+    elif not isinstance(code, int):
+        code = 1
     os._exit(code)
 
 
@@ -241,12 +258,15 @@ def _in_child() -> None:
     """Make a process that a handler has forked open its own connections, if it needs any."""
     if not _forking.call:
         return
-    for each in _forking.call.connections:
-        if not is_in_this_process(each):
-            _inherited.append(driver := compat.disown(each))
-            # This copy of the socket would keep the worker's transaction open if the worker is killed.
-            with suppress(Exception), Path(os.devnull).open("rb") as nothing:  # It may have none.
-                os.dup2(nothing.fileno(), compat.socket_of(driver), inheritable=False)
+    for connection in _forking.call.connections:
+        if is_in_this_process(connection):
+            continue
+        driver = compat.disown(connection)
+        _inherited.append(driver)
+        # This copy of the socket would keep the worker's transaction open if the worker is killed.
+        # Errors are ignored, because the connection may have no socket.
+        with suppress(Exception), Path(os.devnull).open("rb") as null_device:
+            os.dup2(null_device.fileno(), compat.socket_of(driver), inheritable=False)
 
 
 register_at_fork(before=_before_fork, after_in_child=_in_child)

@@ -50,12 +50,14 @@ def heartbeat(activity: Activity) -> Iterator[None]:
     The first worker starts the heartbeat. When the last worker leaves its block, the
     process's ``ConsumerProcess`` row is marked as stopped.
     """
-    key = os.getpid(), outbox_alias(), current_tenant()
+    alias = outbox_alias()
+    tenant = current_tenant()
+    key = (os.getpid(), alias, tenant)
     with _lock:
         if key in _heartbeats:
             _heartbeats[key].add(activity)
         else:
-            _heartbeats[key] = _Heartbeat(*key[1:], activity)
+            _heartbeats[key] = _Heartbeat(alias, tenant, activity)
             _heartbeats[key].ticker.start()
         beating = _heartbeats[key]
     try:
@@ -74,7 +76,8 @@ class _Heartbeat:
     """A background job that regularly writes this process's ``ConsumerProcess`` row."""
 
     def __init__(self, alias: str, tenant: str | None, first: Activity) -> None:
-        self._alias, self._tenant = alias, tenant
+        self._alias = alias
+        self._tenant = tenant
         suffix = f":{os.getpid()}"
         self._name = socket.gethostname()[: 100 - len(suffix)] + suffix
         self._activities: tuple[Activity, ...] = ()
@@ -82,15 +85,18 @@ class _Heartbeat:
         """The last reports of this process's workers that have ended."""
         self._succeeded_at: dict[tuple[str, str], float] = {}
         self._has_begun = False
-        self._wake, self._due = threading.Event(), 0.0
+        self._wake = threading.Event()
+        self._due = 0.0
         self.add(first)
-        last, track = partial(self._beat, stopped=True), Track("heartbeat", alias)
+        last = partial(self._beat, stopped=True)
+        track = Track("heartbeat", alias)
         self.ticker = Ticker(
             "outbox heartbeat", self._beat, 0, last=last, timeout=_LAST_BEAT_TIMEOUT, track=track
         )
 
     def add(self, activity: Activity) -> None:
-        activity.has_changed, activity.succeeded_at = self._wake, self._succeeded_at
+        activity.has_changed = self._wake
+        activity.succeeded_at = self._succeeded_at
         self._ended.pop(activity, None)
         self._activities += (activity,)
         self._wake.set()
@@ -100,7 +106,7 @@ class _Heartbeat:
 
         If it is the last worker, keep them for the final heartbeat and return False.
         """
-        others = tuple(each for each in self._activities if each is not activity)
+        others = tuple(other for other in self._activities if other is not activity)
         if others:
             self._activities = others
             self._ended[activity] = activity.reports()
@@ -122,24 +128,29 @@ class _Heartbeat:
 
     def _row(self, *, stopped: bool) -> dict[str, Any]:
         activities = self._activities
-        reports = [report for each in activities for report in each.reports()]
-        counted = reports + [report for each in list(self._ended.values()) for report in each]
+        reports = [report for activity in activities for report in activity.reports()]
+        with_ended = list(reports)
+        for last_reports in list(self._ended.values()):
+            with_ended += last_reports
+        if stopped:
+            reports = with_ended
         # A connected webhook sender must not hide that the process's consumers are disconnected.
-        workers = [each for each in activities if each.transport != SENDER] or activities
-        return {
+        workers = [activity for activity in activities if activity.transport != SENDER]
+        is_connected = any(activity.is_connected for activity in workers or activities)
+        problem = next((activity.problem for activity in activities if activity.problem), "")
+        row: dict[str, Any] = {
             "seen_at": DatabaseNow(),
             "stopped_at": DatabaseNow() if stopped else None,
             "version": django_outbox.__version__,
-            "is_connected": not stopped and any(each.is_connected for each in workers),
-            "problem": storable_text(
-                next((each.problem for each in activities if each.problem), "")
-            ),
-            "handled": sum(each.handled for each in counted),
-            "failed": sum(each.failed for each in counted),
-            "reports": [_as_json(each) for each in (counted if stopped else reports)],
-            # An existing row with this name belongs to an earlier process.
-            **({} if self._has_begun else {"started_at": DatabaseNow()}),
+            "is_connected": is_connected and not stopped,
+            "problem": storable_text(problem),
+            "handled": sum(report.handled for report in with_ended),
+            "failed": sum(report.failed for report in with_ended),
+            "reports": [_as_json(report) for report in reports],
         }
+        if not self._has_begun:  # An existing row with this name belongs to an earlier process.
+            row["started_at"] = DatabaseNow()
+        return row
 
     def _write(self, row: dict[str, Any]) -> None:
         with brief_connection(self._alias, self._tenant):

@@ -103,22 +103,26 @@ def record(
 
     :raises MessageInProgress: Another worker has held a row for more than ``max_wait`` seconds.
     """
-    name, outcomes = inbox_name(consumer), [Processed.DUPLICATE] * len(messages)
-    first: dict[int, int] = {}  # The keys are the ids as integers, which are faster than UUIDs.
+    name = inbox_name(consumer)
+    # The position of the first message with each id. As keys, integers are faster than UUIDs.
+    positions: dict[int, int] = {}
     for position, message in enumerate(messages):
         if not known or message.id not in known:
-            first.setdefault(message.id.int, position)
+            positions.setdefault(message.id.int, position)
     # Always insert in sorted order, so that two batches with common messages cannot deadlock.
-    rows = [inbox_row(messages[first[number]]) for number in sorted(first)]
-    new = sorted([first[each.int] for each in database.insert_new(name, rows, max_wait)])
-    passed = [True] * len(new)
+    rows = [inbox_row(messages[positions[number]]) for number in sorted(positions)]
+    inserted = database.insert_new(name, rows, max_wait)
+    new = sorted([positions[message_id.int] for message_id in inserted])
+    are_fresh = [True] * len(new)
     if consumer.drop_stale and new:
         with database.lock_timeout(max_wait):
             if len(messages) == 1:
-                passed = [advance(database.alias, name, messages[0])]
+                are_fresh = [advance(database.alias, name, messages[0])]
             else:
-                passed = advance_all(database.alias, name, [messages[each] for each in new])
-    for position, is_fresh in zip(new, passed, strict=True):
+                new_messages = [messages[position] for position in new]
+                are_fresh = advance_all(database.alias, name, new_messages)
+    outcomes = [Processed.DUPLICATE] * len(messages)
+    for position, is_fresh in zip(new, are_fresh, strict=True):
         outcomes[position] = Processed.HANDLED if is_fresh else Processed.STALE
     return outcomes
 
@@ -140,7 +144,9 @@ def inbox_name(consumer: Consumer) -> str:
 
 def inbox_name_in(consumer: Consumer, tenant: str | None) -> str:
     """Return the consumer's name in an inbox that this tenant shares with others."""
-    return consumer.name if tenant is None else fitted(scoped_name(consumer.name, tenant), MAX_NAME)
+    if tenant is None:
+        return consumer.name
+    return fitted(scoped_name(consumer.name, tenant), MAX_NAME)
 
 
 def refuse_unrecordable(message: Message) -> None:
@@ -198,7 +204,7 @@ def advance(alias: str, consumer: str, message: Message) -> bool:
     cursor = _cursors(alias, consumer).filter(_any_of({_aggregate(message): message}))
     # A locking read sees the newest value at every isolation level.
     highest = cursor.select_for_update().values_list("sequence", flat=True)
-    log_stale(alias, consumer, [(message, each) for each in highest])
+    log_stale(alias, consumer, [(message, sequence) for sequence in highest])
     return False
 
 
@@ -221,7 +227,7 @@ def advance_all(alias: str, consumer: str, messages: Sequence[Message]) -> list[
         .order_by("aggregate_type", "aggregate_id")
         .select_for_update()
     )
-    cursors = {(each.aggregate_type, each.aggregate_id): each for each in locked}
+    cursors = {(cursor.aggregate_type, cursor.aggregate_id): cursor for cursor in locked}
     moved: dict[tuple[str, str], AggregateCursor] = {}
     passed: list[bool] = []
     dropped: list[tuple[Message, int]] = []
@@ -272,7 +278,11 @@ def _create_cursors(alias: str, consumer: str, messages: Sequence[Message]) -> N
     CloudEvents ``source`` is stored as the type. That row starts at the sequence of the consumer's
     row with the same aggregate id and an empty type, if there is one.
     """
-    subjects = {each.aggregate_id for each in messages if each.source and not each.aggregate_type}
+    subjects = {
+        message.aggregate_id
+        for message in messages
+        if message.source and not message.aggregate_type
+    }
     stored = _without_source(alias, consumer, subjects) if subjects else {}
     cursors = []
     for message in messages:
@@ -297,9 +307,8 @@ def _any_of(aggregates: dict[tuple[str, str], Message]) -> Q:
     ids_by_type: dict[str, list[str]] = defaultdict(list)
     for kind, identifier in aggregates:
         ids_by_type[kind].append(identifier)
-    return reduce(
-        or_, (Q(aggregate_type=kind, aggregate_id__in=ids) for kind, ids in ids_by_type.items())
-    )
+    conditions = [Q(aggregate_type=kind, aggregate_id__in=ids) for kind, ids in ids_by_type.items()]
+    return reduce(or_, conditions)
 
 
 # Storage for mode="seen": the inbox table or Django's cache.
@@ -327,11 +336,11 @@ class InboxTable:
 
     def of_several(self, ids: Mapping[str, Collection[UUID]]) -> list[tuple[str, UUID]]:
         """Return the pairs of a consumer and one of its message ids that have an inbox row."""
-        every = {each for own in ids.values() for each in own}
+        all_ids = {message_id for own in ids.values() for message_id in own}
         rows = ProcessedMessage.objects.using(self.alias)
-        found = rows.filter(consumer__in=list(ids), message_id__in=list(every))
+        found = rows.filter(consumer__in=list(ids), message_id__in=list(all_ids))
         pairs = found.values_list("consumer", "message_id")
-        return [(name, each) for name, each in pairs if each in ids.get(name, ())]
+        return [(name, message_id) for name, message_id in pairs if message_id in ids.get(name, ())]
 
     def add(self, consumer: str, row: Mapping[str, object]) -> None:
         """Insert the inbox row, in the caller's transaction if one is open. Skip it if it exists."""
@@ -362,19 +371,22 @@ class InboxCache:
         """
         ids = {message.id, message.unbound_id} - {None}
         try:
-            return bool(self.cache.get_many([self._key(consumer, each) for each in ids]))
+            keys = [self._key(consumer, message_id) for message_id in ids]
+            return bool(self.cache.get_many(keys))
         except Exception as error:  # Each cache backend raises its own errors.
             reason = f"the cache of OUTBOX['CONSUMERS']['SEEN_IN'] raised {class_name(error)}"
             raise PostponeMessage(timedelta(seconds=5), reason) from error
 
     def among(self, consumer: str, message_ids: Collection[UUID]) -> list[UUID]:
         """Return those of the message ids that are in the cache."""
-        keys = {self._key(consumer, each): each for each in message_ids}
-        return [keys[each] for each in self.cache.get_many(list(keys))]
+        ids_by_key = {self._key(consumer, message_id): message_id for message_id in message_ids}
+        return [ids_by_key[key] for key in self.cache.get_many(list(ids_by_key))]
 
     def of_several(self, ids: Mapping[str, Collection[UUID]]) -> list[tuple[str, UUID]]:
         """Return the pairs of a consumer and one of its message ids that are in the cache."""
-        return [(name, each) for name, own in ids.items() for each in self.among(name, own)]
+        return [
+            (name, message_id) for name, own in ids.items() for message_id in self.among(name, own)
+        ]
 
     def add(self, consumer: str, row: Mapping[str, object]) -> None:
         """Record in the cache, for the inbox's retention period, that the consumer has processed a
@@ -387,7 +399,7 @@ class InboxCache:
 
     def remove(self, consumer: str, message_ids: Collection[UUID]) -> None:
         """Delete these message ids from the cache."""
-        self.cache.delete_many([self._key(consumer, each) for each in message_ids])
+        self.cache.delete_many([self._key(consumer, message_id) for message_id in message_ids])
 
     @staticmethod
     def _key(consumer: str, message_id: object) -> str:
@@ -417,18 +429,26 @@ def forget(consumer: Consumer, messages: Sequence[Message]) -> None:
     for group in _by_tenant(messages):
         # The worker reports an unknown tenant when it gets the message.
         with suppress(UnknownTenant), in_tenant_of(group[0]):
-            alias, name = inbox_alias(consumer), inbox_name(consumer)
-            received = [unscoped(each.identified()) for each in group]
-            if consumer.drop_stale:
-                for each in filter(_has_sequence, received):
-                    kind, identifier = _aggregate(each)
-                    _cursors(alias, name).filter(
-                        aggregate_type=kind, aggregate_id=identifier, sequence=each.sequence or 0
-                    ).update(sequence=F("sequence") - 1)
-            ids = {
-                each for message in received for each in (message.id, message.unbound_id) if each
-            }
+            alias = inbox_alias(consumer)
+            name = inbox_name(consumer)
+            received = [unscoped(message.identified()) for message in group]
+            ids: set[UUID] = set()
+            for message in received:
+                if consumer.drop_stale and _has_sequence(message):
+                    _rewind_cursor(alias, name, message)
+                ids.add(message.id)
+                if message.unbound_id:
+                    ids.add(message.unbound_id)
             inbox_for(alias, consumer.mode).remove(name, ids)
+
+
+def _rewind_cursor(alias: str, consumer: str, message: Message) -> None:
+    """If the message is the latest of its aggregate, move the cursor back so that it is not stale."""
+    kind, identifier = _aggregate(message)
+    at_message = _cursors(alias, consumer).filter(
+        aggregate_type=kind, aggregate_id=identifier, sequence=message.sequence or 0
+    )
+    at_message.update(sequence=F("sequence") - 1)
 
 
 def remember(consumer: Consumer, messages: Sequence[Message]) -> None:
@@ -436,8 +456,8 @@ def remember(consumer: Consumer, messages: Sequence[Message]) -> None:
     for group in _by_tenant(messages):
         with suppress(UnknownTenant), in_tenant_of(group[0]):
             inbox = inbox_for(inbox_alias(consumer), consumer.mode)
-            for each in group:
-                inbox.add(inbox_name(consumer), inbox_row(unscoped(each.identified())))
+            for message in group:
+                inbox.add(inbox_name(consumer), inbox_row(unscoped(message.identified())))
 
 
 def remembered(consumer: Consumer, messages: Sequence[Message]) -> set[UUID]:
@@ -446,10 +466,10 @@ def remembered(consumer: Consumer, messages: Sequence[Message]) -> set[UUID]:
     for group in _by_tenant(messages):
         with suppress(UnknownTenant), in_tenant_of(group[0]):
             # Two received events can have the same identity.
-            ids = {each.id: each.identified().id for each in group}
+            ids = {message.id: message.identified().id for message in group}
             inbox = inbox_for(inbox_alias(consumer), consumer.mode)
             recorded = set(inbox.among(inbox_name(consumer), ids.values()))
-            found.update(each for each, identity in ids.items() if identity in recorded)
+            found.update(message_id for message_id, identity in ids.items() if identity in recorded)
     return found
 
 
@@ -467,7 +487,11 @@ def processed_unbound(alias: str, consumer: str, messages: Sequence[Message]) ->
     source. Until it is pruned, such a row marks any message with the same ``unbound_id`` and topic
     as processed. No query is made if none of the messages has an ``unbound_id``.
     """
-    unbound = {each.id: (each.unbound_id, each.topic) for each in messages if each.unbound_id}
+    unbound = {
+        message.id: (message.unbound_id, message.topic)
+        for message in messages
+        if message.unbound_id
+    }
     if not unbound:
         return set()
     rows = ProcessedMessage.objects.using(alias).filter(
@@ -581,19 +605,26 @@ def _classified(error: BaseException, alias: str) -> Failed:
             delay = None if error.delay is None else postponement(error.delay)
             return Failed(Failure.RAISED, reason_text(error.reason), delay)
         case _:
-            cause = Cause.MISSING_KEY if isinstance(error, _KEY_ERRORS) else None
-            # A missing key or a deadlock is not the handler's own error, and is always retried.
-            exception_class = None if cause or is_retryable(error) else type(error)
-            details = error_message(error)
-            return Failed(
-                Failure.RAISED,
-                class_name(error),
-                None,
-                details,
-                specific_cause=cause,
-                exception=exception_class,
-                refused_because=refused_because(error),
-            )
+            return _ordinary_failure(error)
+
+
+def _ordinary_failure(error: BaseException) -> Failed:
+    cause = None
+    exception_class = None
+    # A missing key or a deadlock is not the handler's own error. Its class is left out, so that it
+    # is retried whatever retry_on and fail_on say.
+    if isinstance(error, _KEY_ERRORS):
+        cause = Cause.MISSING_KEY
+    elif not is_retryable(error):
+        exception_class = type(error)
+    return Failed(
+        Failure.RAISED,
+        class_name(error),
+        details=error_message(error),
+        specific_cause=cause,
+        exception=exception_class,
+        refused_because=refused_because(error),
+    )
 
 
 def _close_broken() -> None:

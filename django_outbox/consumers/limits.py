@@ -17,7 +17,10 @@ _LONGEST_INTERVAL: Final = 366 * 86_400
 
 @dataclass(frozen=True, slots=True)
 class SharedLimits:
-    """How many handlers all workers together may run, and how often. It is false if nothing is limited."""
+    """How many handlers all workers together may run at once, and how often they may start one.
+
+    An instance is false if it limits nothing.
+    """
 
     max_concurrency: int | None = None
     max_rate: str | None = None
@@ -68,9 +71,13 @@ def _rate(value: object) -> str | None:
 
 def _interval(rate: str) -> float:
     found = _RATE.fullmatch(rate)
-    if not found or not float(found[1]):
+    if not found:
         return 0.0
-    return _MARGIN * _SECONDS[found[2] or "s"] / float(found[1])
+    starts = float(found[1])
+    unit = found[2] or "s"
+    if not starts:
+        return 0.0
+    return _MARGIN * _SECONDS[unit] / starts
 
 
 NO_LIMITS: Final = SharedLimits()

@@ -67,22 +67,29 @@ class CountingLosses:
     """
 
     def __init__(self, consumer: str, alias: str, messages: Sequence[Message]) -> None:
-        self._consumer, self._alias, self._messages = consumer, alias, messages
+        self._consumer = consumer
+        self._alias = alias
+        self._messages = messages
 
     def __enter__(self) -> None:
-        name = self._consumer  # First store the losses that an outage has kept in memory.
-        if _unstored and (own := [each for each in self._messages if (name, each.id) in _unstored]):
-            _store(name, own)
+        if _unstored:  # First store the losses that an outage has kept in memory.
+            affected = [
+                message for message in self._messages if (self._consumer, message.id) in _unstored
+            ]
+            if affected:
+                _store(self._consumer, affected)
         self._began = monotonic()
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if not isinstance(error, Exception) or isinstance(error, _DECIDED):
             return
         seconds = monotonic() - self._began
-        if (loss := database_for(self._alias).loss) is not None:
-            if not lost_connection(error):
-                error.__cause__ = loss
-            count_lost_connection(self._consumer, self._alias, self._messages, error, seconds)
+        loss = database_for(self._alias).loss
+        if loss is None:
+            return
+        if not lost_connection(error):
+            error.__cause__ = loss
+        count_lost_connection(self._consumer, self._alias, self._messages, error, seconds)
 
 
 def count_lost_connection(
@@ -112,7 +119,7 @@ def record_success(alias: str, record: Callable[[], object]) -> None:
 
     If the connection was lost meanwhile, call it again on a new one. The handler would otherwise be
     repeated without end if it takes longer than a session may be idle. For the same reason, a full
-    disk is no outage here, but counts an attempt.
+    disk counts an attempt here, instead of being treated as an outage.
     """
     __traceback_hide__ = True
     try:
@@ -132,7 +139,7 @@ def record_success(alias: str, record: Callable[[], object]) -> None:
 
 def _store(consumer: str, messages: Sequence[Message]) -> int:
     """Add the unstored losses to the stored ones, and return the highest total of any message."""
-    totals = [_unstored[consumer, each.id] for each in messages]
+    totals = [_unstored[consumer, message.id] for message in messages]
 
     def store() -> None:
         for message in messages:
@@ -149,12 +156,16 @@ def _has_outlasted_timeout(alias: str, error: Exception, seconds: float) -> bool
 
     MariaDB never says why it has closed a connection, and PostgreSQL's reason does not always arrive.
     """
-    timeouts: list[float | None] = []
-    if seconds >= _SLOW and not names_its_cause(error):
-        _on_new_connection(
-            alias, lambda: timeouts.append(idle_transaction_timeout(connections[alias]))
-        )
-    return any(each is not None and seconds > each for each in timeouts)
+    if seconds < _SLOW or names_its_cause(error):
+        return False
+    timeout: float | None = None
+
+    def read_timeout() -> None:
+        nonlocal timeout
+        timeout = idle_transaction_timeout(connections[alias])
+
+    _on_new_connection(alias, read_timeout)
+    return timeout is not None and seconds > timeout
 
 
 def _on_new_connection(alias: str, work: Callable[[], object]) -> None:

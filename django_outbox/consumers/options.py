@@ -62,27 +62,39 @@ class AttemptOptions:
         written = {"retry_on": retry_on, "fail_on": fail_on, "outage_on": outage_on}
         named = {option: _exceptions(value, option) for option, value in written.items()}
         for one, other in combinations(named, 2):
-            for kind in set(named[one]) & set(named[other]):
+            in_both = set(named[one]) & set(named[other])
+            if in_both:
+                kind = next(iter(in_both))
                 raise ValueError(f"{kind.__name__} is in {one} and in {other}. Remove it from one.")
         attempts = _attempts(max_attempts, len(delays))
-        limits, reaction = SharedLimits.read(max_concurrency, max_rate), _reaction(on_give_up)
+        limits = SharedLimits.read(max_concurrency, max_rate)
+        reaction = _reaction(on_give_up)
         return cls(attempts, delays, _timeout(timeout), on_give_up=reaction, limits=limits, **named)
 
     @property
     def attempts(self) -> int | None:
         """The number of attempts, which a list of delays implies if ``max_attempts`` is not set."""
-        return self.max_attempts or (len(self.retry) + 1 if self.retry else None)
+        if self.max_attempts:
+            return self.max_attempts
+        return len(self.retry) + 1 if self.retry else None
 
     def over(self, other: AttemptOptions) -> AttemptOptions:
         """Return these options, with the values of ``other`` for those that are not set."""
+        # An exception that these options name is not inherited under another option.
+        fail_on = self.fail_on
+        if not fail_on:
+            fail_on = tuple(kind for kind in other.fail_on if kind not in self.retry_on)
+        outage_on = self.outage_on
+        if not outage_on:
+            named = (*self.retry_on, *self.fail_on)
+            outage_on = tuple(kind for kind in other.outage_on if kind not in named)
         return AttemptOptions(
             self.max_attempts or other.max_attempts,
             self.retry or other.retry,
             self.timeout or other.timeout,
             self.retry_on or other.retry_on,
-            self.fail_on or tuple(kind for kind in other.fail_on if kind not in self.retry_on),
-            self.outage_on
-            or tuple(it for it in other.outage_on if it not in (*self.retry_on, *self.fail_on)),
+            fail_on,
+            outage_on,
             self.on_give_up or other.on_give_up,
             self.limits.over(other.limits),
         )
@@ -96,12 +108,16 @@ class AttemptOptions:
 
         A ``CallRefused`` is also an outage if its cause is one, unless ``fail_on`` names the refusal.
         """
-        if exception and refused_because and self.means_outage(refused_because):
-            refusals = tuple(each for each in self.fail_on if issubclass(each, CallRefused))
+        if not exception or not self.outage_on:
+            return False
+        if refused_because and self.means_outage(refused_because):
+            refusals = tuple(kind for kind in self.fail_on if issubclass(kind, CallRefused))
             return not issubclass(exception, refusals)
-        for kind in exception.__mro__ if exception and self.outage_on else ():
-            if kind in (*self.outage_on, *self.retry_on, *self.fail_on):
-                return kind in self.outage_on
+        for kind in exception.__mro__:
+            if kind in self.outage_on:
+                return True
+            if kind in self.retry_on or kind in self.fail_on:
+                return False
         return False
 
     def attempt_limit(self, default: RetryPolicy) -> int:
@@ -141,14 +157,15 @@ def _exceptions(value: object, option: str) -> tuple[type[BaseException], ...]:
     given = value if isinstance(value, list | tuple | set | frozenset) else [value]
     if not given and option == "retry_on":
         raise ValueError("retry_on is empty. To turn retries off, use max_attempts=1 instead.")
-    return tuple(_exception(each, option) for each in given)
+    return tuple(_exception(entry, option) for entry in given)
 
 
 def _exception(value: object, option: str) -> type[BaseException]:
     found = value
     if isinstance(value, str):
+        path = value if "." in value else f"builtins.{value}"
         try:
-            found = import_string(value if "." in value else f"builtins.{value}")
+            found = import_string(path)
         except (ImportError, TypeError, ValueError):
             raise ValueError(
                 f"{option} names {value!r}, which cannot be imported. Use the import path of an"

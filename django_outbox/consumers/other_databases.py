@@ -54,7 +54,8 @@ class _Watch:
     """An execute wrapper for the connections to the other databases."""
 
     def __init__(self, inbox: str, handler: str) -> None:
-        self._inbox, self._handler = inbox, handler
+        self._inbox = inbox
+        self._handler = handler
         self._watched: list[list[Any]] = []
 
     def add(self, connection: BaseDatabaseWrapper) -> None:
@@ -72,7 +73,8 @@ class _Watch:
         self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any
     ) -> Any:
         __traceback_hide__ = True
-        key = self._handler, context["connection"].alias
+        alias = context["connection"].alias
+        key = (self._handler, alias)
         is_running = _watch.get() is self  # A nested handler has its own inbox.
         if is_running and key not in _warned and isinstance(sql, str) and _WRITE.match(sql):
             _warned.add(key)
@@ -80,10 +82,11 @@ class _Watch:
                 "%s writes to the database %r, but its inbox is in %r, so a retry repeats that write."
                 " Give the consumer database=%r, enqueue the task in that database, or make the write"
                 " idempotent.",
-                *key,
+                self._handler,
+                alias,
                 self._inbox,
-                key[1],
-                extra={"event": "write_beside_inbox", "consumer": key[0], "database": key[1]},
+                alias,
+                extra={"event": "write_beside_inbox", "consumer": self._handler, "database": alias},
             )
         return execute(sql, params, many, context)
 

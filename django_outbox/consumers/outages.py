@@ -22,7 +22,8 @@ from django_outbox.messages import Message
 
 #: A service counts as down once this many different messages have failed in a row.
 IN_A_ROW: Final = 3
-SHORTEST_PAUSE, LONGEST_PAUSE = timedelta(seconds=1), timedelta(minutes=1)
+SHORTEST_PAUSE: Final = timedelta(seconds=1)
+LONGEST_PAUSE: Final = timedelta(minutes=1)
 #: The number of failed messages that a process remembers for each consumer.
 _REMEMBERED: Final = 1_000
 
@@ -34,8 +35,9 @@ def pause_after(waited: timedelta) -> timedelta:
 
 def pause_by_age(message: Message) -> timedelta:
     """Return a pause that grows with the message's age, because a broker counts no postponements."""
-    created_at = message.created_at
-    return pause_after(datetime.now(UTC) - created_at) if created_at else LONGEST_PAUSE
+    if message.created_at is None:
+        return LONGEST_PAUSE
+    return pause_after(datetime.now(UTC) - message.created_at)
 
 
 def waiting(error: str, pause: timedelta, report: ErrorReport | None = None) -> Failed:
@@ -45,7 +47,7 @@ def waiting(error: str, pause: timedelta, report: ErrorReport | None = None) -> 
 
 @dataclass(slots=True)
 class Requests:
-    """What ``once_outside()`` has seen of the service during one attempt."""
+    """Whether requests of ``once_outside()`` have failed or succeeded during one attempt."""
 
     has_failed: bool = False
     has_succeeded: bool = False
@@ -57,11 +59,14 @@ current_requests: ContextVar[Requests] = ContextVar("django_outbox_requests")
 
 @dataclass(slots=True)
 class LocalOutage:
-    """What this process has seen of one consumer's service."""
+    """The failures and successes of one consumer's service in this process."""
 
     failures: int = 0
+    """The number of the latest failure."""
     cleared: int = 0
+    """The number of the latest failure that a success has cleared."""
     needs_request: bool = False
+    """Whether only a successful request of ``once_outside()`` can clear the failures."""
     _last: dict[object, int] = field(default_factory=dict)
     """The number of each message's last failure, oldest first."""
     _lock: threading.Lock = field(default_factory=threading.Lock)
@@ -69,17 +74,22 @@ class LocalOutage:
     def note_success(self, seen: int, requests: Requests) -> None:
         """Note the success of an attempt that began after ``seen`` failures."""
         if requests.has_succeeded or not self.needs_request:
-            self.cleared, self.needs_request = max(self.cleared, seen), False
+            self.cleared = max(self.cleared, seen)
+            self.needs_request = False
 
     def note_failure(self, message: Message, requests: Requests) -> timedelta | None:
         """Return for how long to postpone the message, or None if its attempt counts."""
         with self._lock:
             self.needs_request |= requests.has_failed
             previous = self._last.pop(message.id, None)
-            self._last[message.id] = self.failures = self.failures + 1
+            self.failures += 1
+            self._last[message.id] = self.failures
             if len(self._last) > _REMEMBERED:
-                del self._last[next(iter(self._last))]
-        return None if previous and previous <= self.cleared else pause_by_age(message)
+                oldest = next(iter(self._last))
+                del self._last[oldest]
+        if previous and previous <= self.cleared:
+            return None
+        return pause_by_age(message)
 
 
 #: The services that have failed in this process, by consumer name and topic. The topic is empty unless

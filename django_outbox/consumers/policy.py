@@ -27,7 +27,7 @@ MAX_REASON = 800
 #: By default, that is up to 8 s.
 _OUTAGE_ATTEMPTS = 4
 _LONGEST_WAIT_FOR_CODE = timedelta(minutes=1)
-#: The causes of failures that a worker with newer code may not have.
+#: The causes of failures that may not occur in a worker with newer code.
 UNKNOWN_CAUSES: Final = (Cause.UNHANDLED, Cause.UNKNOWN_VERSION)
 
 
@@ -205,7 +205,8 @@ def disposition_of(
     """
     if isinstance(result, Processed):
         return Ack(result)
-    reason, cause = shortened(result.reason, MAX_REASON), result.cause.value
+    reason = shortened(result.reason, MAX_REASON)
+    cause = result.cause.value
     match result.failure:
         case Failure.POSTPONED:
             return Postpone(result.delay or policy.base, reason, cause=cause)
@@ -220,8 +221,9 @@ def disposition_of(
             if attempt >= policy.max_attempts:
                 reason = f"{reason}, attempt {attempt} of {policy.max_attempts}"
                 return GiveUp(reason, cause, result.details)
-            delay = retry_delay(attempt, policy, rng) if result.delay is None else result.delay
-            return RetryLater(delay, reason, cause, result.details)
+            if result.delay is not None:
+                return RetryLater(result.delay, reason, cause, result.details)
+            return RetryLater(retry_delay(attempt, policy, rng), reason, cause, result.details)
         case Failure.REJECTED | Failure.MALFORMED | Failure.INVALID:
             return GiveUp(reason, cause)
         case _ as never:
@@ -237,8 +239,10 @@ def may_be_retried(failed: Failed, policy: RetryPolicy) -> bool:
     if failed.exception is None:
         return not failed.is_permanent
     for kind in failed.exception.__mro__:
-        if kind in policy.fail_on or kind in policy.retry_on:
-            return kind in policy.retry_on and kind not in policy.fail_on
+        if kind in policy.fail_on:
+            return False
+        if kind in policy.retry_on:
+            return True
     return not policy.retry_on or failed.cause is Cause.TIMED_OUT
 
 
@@ -250,7 +254,8 @@ def wait_for_new_code(
     A worker with newer code may know it, so it is postponed without using an attempt until it has
     ``waited`` for ``timeout``. The delay grows with the wait, up to a minute.
     """
-    reason, cause = shortened(failed.reason, MAX_REASON), failed.cause.value
+    reason = shortened(failed.reason, MAX_REASON)
+    cause = failed.cause.value
     if waited >= timeout:
         return GiveUp(f"{reason}, and no worker knew it within UNROUTABLE_TIMEOUT", cause)
     delay = min(max(waited / 2, policy.base), _LONGEST_WAIT_FOR_CODE, timeout - waited)
@@ -274,12 +279,14 @@ def combined(dispositions: Sequence[Disposition]) -> Disposition:
     if len(dispositions) == 1:
         return dispositions[0]
     for kind in (RetryLater, Postpone):
-        again = [each for each in dispositions if isinstance(each, kind)]
-        if again:
-            return max(again, key=lambda each: each.delay)
-    given_up = (each for each in dispositions if isinstance(each, GiveUp))
-    handled = (each for each in dispositions if each == Ack(Processed.HANDLED))
-    return next(given_up, next(handled, dispositions[0]))
+        delayed = [disposition for disposition in dispositions if isinstance(disposition, kind)]
+        if delayed:
+            return max(delayed, key=lambda disposition: disposition.delay)
+    for disposition in dispositions:
+        if isinstance(disposition, GiveUp):
+            return disposition
+    handled = Ack(Processed.HANDLED)
+    return handled if handled in dispositions else dispositions[0]
 
 
 # Choosing how many messages to prefetch, so that all of them are processed in time.
@@ -316,7 +323,9 @@ class Prefetch:
         """The current prefetch count."""
         self.seconds = 0.0
         """The average time to process one message, in seconds."""
-        self._wanted, self._queues, self._timeout = wanted, queues, timeout
+        self._wanted = wanted
+        self._queues = queues
+        self._timeout = timeout
         self._measured = 0
 
     @property

@@ -68,7 +68,8 @@ class InvalidConsumer(ImproperlyConfiguredOutbox):
 
     def __init__(self, name: str, problem: str) -> None:
         super().__init__(name, problem)
-        self.name, self.problem = name, problem
+        self.name = name
+        self.problem = problem
 
     def __str__(self) -> str:
         return f"@consumer(name={self.name!r}): {self.problem}"
@@ -179,15 +180,23 @@ class Consumer:
 
     def __post_init__(self) -> None:
         retry = None if self.retry == () else self.retry
-        exceptions = self.retry_on, self.fail_on, self.outage_on
-        limits = self.max_concurrency, self.max_rate
         options = _options(
-            self.name, self.max_attempts, retry, self.timeout, *exceptions, self.on_give_up, *limits
+            self.name,
+            max_attempts=self.max_attempts,
+            retry=retry,
+            timeout=self.timeout,
+            retry_on=self.retry_on,
+            fail_on=self.fail_on,
+            outage_on=self.outage_on,
+            on_give_up=self.on_give_up,
+            max_concurrency=self.max_concurrency,
+            max_rate=self.max_rate,
         )
         object.__setattr__(self, "retry", options.retry)
         object.__setattr__(self, "timeout", options.timeout)
         object.__setattr__(self, "_options", options)
-        for problem in _problems(self):
+        problem = next(_problems(self), None)
+        if problem is not None:
             raise InvalidConsumer(self.name, problem)
 
     @property
@@ -209,7 +218,8 @@ class Consumer:
         """Return a copy with another handler. Unlike ``replace()``, it does not check the options again."""
         other = object.__new__(type(self))
         for name in self.__slots__:
-            object.__setattr__(other, name, handler if name == "handler" else getattr(self, name))
+            object.__setattr__(other, name, getattr(self, name))
+        object.__setattr__(other, "handler", handler)
         return other
 
     def call(self, argument: Any) -> None:
@@ -219,7 +229,7 @@ class Consumer:
         ``TypedMessage``. Raise ``ImproperlyConfiguredOutbox`` if the handler returns a coroutine.
         """
         if self.event_classes and self.batch:
-            argument = [typed_message(each, *self.event_classes) for each in argument]
+            argument = [typed_message(message, *self.event_classes) for message in argument]
         elif self.event_classes:
             argument = typed_message(argument, *self.event_classes)
         try:
@@ -266,8 +276,8 @@ def _consumers_by_name() -> dict[str, list[Consumer]]:
     if not (apps.ready and celery_app_path() and find_spec("celery")):
         return _registered
     by_name = dict(_registered)
-    for each in on_use("brokers.celery.wakeups.discovery.task_consumers")():
-        by_name[each.name] = [*by_name.get(each.name, ()), each]
+    for task in on_use("brokers.celery.wakeups.discovery.task_consumers")():
+        by_name[task.name] = [*by_name.get(task.name, ()), task]
     return by_name
 
 
@@ -437,7 +447,7 @@ def consumer(
     topics, classes = read_topics(name, patterns)
 
     def register(handler: F) -> F:
-        options = _options(name, max_attempts, retry, timeout)
+        options = _options(name, max_attempts=max_attempts, retry=retry, timeout=timeout)
         register_declared(
             Consumer(
                 name=name,
@@ -469,18 +479,19 @@ def read_topics(
     name: str, written: Sequence[object]
 ) -> tuple[tuple[str, ...], tuple[type[Any], ...]]:
     """Return the topic patterns and the event classes of a consumer that names one or the other."""
-    classes = tuple(each for each in written if isinstance(each, type))
-    topics = tuple(each for each in written if isinstance(each, str))
-    for each in written:
-        if not isinstance(each, str | type):
-            problem = f"a topic must be a string or an event class, not {type(each).__name__}."
+    classes = tuple(entry for entry in written if isinstance(entry, type))
+    topics = tuple(entry for entry in written if isinstance(entry, str))
+    for entry in written:
+        if not isinstance(entry, str | type):
+            problem = f"a topic must be a string or an event class, not {type(entry).__name__}."
             raise InvalidConsumer(name, problem)
     if classes and topics:
         raise InvalidConsumer(
             name, "names both classes and topics. Name only classes, or only topics."
         )
     if classes:
-        topics = tuple(sorted({each.topic for kind in classes for each in event_types_of(kind)}))
+        event_types = [event_type for kind in classes for event_type in event_types_of(kind)]
+        topics = tuple(sorted({event_type.topic for event_type in event_types}))
     return topics, classes
 
 
@@ -489,7 +500,7 @@ def consumers_for(topic: str) -> list[Consumer]:
 
     Raise ``ImproperlyConfiguredOutbox`` if any two consumers of the project have the same name.
     """
-    return [each for each in all_consumers() if each.handles(topic)]
+    return [consumer for consumer in all_consumers() if consumer.handles(topic)]
 
 
 def consumer_named(name: str) -> Consumer:
@@ -516,8 +527,9 @@ def with_reactions(consumers: Iterable[Consumer]) -> list[Consumer]:
 
     A consumer for ``on_give_up`` is not in the registry, because it would then get events itself.
     """
-    by_name = {each.name: each for each in consumers}
-    for reaction in [_reaction_of(each) for each in by_name.values() if each.on_give_up]:
+    by_name = {consumer.name: consumer for consumer in consumers}
+    reactions = [_reaction_of(consumer) for consumer in by_name.values() if consumer.on_give_up]
+    for reaction in reactions:
         by_name.setdefault(reaction.name, reaction)
     return list(by_name.values())
 
@@ -526,7 +538,9 @@ def _reaction_named(name: str) -> Consumer | None:
     if not name.endswith(REACTION_SUFFIX):
         return None
     namesakes = _consumers_by_name().get(name.removesuffix(REACTION_SUFFIX))
-    return _reaction_of(namesakes[0]) if namesakes and namesakes[0].on_give_up else None
+    if namesakes and namesakes[0].on_give_up:
+        return _reaction_of(namesakes[0])
+    return None
 
 
 @lru_cache(maxsize=1024)
@@ -558,22 +572,24 @@ def all_consumers() -> list[Consumer]:
 
 def registry_problems() -> list[tuple[str, str]]:
     """Return a (problem, hint) pair for each duplicate consumer name and unknown database alias."""
-    shared = (
+    duplicate_hint = (
         "Give each consumer its own name. Consumers with the same name share their inbox rows,"
         " so each would skip the messages that the other has processed."
     )
-    missing = f"Known aliases: {', '.join(connections)}."
-    groups = [namesakes for _, namesakes in sorted(_consumers_by_name().items())]
-    duplicates = [(_duplicate_name_problem(each), shared) for each in groups if len(each) > 1]
-    return duplicates + [
-        (
-            f"The consumer {each.name!r} writes to the database {each.database!r}, which is not in DATABASES.",
-            missing,
-        )
-        for namesakes in groups
-        for each in namesakes
-        if each.database is not None and each.database not in connections
-    ]
+    database_hint = f"Known aliases: {', '.join(connections)}."
+    duplicates = []
+    unknown_databases = []
+    for _, namesakes in sorted(_consumers_by_name().items()):
+        if len(namesakes) > 1:
+            duplicates.append((_duplicate_name_problem(namesakes), duplicate_hint))
+        for consumer in namesakes:
+            if consumer.database is not None and consumer.database not in connections:
+                problem = (
+                    f"The consumer {consumer.name!r} writes to the database {consumer.database!r},"
+                    " which is not in DATABASES."
+                )
+                unknown_databases.append((problem, database_hint))
+    return duplicates + unknown_databases
 
 
 @contextmanager
@@ -612,7 +628,7 @@ def _the_only(namesakes: list[Consumer]) -> Consumer:
 
 
 def _duplicate_name_problem(namesakes: list[Consumer]) -> str:
-    paths = " and ".join(_handler_path(each) for each in namesakes)
+    paths = " and ".join(_handler_path(consumer) for consumer in namesakes)
     return f"The consumer name {namesakes[0].name!r} is used more than once: by {paths}."
 
 
@@ -626,15 +642,15 @@ def _mode(name: str, mode: Mode | str) -> Mode:
     try:
         return Mode(mode)
     except ValueError:
-        known = ", ".join(repr(each.value) for each in Mode)
+        known = ", ".join(repr(member.value) for member in Mode)
         raise InvalidConsumer(
             name, f"mode={mode!r} does not exist. Known modes: {known}."
         ) from None
 
 
-def _options(name: str, *options: object) -> AttemptOptions:
+def _options(name: str, **options: object) -> AttemptOptions:
     try:
-        return AttemptOptions.read(*options)
+        return AttemptOptions.read(**options)
     except ValueError as error:
         raise InvalidConsumer(name, str(error)) from None
 
@@ -671,7 +687,7 @@ def _class_problems(consumer: Consumer) -> Iterator[str]:
         event_types = event_types_of(kind)
         if not event_types:
             yield f"{kind.__name__} is not registered as an event type. Decorate it with @event_type."
-        if not consumer.open and any(each.has_personal for each in event_types):
+        if not consumer.open and any(event_type.has_personal for event_type in event_types):
             yield (
                 f"{kind.__name__} has personal fields, which open=False leaves encrypted. Remove"
                 " open=False, or name the topic and read message.payload."

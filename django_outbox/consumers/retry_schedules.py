@@ -34,7 +34,7 @@ def read_schedule(schedule: object, option: str) -> tuple[timedelta, ...]:
             f"{option} has more than {MAX_DELAYS:,} delays. Shorten it and set max_attempts, which"
             " repeats the last delay."
         )
-    return tuple(_delay(each, f"{option}[{index}]") for index, each in enumerate(schedule))
+    return tuple(_delay(value, f"{option}[{index}]") for index, value in enumerate(schedule))
 
 
 def _delay(value: object, option: str) -> timedelta:

@@ -1,15 +1,17 @@
-"""Give a handler the database sessions that a plain Celery task would have, although workers keep theirs.
+"""Give each handler clean and working database sessions, although a worker keeps its connections open.
 
-A rollback does not undo everything. A lock of the session stays, and its ``finally`` block cannot
-release it in an aborted transaction. So a worker ends its sessions after a failure. And a connection
-that has been open since before the handler began may be gone by the time of its first query.
+A rollback does not release a lock that belongs to the session, and the handler's ``finally`` block
+cannot release it in an aborted transaction. A worker therefore ends its sessions after a failure.
+
+A connection that was opened before the handler began may be dead by the time of the handler's first
+query, so it is checked then.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 from time import monotonic
 from typing import Final
@@ -29,7 +31,7 @@ from django_outbox.runtime.stop import is_in_command
 from django_outbox.tenants import restoring_tenant
 
 #: If a handler has not used a connection for this many seconds, the server is asked whether it still
-#: works. A firewall that drops an idle connection tells nobody.
+#: works. A firewall can drop an idle connection without notifying either side.
 LONG_IDLE = 1.0
 
 _spoiled: Final[WeakSet[BaseDatabaseWrapper]] = WeakSet()
@@ -40,11 +42,11 @@ _wrapped: Final[WeakSet[BaseDatabaseWrapper]] = WeakSet()
 
 def note_failure() -> None:
     """Note that a project's code or its transaction has failed in this thread's sessions."""
-    _spoiled.update(each for each in connections.all(initialized_only=True) if uses_sql(each))
+    _spoiled.update(filter(uses_sql, connections.all(initialized_only=True)))
 
 
 def end_spoiled_sessions() -> None:
-    """End the sessions of which ``note_failure()`` was told. Call this between two attempts.
+    """End the sessions that ``note_failure()`` has marked. Call this between two attempts.
 
     Only a worker does so. A view, a test or a handler that processes messages may have locks and
     cursors of its own.
@@ -52,40 +54,47 @@ def end_spoiled_sessions() -> None:
     if not _spoiled or running_in(threading.get_ident()):
         return
     own = connections.all(initialized_only=True)
-    spoiled = [each for each in own if each in _spoiled]
+    spoiled = [connection for connection in own if connection in _spoiled]
     _spoiled.difference_update(spoiled)
     if is_in_command() or any(map(is_watched, own)):
         _end(filter(_is_idle, spoiled))
 
 
-@contextmanager
-def checked_before_use(known: Iterable[BaseDatabaseWrapper]) -> Iterator[None]:
-    """Replace each of these connections that has ended before the block's first use of it.
+class CheckedBeforeUse:
+    """Replaces each of these connections if it is dead when the block first uses it.
 
-    The block has nothing in that session yet, so nothing is lost. One that it never uses is checked
-    at its end, or the handler would be blamed for the loss.
+    The block has done nothing in that session yet, so nothing is lost. A connection that the block
+    never uses is checked at its end, because the handler would otherwise be blamed for the loss.
     """
-    idle = [
-        each for each in known if uses_sql(each) and not is_in_this_process(each) and _is_idle(each)
-    ]
-    for each in idle:
-        if each not in _wrapped:
-            _wrapped.add(each)
-            compat.before_each_use(each, partial(_replace_if_ended, each))
-        _unused.setdefault(each, monotonic())
-    try:
-        yield
-    finally:
-        for each in idle:
-            _replace_if_ended(each)
+
+    __slots__ = ("_idle", "_known")
+
+    def __init__(self, known: Iterable[BaseDatabaseWrapper]) -> None:
+        self._known = known
+        self._idle: list[BaseDatabaseWrapper] = []
+
+    def __enter__(self) -> None:
+        for connection in self._known:
+            if uses_sql(connection) and not is_in_this_process(connection) and _is_idle(connection):
+                self._idle.append(connection)
+        for connection in self._idle:
+            if connection not in _wrapped:
+                _wrapped.add(connection)
+                compat.before_each_use(connection, partial(_replace_if_ended, connection))
+            _unused.setdefault(connection, monotonic())
+
+    def __exit__(self, _kind: object, _error: object, _traceback: object) -> None:
+        for connection in self._idle:
+            _replace_if_ended(connection)
 
 
 def _replace_if_ended(connection: BaseDatabaseWrapper) -> None:
     since = _unused.pop(connection, None)
-    if since is not None and _is_idle(connection):
-        is_suspect = monotonic() > since + LONG_IDLE or may_have_ended(connection.connection)
-        if is_suspect and not connection.is_usable():
-            _end([connection])
+    if since is None or not _is_idle(connection):
+        return
+    is_suspect = monotonic() > since + LONG_IDLE or may_have_ended(connection.connection)
+    if is_suspect and not connection.is_usable():
+        _end([connection])
 
 
 def _is_idle(connection: BaseDatabaseWrapper) -> bool:
@@ -93,8 +102,8 @@ def _is_idle(connection: BaseDatabaseWrapper) -> bool:
 
 
 def _end(spoiled: Iterable[BaseDatabaseWrapper]) -> None:
-    for each in spoiled:
-        end_session(each)
+    for connection in spoiled:
+        end_session(connection)
         # Activate the tenant again, because it may have been a setting of the session.
         with suppress(DatabaseError, UnknownTenant), restoring_tenant():
             pass

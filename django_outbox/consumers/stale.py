@@ -51,12 +51,13 @@ def _ids_by_sequence(
     """Return the ids of recently processed messages, by aggregate type, aggregate id and sequence."""
     rows = ProcessedMessage.objects.using(alias)
     times = rows.order_by("-processed_at").values_list("processed_at", flat=True)
-    for oldest in times[LATEST : LATEST + 1]:
-        rows = rows.filter(processed_at__gte=oldest)
+    oldest = list(times[LATEST : LATEST + 1])
+    if oldest:
+        rows = rows.filter(processed_at__gte=oldest[0])
     rows = rows.filter(
         consumer=consumer,
-        aggregate_id__in={each.aggregate_id for each in messages},
-        sequence__in={each.sequence for each in messages},
+        aggregate_id__in={message.aggregate_id for message in messages},
+        sequence__in={message.sequence for message in messages},
     )
     found: dict[tuple[str, str, int | None], set[object]] = {}
     columns = ("aggregate_type", "aggregate_id", "sequence", "message_id")

@@ -85,6 +85,8 @@ def _added_counts(first: dict[str, int], second: dict[str, int]) -> dict[str, in
 
 
 def _combined(combine: Callable[[_N, _N], _N], first: _N | None, second: _N | None) -> _N | None:
-    if first is None or second is None:
-        return second if first is None else first
+    if first is None:
+        return second
+    if second is None:
+        return first
     return combine(first, second)

@@ -57,8 +57,15 @@ _current: ContextVar[Recorder | None] = ContextVar("django_outbox_recorder", def
 _several: ContextVar[Mapping[str, Recorder] | None] = ContextVar(
     "django_outbox_recorders", default=None
 )
-# A child has no thread that writes, and the lock may be held.
-register_at_fork(after_in_child=lambda: (_current.set(None), _several.set(None)))
+
+
+def _stop_recording_in_child() -> None:
+    # A forked process has no thread that writes, and a recorder's lock may be held.
+    _current.set(None)
+    _several.set(None)
+
+
+register_at_fork(after_in_child=_stop_recording_in_child)
 
 
 def _by_minute_and_series(new: Callable[[], _T]) -> dict[int, dict[Series, _T]]:
@@ -74,37 +81,44 @@ class Recorder:
     def __init__(
         self, alias: str, measure: Measure | None = None, *, tenant: str | None = None
     ) -> None:
-        self._alias, self._measure = alias, measure
+        self._alias = alias
+        self._measure = measure
         self._tenant = tenant or current_tenant()
         self._lock = threading.Lock()
         self._counts = _by_minute_and_series(lambda: [0, 0])
         """The handled and failed attempts, by the minute of this machine's clock."""
         self._times = _by_minute_and_series(RunningTimes)
         self._unwritten: deque[Batch] = deque(maxlen=HOUR.length)
-        self._writer, self._numbers = token_hex(5), count()
-        self._skew, self._compared_at = 0, -inf
+        self._writer = token_hex(5)
+        self._numbers = count()
+        self._skew = 0
         """The minutes by which the database's clock is ahead."""
+        self._compared_at = -inf
         self._is_failing = False
 
     def add(self, *series: Series, handled: int = 0, failed: int = 0) -> None:
         """Count attempts in each of these series."""
         with self._lock:
             counts = self._counts[int(time() // 60)]
-            for each in series:
-                pair = counts[each]
+            for key in series:
+                pair = counts[key]
                 pair[0] += handled
                 pair[1] += failed
 
     def add_attempt(self, queue: str, consumer: str, task: str = "", *, has_failed: bool) -> None:
         """Count one attempt in the total, and for each of the names that is not empty."""
-        self.add(*_series_of(queue, consumer, task), handled=not has_failed, failed=has_failed)
+        series = _series_of(queue, consumer, task)
+        if has_failed:
+            self.add(*series, failed=1)
+        else:
+            self.add(*series, handled=1)
 
     def add_running_time(self, consumer: str, task: str, seconds: float) -> None:
         """Record how long one call took, for the consumer and, unless it is empty, for the task."""
         with self._lock:
             times = self._times[int(time() // 60)]
-            for each in _series_of("", consumer, task)[1:]:
-                times[each].add(seconds)
+            for series in _series_of("", consumer, task)[1:]:  # The total has no running times.
+                times[series].add(seconds)
 
     def write(self, *, is_last: bool = False) -> None:
         """Store the counts of past minutes and measure the backlogs, or store all counts.
@@ -114,7 +128,9 @@ class Recorder:
         now = int(time() // 60)
         with self._lock:
             minutes = {*self._counts, *self._times}
-            for minute in sorted(minutes if is_last else minutes - {now}):
+            if not is_last:
+                minutes.discard(now)
+            for minute in sorted(minutes):
                 figures = {
                     key: Figures(done, failed)
                     for key, (done, failed) in self._counts.pop(minute, {}).items()
@@ -168,11 +184,12 @@ def writing(recorders: Collection[Recorder], *, at_once: bool = False) -> Ticker
     second = random.uniform(1, SETTLING - 5)  # noqa: S311 - spreads load
 
     def write(*, is_last: bool = False) -> float:
-        for each in list(recorders):  # Another thread may add one.
-            each.write(is_last=is_last)
+        for recorder in list(recorders):  # Another thread may add one.
+            recorder.write(is_last=is_last)
         return 60 - (time() - second) % 60
 
-    first, last = 0 if at_once else FIRST_WRITE, partial(write, is_last=True)
+    first = 0 if at_once else FIRST_WRITE
+    last = partial(write, is_last=True)
     track = Track("history", write)
     return Ticker(
         "outbox history", write, first, last=last, timeout=_LAST_WRITE_TIMEOUT, track=track
@@ -229,8 +246,11 @@ def recording_each(aliases: Sequence[str], measure: Measure | None = None) -> It
 
 
 def _recorder() -> Recorder | None:
+    current = _current.get()
+    if current:
+        return current
     several = _several.get()
-    return _current.get() or (several.get(outbox_alias()) if several else None)
+    return several.get(outbox_alias()) if several else None
 
 
 def recording_in(recorder: Recorder) -> AbstractContextManager[None]:
@@ -240,7 +260,9 @@ def recording_in(recorder: Recorder) -> AbstractContextManager[None]:
 
 def count_attempts(series: Series, *, handled: int, failed: int) -> None:
     """Count attempts in one series, if this code runs inside ``recording()``."""
-    if (handled or failed) and (recorder := _recorder()):
+    if not handled and not failed:
+        return
+    if recorder := _recorder():
         recorder.add(series, handled=handled, failed=failed)
 
 
@@ -264,7 +286,8 @@ def task_in(message: Message) -> str:
     if not message.topic.startswith(_TASK_PREFIX):
         return ""
     # The topic does not show where the queue's name ends, so read the payload once for each topic.
-    if (name := _tasks.get(message.topic)) is None:
+    name = _tasks.get(message.topic)
+    if name is None:
         try:
             name = str(message.payload["task"])
         except (ValueError, LookupError, TypeError):

@@ -25,7 +25,7 @@ class RunningTimes:
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> RunningTimes:
-        """Return the object of which ``stored`` is the ``as_json()``."""
+        """Build the histogram from the result of ``as_json()``."""
         return cls(Counter(dict(stored["counts"])), stored["longest"])
 
     def as_json(self) -> dict[str, Any]:
@@ -34,7 +34,8 @@ class RunningTimes:
 
     def add(self, seconds: float) -> None:
         """Count one call."""
-        self.counts[round(_PER_DOUBLING * log2(max(seconds, _SHORTEST) / _SHORTEST))] += 1
+        doublings = log2(max(seconds, _SHORTEST) / _SHORTEST)
+        self.counts[round(_PER_DOUBLING * doublings)] += 1
         self.longest = max(self.longest, seconds)
 
     def __add__(self, other: RunningTimes) -> RunningTimes:

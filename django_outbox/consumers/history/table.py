@@ -36,8 +36,10 @@ SETTLING: Final = 15
 MOST_SERIES: Final = 5_000
 #: The number of processes whose last batch a row remembers.
 _MOST_WRITERS: Final = 500
-#: How often a write is tried while other processes change the row, and the longest pause between.
-_TRIES, _PAUSE = 10, 0.1
+#: How often a write is tried while other processes change the row.
+_TRIES = 10
+#: The longest pause between two tries, in seconds.
+_PAUSE = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +89,7 @@ class MinuteRows:
     def __init__(self, alias: str, minute: int) -> None:
         self._table = HistoryInterval.objects.using(alias)
         self._minute = minute
-        self._rows = self._table.in_bulk([each.slot_of(minute) for each in PERIODS])
+        self._rows = self._table.in_bulk([period.slot_of(minute) for period in PERIODS])
 
     def claim_measuring(self) -> bool:
         """Return True to the first process that asks, which should measure this minute's backlog."""
@@ -101,10 +103,13 @@ class MinuteRows:
     def _change(
         self, period: Period, change: Callable[[HistoryInterval], dict[str, Any] | None]
     ) -> bool:
-        slot, start = period.slot_of(self._minute), period.start_of(self._minute)
+        slot = period.slot_of(self._minute)
+        start = period.start_of(self._minute)
         for _ in range(_TRIES):
             stored = self._rows.get(slot)
-            row = stored if stored and stored.start == start else HistoryInterval(slot, start)
+            row = stored
+            if row is None or row.start != start:  # The slot is new, or has an earlier interval.
+                row = HistoryInterval(slot, start)
             changes = change(row)
             if changes is None:
                 return False
@@ -140,7 +145,9 @@ def _column(series: Series) -> str:
 
 
 def _figures(stored: Sequence[Any] | None) -> Figures:
-    return Figures(*(stored or ())[: len(Figures._fields)])
+    if not stored:
+        return UNKNOWN
+    return Figures(*stored[: len(Figures._fields)])  # A newer release may store more fields.
 
 
 def _with_batch(batch: Batch, row: HistoryInterval) -> dict[str, Any] | None:
@@ -150,15 +157,17 @@ def _with_batch(batch: Batch, row: HistoryInterval) -> dict[str, Any] | None:
         return None
     columns = {"totals": dict(row.totals), "series": dict(row.series)}
     for series, figures in batch.figures.items():
-        column, key = columns[_column(series)], series.key
+        column = columns[_column(series)]
+        key = series.key
         if key in column or len(column) < MOST_SERIES:
             column[key] = list(_figures(column.get(key)).merged(figures))
     changes: dict[str, Any] = {
         name: value for name, value in columns.items() if value != getattr(row, name)
     }
     if batch.writer:
-        changes["writers"] = [*map(list, writers.items()), [batch.writer, batch.number]]
-        del changes["writers"][:-_MOST_WRITERS]
+        writers[batch.writer] = batch.number
+        pairs = [[writer, number] for writer, number in writers.items()]
+        changes["writers"] = pairs[-_MOST_WRITERS:]
     return changes or None
 
 
@@ -173,13 +182,14 @@ class Interval(NamedTuple):
 
 def with_companion(series: Series) -> tuple[Series, Series]:
     """Return the series, and the one from the same column that its charts may need as well."""
-    return series, RELAYS if _column(series) == "totals" else ANY_TASK
+    companion = RELAYS if _column(series) == "totals" else ANY_TASK
+    return series, companion
 
 
 @read_once
 def _stored(alias: str, wanted: tuple[Series, ...]) -> dict[tuple[str, int], dict[Series, Figures]]:
     """Return the figures of these series in every row, by the row's slot and start."""
-    paths = {each.key: KeyTransform(each.key, _column(each)) for each in wanted}
+    paths = {series.key: KeyTransform(series.key, _column(series)) for series in wanted}
     rows = HistoryInterval.objects.using(alias).annotate(**paths)
     return {
         (slot, start): dict(zip(wanted, map(_figures, values), strict=True))
@@ -209,7 +219,7 @@ def last_minute(alias: str, wanted: Iterable[Series], now: datetime) -> dict[Ser
     last = int(now.timestamp() - SETTLING) // 60 - 1
     rows = HistoryInterval.objects.using(alias).filter(slot=HOUR.slot_of(last), start=last)
     stored = rows.values_list("series", flat=True).first() or {}
-    return {each: _figures(stored.get(each.key)) for each in wanted}
+    return {series: _figures(stored.get(series.key)) for series in wanted}
 
 
 def read(alias: str, wanted: Sequence[Series], now: datetime) -> dict[Period, list[Interval]]:
@@ -220,16 +230,16 @@ def read(alias: str, wanted: Sequence[Series], now: datetime) -> dict[Period, li
     last = int(now.timestamp() - SETTLING) // 60 - 1
     stored = _stored(alias, tuple(wanted))
     unknown = dict.fromkeys(wanted, UNKNOWN)
-    return {
-        period: [
-            Interval(
-                EPOCH + timedelta(minutes=start),
-                EPOCH + timedelta(minutes=start + period.step),
-                start + period.step - 1 <= last,
-                stored.get((period.slot_of(start), start), unknown),
+    intervals: dict[Period, list[Interval]] = {}
+    for period in PERIODS:
+        intervals[period] = []
+        for steps_ago in reversed(range(period.length)):
+            start = period.start_of(last) - steps_ago * period.step
+            interval = Interval(
+                begins=EPOCH + timedelta(minutes=start),
+                ends=EPOCH + timedelta(minutes=start + period.step),
+                is_over=start + period.step - 1 <= last,
+                figures=stored.get((period.slot_of(start), start), unknown),
             )
-            for ago in reversed(range(period.length))
-            for start in [period.start_of(last) - ago * period.step]
-        ]
-        for period in PERIODS
-    }
+            intervals[period].append(interval)
+    return intervals
