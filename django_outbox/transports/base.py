@@ -148,8 +148,8 @@ class Source(ABC):
     A worker calls ``fetch()``, runs the consumers, and then settles each message with ``ack()``,
     ``retry()`` or ``dead_letter()``. The transport must redeliver a message that is never settled.
 
-    Only one thread uses a source, except for ``Extendable.extend()``. It connects in ``fetch()``, not in its constructor. Its methods
-    raise only ``SourceUnavailable`` and ``SourceMisconfigured``.
+    Only one thread uses a source, except for ``Extendable.extend()``. It connects in ``fetch()``, not
+    in its constructor. Its methods raise only ``SourceUnavailable`` and ``SourceMisconfigured``.
     """
 
     name: str = ""
@@ -198,8 +198,9 @@ class Source(ABC):
 
         It is empty if the source has ``queues``, or if it applies pauses itself.
         """
-        is_queue = not self.queues and not self.obeys_pauses
-        return (self.name or self.transport or type(self).__name__) if is_queue else ""
+        if self.queues or self.obeys_pauses:
+            return ""
+        return self.name or self.transport or type(self).__name__
 
     @abstractmethod
     def fetch(self, limit: int, timeout: float) -> Sequence[Incoming]:

@@ -65,14 +65,16 @@ class DeadLetter:
 
     @property
     def key(self) -> str:
-        """Return a text that tells it from other tasks' dead letters for the same event.
+        """Return a text that distinguishes this dead letter from those of other tasks for the same event.
 
         The text begins with the message id.
         """
         if self.row_id:
             return f"{self.id}:{self.row_id}"
+        if not self.task:
+            return str(self.id)
         digest = sha256(self.task.encode(errors="replace")).hexdigest()[:12]
-        return f"{self.id}:t{digest}" if self.task else str(self.id)
+        return f"{self.id}:t{digest}"
 
 
 @dataclass(slots=True)
@@ -214,7 +216,8 @@ class SeveralStores:
         self._outages: dict[str, str] = {}
         for alias, store in stores.items():
             for queue in store.queues():
-                self.places[f"{alias}:{queue}" if queue in self.places else queue] = alias, queue
+                shown = f"{alias}:{queue}" if queue in self.places else queue
+                self.places[shown] = (alias, queue)
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
         """Return the names of the dead-letter queues that belong to the consumed queues ``names``.
@@ -233,7 +236,8 @@ class SeveralStores:
         places = {name: self._place(name) for name in queues}
         numbers: dict[str, int | None] = dict.fromkeys(queues)
         for alias, store in self._stores.items():
-            if own := {name: queue for name, (at, queue) in places.items() if at == alias}:
+            own = {name: queue for name, (broker, queue) in places.items() if broker == alias}
+            if own:
                 with suppress(OutboxError):
                     counted = store.count(list(own.values()))
                     numbers |= {name: counted[queue] for name, queue in own.items()}
@@ -270,9 +274,12 @@ class SeveralStores:
             return [name]
         alias, queue = self._place(name)
         aliases = list(self._stores) if queue == name else [alias]
-        places = {(each, self._stores[each].queues([queue])[0]) for each in aliases}
+        places = {(broker, self._stores[broker].queues([queue])[0]) for broker in aliases}
         found = [shown for shown, place in self.places.items() if place in places]
-        return found or [name.removesuffix(queue) + self._stores[alias].queues([queue])[0]]
+        if found:
+            return found
+        prefix = name.removesuffix(queue)
+        return [prefix + self._stores[alias].queues([queue])[0]]
 
 
 # Building a DeadLetter from a received message.
@@ -300,17 +307,20 @@ def letter_of(
     task = text_of(named_task(headers))
     try:
         message = decode()
-        message_id, topic = message.id, message.topic
+        message_id = message.id
+        topic = message.topic
     except MalformedMessage:  # It is malformed, compressed, or a task message without an event.
         name = text_of(broker_id, headers.get("id")) or sha256(body).hexdigest()
         message_id = event_identity("", name)
         topic = text_of(task and headers.get("ce-type"), task, topic)
     reason = text_of(headers.get(REASON)) or reason or "no reason was recorded"
+    if task and task != topic and "id" in headers:
+        # Several tasks can fail on one event, and the topic does not say which.
+        reason = f"{task}: {reason}"
     return DeadLetter(
         id=message_id,
         topic=topic,
-        # Several tasks can fail on one event, and the topic does not say which.
-        reason=f"{task}: {reason}" if task and task != topic and "id" in headers else reason,
+        reason=reason,
         queue=text_of(headers.get(QUEUE), queue),
         given_up_at=_moment(headers.get(DEAD_AT)) or _moment(time),
         headers=headers,

@@ -33,7 +33,7 @@ class Extender:
         """Start extending these messages, and stop extending those that the source has lost."""
         if self._extendable:
             with self._lock:
-                kept = [each for each in self._items if not self._source.is_lost(each)]
+                kept = [item for item in self._items if not self._source.is_lost(item)]
                 self._items = dict.fromkeys([*kept, *items])
             self.progressed_at = monotonic()
 

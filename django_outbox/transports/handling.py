@@ -70,7 +70,7 @@ logger = get_logger("django_outbox.consumers")
 
 #: The decision to acknowledge a message for which no handler ran.
 SKIP: Final = Ack(Processed.DUPLICATE)
-_NO_HOOK: Final = nullcontext()
+_NO_TURN: Final = nullcontext()
 #: How long a message is postponed if its source was unavailable in ``ack_in_transaction()``.
 _AFTER_VETO: Final = timedelta(seconds=1)
 TAKEN_OVER: Final = "because another worker took the message over after CONSUMER_TIMEOUT"
@@ -125,7 +125,7 @@ class Received:
     @property
     def max_attempts(self) -> int:
         """Return the highest ``max_attempts`` among the consumers that handle this message."""
-        return max(retry_policy(each, self.message).max_attempts for each in self.consumers)
+        return max(retry_policy(consumer, self.message).max_attempts for consumer in self.consumers)
 
     @property
     def identity(self) -> tuple[str, UUID]:
@@ -177,8 +177,9 @@ class Handlers:
         ``wait_for_database(alias)`` must block until that database is reachable again, and return
         False if the worker is stopped first.
         """
-        self._source, self._consumers = source, consumers
-        self._named = {each.name: (each,) for each in consumers}
+        self._source = source
+        self._consumers = consumers
+        self._by_name = {consumer.name: consumer for consumer in consumers}
         self._wait_for_database = wait_for_database
         # isinstance() is slow for protocols, so it is called once.
         self._leased = source if isinstance(source, Leased) else None
@@ -196,7 +197,7 @@ class Handlers:
         )
         """The counts that the process's heartbeat reports."""
         self.on_error: OnError | None = None
-        """Is called with each exception that has ended an attempt or a batch."""
+        """A function that is called with each exception that has ended an attempt or a batch."""
         self.turns: Turns | None = None
         """Coordinates the handlers of the process's threads, so that one can run alone.
 
@@ -211,12 +212,13 @@ class Handlers:
         """
         for queue in self._source.queues.values():
             yield queue.name, ""
-            for each in queue.readers(self._consumers):
-                pairs = product(queue.patterns or ["#"], each.patterns)
-                if any(overlap(*pair) for pair in pairs):
-                    yield queue.name, each.name
+            for consumer in queue.readers(self._consumers):
+                pairs = product(queue.patterns or ["#"], consumer.patterns)
+                if any(overlap(bound, handled) for bound, handled in pairs):
+                    yield queue.name, consumer.name
         if not self._source.queues:
-            yield from ((self._only_queue, each.name) for each in self._consumers)
+            for consumer in self._consumers:
+                yield self._only_queue, consumer.name
 
     def count(
         self,
@@ -235,21 +237,23 @@ class Handlers:
         queue = self._queue_names.get(item.queue, self._only_queue)
         if message and queue:  # The database transport has no queue, and stores this itself.
             if isinstance(disposition, RetryLater | Postpone):
-                which = attempted(message.id, message.topic, message.attempt)
-                blocks = item.ordering_key is not None and not item.retries_may_reorder
                 self.activity.expect_again(
-                    (queue, consumer), which, disposition, is_blocking=blocks
+                    (queue, consumer),
+                    attempted(message.id, message.topic, message.attempt),
+                    disposition,
+                    is_blocking=item.ordering_key is not None and not item.retries_may_reorder,
                 )
             else:
                 self.activity.finish((queue, consumer), message.id)
         if isinstance(disposition, Ack):
             self.activity.count(queue, consumer)
             count_attempt(queue, consumer, message, has_failed=False)
-        # Waiting for a worker with newer code is not an attempt, and is reported separately.
-        elif not (isinstance(disposition, Postpone) and disposition.cause in UNKNOWN_CAUSES):
-            self.activity.count(queue, consumer, disposition.cause, disposition.reason)
-            if disposition.cause != Cause.HANDLER_POSTPONED:
-                count_attempt(queue, consumer, message, has_failed=True)
+            return
+        if isinstance(disposition, Postpone) and disposition.cause in UNKNOWN_CAUSES:
+            return  # Waiting for a worker with newer code is not an attempt, and has its own report.
+        self.activity.count(queue, consumer, disposition.cause, disposition.reason)
+        if disposition.cause != Cause.HANDLER_POSTPONED:
+            count_attempt(queue, consumer, message, has_failed=True)
 
     def read(self, item: Incoming) -> Fetched:
         """Decode a fetched message, and return a ``Received`` with the consumers that handle it,
@@ -266,11 +270,13 @@ class Handlers:
         if message.attempt != item.failures + 1:
             message = replace(message, attempt=item.failures + 1)
         if item.consumer is not None:
-            named = self._named.get(item.consumer, ())
-            stored = item.message or message
-            return Received(item, message, tuple(each for each in named if each.accepts(stored)))
+            consumer = self._by_name.get(item.consumer)
+            if consumer and consumer.accepts(item.message or message):
+                return Received(item, message, (consumer,))
+            return Received(item, message, ())
         matching = _matching(self._consumers, message.topic)
-        if queue := self._source.queues.get(item.queue):
+        queue = self._source.queues.get(item.queue)
+        if queue:
             matching = queue.readers(matching)
         return Received(item, message, matching)
 
@@ -293,18 +299,20 @@ class Handlers:
         if not item.redelivered:
             with self._turn(received, alone=False):
                 return self._dispose([received])
+        # The message may have crashed a worker, so its attempts are recorded in the database.
         record = _record_of(received)
-        if unfinished := record.unfinished(received.max_attempts):
+        unfinished = record.unfinished(received.max_attempts)
+        if unfinished:
             received, disposition = _without_running(received, *unfinished)
-            for each in received.consumers:
-                self.count(item, each.name, disposition, received.message)
+            for consumer in received.consumers:
+                self.count(item, consumer.name, disposition, received.message)
             return [(received, disposition)]
         self._source.flush()
         attempt = received.message.attempt
         # A crash in the last attempt dead-letters the message, so no other handler may cause one.
         is_last = any(
-            attempt >= retry_policy(each, received.message).max_attempts
-            for each in received.consumers
+            attempt >= retry_policy(consumer, received.message).max_attempts
+            for consumer in received.consumers
         )
         with self._turn(received, alone=is_last), record.recorded(attempt):
             return self._dispose([received])
@@ -314,13 +322,13 @@ class Handlers:
 
         Return whether there was one.
         """
-        names = {each.name for each in received.consumers}
-        overdue = [
-            call
-            for call in running_calls()
-            if call.error is None and call.consumer in names and not call.is_committed
-            if call.is_overdue(self._timeout) and _is_in(call, received)
-        ]
+        names = {consumer.name for consumer in received.consumers}
+        overdue = []
+        for call in running_calls():
+            if call.error is not None or call.is_committed or call.consumer not in names:
+                continue
+            if call.is_overdue(self._timeout) and _is_in(call, received):
+                overdue.append(call)
         for call in overdue:
             call.time_out(TAKEN_OVER)
         return bool(overdue)
@@ -337,14 +345,16 @@ class Handlers:
         if self._delivering is None or call.error is None:
             return []
         consumer, part = self._delivering
-        affected = [each for each in part if len(part) == 1 or _is_in(call, each)]
+        affected = list(part)
+        if len(part) > 1:
+            affected = [received for received in part if _is_in(call, received)]
         failed = failure_of(call.error, inbox_alias(consumer))
         if call.is_committed or not affected or failed.failure is Failure.POSTPONED:
-            for each in affected:
-                _record_of(each).leave(None)
+            for received in affected:
+                _record_of(received).leave(None)
             return []
         if len(affected) > 1:
-            return [(each, None) for each in affected]
+            return [(received, None) for received in affected]
         [received] = affected
         report_failure(consumer, received.message, call.error, failed)
         disposition = received.conclude(consumer, failed)
@@ -359,7 +369,7 @@ class Handlers:
 
     def _turn(self, received: Received, *, alone: bool) -> AbstractContextManager[None]:
         if self.turns is None:
-            return _NO_HOOK
+            return _NO_TURN
         return self.turns.taking(received.consumers[0].name, alone=alone)
 
     def run(self, batch: Sequence[Received]) -> list[tuple[Received, Disposition]]:
@@ -377,16 +387,17 @@ class Handlers:
             return self._dispose(batch)
 
     def _dispose(self, batch: Sequence[Received]) -> list[tuple[Received, Disposition]]:
+        """Run the consumers as ``run()`` describes, in a turn that the caller has taken."""
         if self._leased:
-            self._leased.start([each.item for each in batch])
-        batch = [each for each in batch if not self._source.is_lost(each.item)]
-        in_order = any([each.is_ordered for each in batch])  # noqa: C419 - a generator is slower
+            self._leased.start([received.item for received in batch])
+        batch = [received for received in batch if not self._source.is_lost(received.item)]
+        in_order = any([received.is_ordered for received in batch])  # noqa: C419 - a generator is slower
         while batch:
             began = monotonic()
-            consumers = batch[0].consumers
-            if len(consumers) == 1 and all([each.consumers == consumers for each in batch]):  # noqa: C419
-                decided = self._deliver(consumers[0], batch, in_order)
-                down = _unreachable_database(consumers[0], decided)
+            if _have_one_consumer(batch):
+                consumer = batch[0].consumers[0]
+                decided = self._deliver(consumer, batch, in_order)
+                down = _unreachable_database(consumer, decided)
             else:
                 decided, down = self._deliver_to_each(batch, in_order)
             if self._timed:
@@ -395,7 +406,7 @@ class Handlers:
                 return list(zip(batch, decided, strict=False))
             # No message is acknowledged or retried, because no other message would succeed either.
             is_back = self._wait_for_database(down)
-            if not is_back or any(self._source.is_lost(each.item) for each in batch):
+            if not is_back or any(self._source.is_lost(received.item) for received in batch):
                 break
         return []
 
@@ -408,18 +419,24 @@ class Handlers:
         alias is empty if no consumer failed because of its database.
         """
         dispositions: list[list[Disposition]] = [[] for _ in batch]
-        decided, down = len(batch), ""
+        end = len(batch)  # The messages from this position on must wait for a failed one.
+        down = ""
         consumers = self._consumers if len(batch) > 1 else batch[0].consumers
         for consumer in consumers:
-            positions = [n for n, each in enumerate(batch[:decided]) if consumer in each.consumers]
+            positions = [
+                position for position in range(end) if consumer in batch[position].consumers
+            ]
             if not positions:
                 continue
-            reached = self._deliver(consumer, [batch[n] for n in positions], in_order)
-            for n, disposition in zip(positions, reached, strict=not in_order):
-                dispositions[n].append(disposition)
-            decided = min([decided, *positions[len(reached) :]])
-            down = down or _unreachable_database(consumer, reached)
-        return [combined(each) for each in dispositions[:decided]], down
+            own = [batch[position] for position in positions]
+            decided = self._deliver(consumer, own, in_order)
+            for position, disposition in zip(positions, decided, strict=not in_order):
+                dispositions[position].append(disposition)
+            if len(decided) < len(positions):
+                end = positions[len(decided)]
+            if not down:
+                down = _unreachable_database(consumer, decided)
+        return [combined(of_message) for of_message in dispositions[:end]], down
 
     def _deliver(
         self, consumer: Consumer, batch: Sequence[Received], in_order: bool
@@ -429,32 +446,34 @@ class Handlers:
         With ``in_order``, stop after the first message that must be redelivered.
         """
         dispositions: list[Disposition] = []
-        parts = [batch] if consumer.batch else [[each] for each in batch]
+        parts = [batch] if consumer.batch else [[received] for received in batch]
         for part in parts:
-            began, first, known = monotonic(), part[0], len(dispositions)
+            began = monotonic()
+            first = part[0]
             queue = self._queue_names.get(first.item.queue, self._only_queue)
-            messages = [each.message for each in part]
+            messages = [received.message for received in part]
             self.activity.begin(queue, consumer.name, _age(first.message), messages)
             self._delivering = consumer, part
             ack = self._ack_in_transaction(part)
             if consumer.batch:
-                dispositions += deliver_batch(
+                decided = deliver_batch(
                     consumer,
                     messages,
                     in_order=in_order,
-                    stop_at_dead=any(each.item.retries_durably for each in part),
-                    leases=[each.item.lease for each in part],
+                    stop_at_dead=any(received.item.retries_durably for received in part),
+                    leases=[received.item.lease for received in part],
                     before_commit=ack,
                     on_error=self.on_error,
                 )
             else:
                 attempt = first.attempt_of(consumer, ack)
                 attempt.on_error = self.on_error
-                dispositions.append(own_context().run(attempt.execute))
+                decided = [own_context().run(attempt.execute)]
             self._delivering = None
             self.activity.end()
-            for each, disposition in zip(part, dispositions[known:], strict=False):
-                self.count(each.item, consumer.name, disposition, each.message)
+            dispositions += decided
+            for received, disposition in zip(part, decided, strict=False):
+                self.count(received.item, consumer.name, disposition, received.message)
             seconds = monotonic() - began
             self._warn_if_slow(consumer, seconds)
             if in_order and isinstance(dispositions[-1], RetryLater | Postpone):
@@ -462,19 +481,23 @@ class Handlers:
         return dispositions
 
     def _ack_in_transaction(self, batch: Sequence[Received]) -> BeforeCommit | None:
+        """Return the function that acknowledges messages just before the commit, if the source can."""
         source = self._transactional
         if source is None:
             return None
 
         def ack(messages: Sequence[Message], using: str) -> None:
-            to_ack = [each for each in batch if len(each.consumers) == 1]
+            to_ack = [received for received in batch if len(received.consumers) == 1]
             if len(messages) < len(batch):  # The batch was split, by tenant or after a failure.
-                included = {(tenant_of(each), each.id) for each in messages}
-                to_ack = [each for each in to_ack if _inbox_key(each.message) in included]
+                included = {(tenant_of(message), message.id) for message in messages}
+                to_ack = [
+                    received for received in to_ack if _inbox_key(received.message) in included
+                ]
+            if not to_ack:
+                return
+            items = [received.item for received in to_ack]
             try:
-                is_acked = not to_ack or source.ack_in_transaction(
-                    [each.item for each in to_ack], using
-                )
+                is_acked = source.ack_in_transaction(items, using)
             except SourceUnavailable as error:
                 raise PostponeMessage(_AFTER_VETO, "the source is unavailable") from error
             if not is_acked:
@@ -531,11 +554,12 @@ class Handlers:
         """Return the disposition (acknowledge, retry or dead-letter) of a message that no consumer
         of this worker handles.
         """
-        item, message = received.item, received.message
+        item = received.item
+        message = received.message
         queue = self._source.queues.get(item.queue)
         # The queue's other consumers may run in another process.
         readers = queue.readers(all_consumers()) if queue else all_consumers()
-        if item.consumer is None and not any(each.handles(message.topic) for each in readers):
+        if item.consumer is None and not any(reader.handles(message.topic) for reader in readers):
             is_skipped = queue is not None and queue.acknowledges_unwanted
             self._warn_of_unhandled(item.queue, message.topic, is_skipped=is_skipped)
             if is_skipped:
@@ -590,8 +614,9 @@ def _age(message: Message) -> float | None:
 def _without_running(
     received: Received, attempt: int, result: Result
 ) -> tuple[Received, Disposition]:
+    """Finish this attempt of each consumer with ``result``, without calling the handlers."""
     received = received.at_attempt(attempt)
-    dispositions = [received.conclude(each, result) for each in received.consumers]
+    dispositions = [received.conclude(consumer, result) for consumer in received.consumers]
     return received, combined(dispositions)
 
 
@@ -602,8 +627,17 @@ def _record_of(received: Received) -> AttemptRecord:
 
 
 def _is_in(call: Call, received: Received) -> bool:
+    """Return whether the call is handling this message."""
     key = _inbox_key(received.message)
-    return any(key == (tenant_of(each), each.id) for each in call.messages)
+    return any(key == (tenant_of(message), message.id) for message in call.messages)
+
+
+def _have_one_consumer(batch: Sequence[Received]) -> bool:
+    """Return whether one and the same consumer is the only one that handles each of the messages."""
+    consumers = batch[0].consumers
+    if len(consumers) != 1:
+        return False
+    return all([received.consumers == consumers for received in batch])  # noqa: C419 - a generator is slower
 
 
 def _inbox_key(message: Message) -> tuple[str | None, UUID] | None:
@@ -615,12 +649,12 @@ def _inbox_key(message: Message) -> tuple[str | None, UUID] | None:
 
 @lru_cache(maxsize=4096)
 def _matching(consumers: tuple[Consumer, ...], topic: str) -> tuple[Consumer, ...]:
-    return tuple(each for each in consumers if each.handles(topic))
+    return tuple(consumer for consumer in consumers if consumer.handles(topic))
 
 
 @lru_cache(maxsize=4096)
 def _has_batch_consumer(consumers: tuple[Consumer, ...]) -> bool:
-    return any(each.batch for each in consumers)
+    return any(consumer.batch for consumer in consumers)
 
 
 def _unreachable_database(consumer: Consumer, dispositions: Sequence[Disposition]) -> str:
@@ -628,8 +662,8 @@ def _unreachable_database(consumer: Consumer, dispositions: Sequence[Disposition
 
     Otherwise, return an empty string.
     """
-    for each in dispositions:
-        if isinstance(each, Postpone) and each.is_outage:
+    for disposition in dispositions:
+        if isinstance(disposition, Postpone) and disposition.is_outage:
             alias = inbox_alias(consumer)
             return "" if database_answers(alias) else alias
     return ""

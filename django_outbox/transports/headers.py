@@ -34,13 +34,18 @@ _NO_WAIT: Final = timedelta(0)
 def dead_letter_headers(reason: str, queue: str, cause: str = "") -> dict[str, str]:
     """Return the headers to add to a message that is being dead-lettered."""
     now = datetime.now(UTC).isoformat(timespec="seconds")
-    return {REASON: reason, QUEUE: queue, DEAD_AT: now, **({CAUSE: str(cause)} if cause else {})}
+    headers = {REASON: reason, QUEUE: queue, DEAD_AT: now}
+    if cause:
+        headers[CAUSE] = str(cause)
+    return headers
 
 
 def failed_attempts(headers: Mapping[str, Any]) -> int:
     """Return the number of failed attempts in the message's headers, or 0 if there is no valid one."""
     attempts = headers.get(ATTEMPTS)
-    return attempts if isinstance(attempts, int) and 0 <= attempts < 2**31 else 0
+    if isinstance(attempts, int) and 0 <= attempts < 2**31:
+        return attempts
+    return 0
 
 
 def has_poison_mark(headers: Mapping[str, Any]) -> bool:
@@ -54,4 +59,6 @@ def still_to_wait(headers: Mapping[str, Any]) -> timedelta:
     A part remains if the delay was longer than the message could wait in the broker's wait queue.
     """
     left = headers.get(STILL_TO_WAIT)
-    return timedelta(milliseconds=left) if isinstance(left, int) and 0 < left < 2**53 else _NO_WAIT
+    if isinstance(left, int) and 0 < left < 2**53:
+        return timedelta(milliseconds=left)
+    return _NO_WAIT

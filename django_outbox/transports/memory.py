@@ -49,9 +49,11 @@ class InMemorySource(Source):
 
     def send(self, message: Message) -> None:
         """Add a message to the queue."""
-        is_ordered = self._is_ordered and message.is_ordered
-        key = (message.aggregate_type, message.aggregate_id) if is_ordered else None
-        self.send_raw(*encode(message), ordering_key=key)
+        key = None
+        if self._is_ordered and message.is_ordered:
+            key = (message.aggregate_type, message.aggregate_id)
+        headers, body = encode(message)
+        self.send_raw(headers, body, ordering_key=key)
 
     def send_raw(
         self, headers: Mapping[str, Any], body: bytes, *, ordering_key: Hashable | None = None
@@ -107,7 +109,8 @@ class InMemorySource(Source):
         with self._changed:
             if self.is_lost(item):
                 return False
-            del self._fetched[item.handle], self._stored[item.handle]
+            del self._fetched[item.handle]
+            del self._stored[item.handle]
             return True
 
     def is_lost(self, item: Incoming) -> bool:
@@ -136,6 +139,7 @@ class InMemorySource(Source):
         """
         with self._changed:
             for number in self._fetched:
-                self._stored[number][1].redelivered = True
+                _, item = self._stored[number]
+                item.redelivered = True
             self._fetched.clear()
             self._paused.clear()

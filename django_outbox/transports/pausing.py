@@ -17,7 +17,8 @@ class SourcePauses:
     """
 
     def __init__(self, source: Source, consumers: Sequence[Consumer]) -> None:
-        self._source, self._consumers = source, consumers
+        self._source = source
+        self._consumers = consumers
         self._skipping = source if isinstance(source, SkipsQueues) else None
         self._watch = PauseWatch()
         self._paused = Paused()
@@ -39,7 +40,8 @@ class SourcePauses:
             return False
         paused = self._watch.current_or_last()
         if paused is not self._paused:
-            before, self._paused = self._queues(self._paused), paused
+            before = self._queues(self._paused)
+            self._paused = paused
             queues = self._queues(paused)
             if self._skipping is None or not self._source.queues:
                 self._stops_worker = bool(queues)
@@ -54,10 +56,12 @@ class SourcePauses:
 
         A source without ``queues`` counts as one queue with the source's name.
         """
-        stopped = [each for each in self._consumers if each.name in paused.consumers]
+        stopped = [consumer for consumer in self._consumers if consumer.name in paused.consumers]
         if not self._source.queues:
             name = self._source.only_queue
-            return frozenset({name} if stopped or name in paused.queues else ())
+            if stopped or name in paused.queues:
+                return frozenset({name})
+            return frozenset()
         return frozenset(
             name
             for name, queue in self._source.queues.items()

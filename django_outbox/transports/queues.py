@@ -89,18 +89,20 @@ class ConsumedQueue:
         """Return the consumers, out of those given, that read this queue."""
         if not self.consumers:
             return tuple(consumers)
-        return tuple(each for each in consumers if each.name in self.consumers)
+        return tuple(consumer for consumer in consumers if consumer.name in self.consumers)
 
     def receivers(self, consumers: Iterable[Consumer]) -> tuple[Consumer, ...]:
         """Return the consumers, out of those given, that can receive messages from this queue.
 
         Such a consumer reads the queue, and handles at least one topic that is routed to the queue.
         """
+        readers = self.readers(consumers)
+        if not self.patterns:
+            return readers
         return tuple(
-            each
-            for each in self.readers(consumers)
-            if not self.patterns
-            or any(overlap(key, pattern) for key in self.patterns for pattern in each.patterns)
+            reader
+            for reader in readers
+            if any(overlap(key, pattern) for key in self.patterns for pattern in reader.patterns)
         )
 
 
@@ -110,9 +112,10 @@ def named_consumers(names: Sequence[str]) -> tuple[Consumer, ...]:
     Raise ``UnknownConsumer`` for an unknown name, and ``ImproperlyConfiguredOutbox`` if the project
     has no consumer.
     """
-    consumers = [consumer_named(name) for name in dict.fromkeys(names)] or [
-        each for each in all_consumers() if not each.is_celery_task
-    ]
+    if names:
+        consumers = [consumer_named(name) for name in dict.fromkeys(names)]
+    else:
+        consumers = [consumer for consumer in all_consumers() if not consumer.is_celery_task]
     if not consumers:
         raise ImproperlyConfiguredOutbox(
             "No consumer is declared. Use @consumer in the consumers.py module of an installed app."
@@ -141,7 +144,7 @@ def consumers_of(
                 f"None of the selected consumers reads the queue {queue.name!r}. Select one of those"
                 f" that {where} lists for it: {', '.join(queue.consumers)}."
             )
-        readers |= {each.name: each for each in found}
+        readers |= {consumer.name: consumer for consumer in found}
     return tuple(readers.values())
 
 
@@ -182,11 +185,11 @@ def read_queue(name: str, reader: SettingsReader, retry_delays: tuple[int, ...])
             f"{reader.where} has both 'CONSUMERS' and 'BINDINGS'.",
             "Remove BINDINGS. A queue with CONSUMERS is bound to their topics automatically.",
         )
-    of_consumers = dict.fromkeys(pattern for each in consumers for pattern in each.patterns)
+    of_consumers = dict.fromkeys(pattern for consumer in consumers for pattern in consumer.patterns)
     return QueueOptions(
         name=name,
         patterns=reader.read("BINDINGS", _patterns, tuple(of_consumers)),
-        consumers=tuple(each.name for each in consumers),
+        consumers=tuple(consumer.name for consumer in consumers),
         acknowledges_unwanted=reader.read("WITHOUT_CONSUMER", _acknowledges, False),
         retry_delays=reader.read("RETRY_DELAYS", _delays, retry_delays),
     )
@@ -200,7 +203,7 @@ def queues_by_name(name: Callable[[Any], str]) -> Callable[[Any], Mapping[str, M
 
     def convert(value: Any) -> Mapping[str, Mapping[str, Any]]:
         is_dict = isinstance(value, Mapping)
-        if not is_dict or not all(isinstance(each, Mapping) for each in value.values()):
+        if not is_dict or not all(isinstance(options, Mapping) for options in value.values()):
             raise WrongValue(
                 'must map queue names to dicts, such as {"ledger": {"BINDINGS": ["invoice.*"]}}.'
             )

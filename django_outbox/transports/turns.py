@@ -52,12 +52,14 @@ class Turns:
         """
         with self._changed:
             self.end()
-            self._waiting += alone
+            if alone:
+                self._waiting += 1
             try:
                 while not self._may_begin(name, alone=alone):
                     self._changed.wait(_CHECK_INTERVAL)
             finally:
-                self._waiting -= alone
+                if alone:
+                    self._waiting -= 1
             if not self._waiting:
                 self._slow.clear()
             self._running[threading.get_ident()] = _Turn(name, monotonic(), alone)
@@ -88,12 +90,12 @@ class Turns:
 
     def _may_begin(self, name: str, *, alone: bool) -> bool:
         now = monotonic()
-        turns = [each for each in self._running.values() if now - each.began < self._timeout]
-        if alone or any(each.is_alone for each in turns):
+        turns = [turn for turn in self._running.values() if now - turn.began < self._timeout]
+        if alone or any(turn.is_alone for turn in turns):
             return not turns
         if not self._waiting:
             return True
         # The waiting thread cannot begin before a slow handler returns, so fast consumers continue.
-        slow = {each.name for each in turns if now - each.began > SLOW_AFTER}
+        slow = {turn.name for turn in turns if now - turn.began > SLOW_AFTER}
         self._slow |= slow
         return bool(slow) and name not in self._slow

@@ -122,7 +122,7 @@ class Waiting:
 
         Return 0 if that time has passed, and infinity if nothing is waiting.
         """
-        due = min((each.until for each in self.blocked.values()), default=inf)
+        due = min((blocked.until for blocked in self.blocked.values()), default=inf)
         if self.failed_calls:
             due = min(due, self._repeat_at)
         return max(due - monotonic(), 0.0)
@@ -139,10 +139,12 @@ class Waiting:
                 continue
             del self.blocked[key]
             self.resume(key)
-            if again := blocked.retrying:
+            again = blocked.retrying
+            if again:
                 # RabbitMQ takes a message back after its consumer_timeout, which may be shorter than the delay.
                 if len(self._interrupted) >= _MAX_REMEMBERED:
-                    del self._interrupted[next(iter(self._interrupted))]
+                    oldest = next(iter(self._interrupted))
+                    del self._interrupted[oldest]
                 until = 0.0 if blocked.is_postponed else blocked.until
                 self._interrupted[again.identity] = until, again.message.attempt
 
@@ -158,7 +160,9 @@ class Waiting:
         The state is the monotonic time at which its retry delay ends, and its next attempt number.
         It exists if the source took the message back while it was waiting for a retry.
         """
-        return self._interrupted.pop(received.identity, None) if self._interrupted else None
+        if not self._interrupted:  # This avoids computing the identity of every message.
+            return None
+        return self._interrupted.pop(received.identity, None)
 
     def settle(self, item: Incoming, call: Action) -> None:
         """Run ``call``, which acknowledges, retries or dead-letters the message at its ``Source``.
@@ -166,7 +170,8 @@ class Waiting:
         If it raises ``SourceUnavailable``, keep the call for ``repeat_failed_calls()`` to repeat, and block
         the later messages that must stay in order with this one.
         """
-        if not self._try(item, call) and item.ordering_key is not None:
+        is_settled = self._try(item, call)
+        if not is_settled and item.ordering_key is not None:
             self.block(Blocked(item, inf))
 
     def repeat_failed_calls(self, *, now: bool = False) -> None:
@@ -182,8 +187,10 @@ class Waiting:
             item, call = self.failed_calls.popleft()
             if not self._source.is_lost(item) and not self._try(item, call):
                 return
-            if (blocked := self.blocking(item)) and blocked.first is item:
-                blocked.until, blocked.is_settled = 0.0, True
+            blocked = self.blocking(item)
+            if blocked and blocked.first is item:
+                blocked.until = 0.0
+                blocked.is_settled = True
         self._failures = 0
 
     def _try(self, item: Incoming, call: Action) -> bool:

@@ -31,8 +31,10 @@ def decode(headers: Mapping[str, Any], body: bytes, *, attempt: int = 1) -> Mess
     """
     refuse_too_large(body)
     attributes, others = split_headers(headers)
-    types = [others.pop(name) for name in list(others) if name.lower() == _CONTENT_TYPE]
-    content_type = types[-1] if types else None
+    content_type = None
+    for name in list(others):
+        if name.lower() == _CONTENT_TYPE:
+            content_type = others.pop(name)
     message = read_event(attributes, received_headers(others), body, content_type, attempt=attempt)
     return require_json(message)
 
@@ -48,7 +50,8 @@ def require_json(message: Message) -> Message:
 
 def refuse_too_large(body: bytes) -> None:
     """Raise ``MalformedMessage`` if the body is larger than ``OUTBOX["MAX_MESSAGE_BYTES"]``."""
-    size, largest = len(body), outbox_settings().max_message_bytes
+    size = len(body)
+    largest = outbox_settings().max_message_bytes
     if size > largest:
         raise MalformedMessage(
             "body", f"has {size:,} bytes; OUTBOX['MAX_MESSAGE_BYTES'] allows {largest:,}"

@@ -95,7 +95,7 @@ class Worker:
         self._leased = source if isinstance(source, Leased) else None
         self._extender = Extender(source)
         self._pauses = SourcePauses(source, self.consumers)
-        self._batch = max((each.batch or 1 for each in self.consumers), default=1)
+        self._largest_batch = max((consumer.batch or 1 for consumer in self.consumers), default=1)
         self._stop: Stop = _NeverStop()
         self._waiting = Waiting(source)
         self._unsettled: dict[Incoming, None] = {}
@@ -150,7 +150,8 @@ class Worker:
         """
         if until_empty:
             return self.handle_due(stop, max_messages)
-        self._until_empty, self._drain = False, None
+        self._until_empty = False
+        self._drain = None
         with counting_repeats(), self._background:
             self._background.enter_context(heartbeat(self._handlers.activity))
             self._background.enter_context(recording())
@@ -169,7 +170,10 @@ class Worker:
         """
         self._until_empty = True
         self.source.begin_pass()
-        self._drain = None if self.source.limits_postponements else self._shared_drain or Drain()
+        if self.source.limits_postponements:
+            self._drain = None
+        else:
+            self._drain = self._shared_drain or Drain()
         with self._background, self._receiving(stop, max_messages):
             self._loop()
         if self._waiting.failed_calls:
@@ -179,7 +183,8 @@ class Worker:
     @contextmanager
     def _receiving(self, stop: Stop | None, max_messages: int | None) -> Iterator[None]:
         """Prepare for a run of the loop. Afterwards, give back what is left, and close the source."""
-        self._stop, self._count = stop or _NeverStop(), 0
+        self._stop = stop or _NeverStop()
+        self._count = 0
         self._max_messages = inf if max_messages is None else max_messages
         self._waiting = Waiting(self.source)
         self._pauses.forget()
@@ -205,13 +210,16 @@ class Worker:
                     self._carry_out(received, disposition)
                 else:
                     self._unsettled.pop(received.item, None)
-                    if forsake := getattr(self.source, "forsake", None):
+                    forsake = getattr(self.source, "forsake", None)
+                    if forsake:
                         forsake(received.item)
             self._waiting.repeat_failed_calls(now=True)
             self._release(list(self._unsettled))
 
     def _loop(self) -> None:
-        outages, timeout = 0, 0.0
+        """Fetch and handle messages until the worker must stop."""
+        outages = 0
+        timeout = 0.0
         while self._should_continue():
             self.on_turn()
             forget_queries()
@@ -233,11 +241,14 @@ class Worker:
                     )
                     outages = 0
                 self._handle_fetched(items)
-                if not items and not self._until_empty:
+                if items:
+                    timeout = 0.0
+                    continue
+                timeout = _IDLE
+                if not self._until_empty:
                     refresh_all()
-                elif not items and not self._waiting.due_keys() and self.source.is_drained():
+                elif not self._waiting.due_keys() and self.source.is_drained():
                     break
-                timeout = 0.0 if items else _IDLE
             except SourceUnavailable as error:
                 if self._until_empty:
                     raise
@@ -245,14 +256,15 @@ class Worker:
                 self._wait_for_source(error, outages)
 
     def _wait_while_paused(self) -> bool:
-        """Wait while an operator's pause leaves this worker nothing to read.
+        """Wait while an operator's pause prevents this worker from reading.
 
         Return False if the worker should stop instead of continuing.
         """
         while self._pauses.stop_worker():
             if self._until_empty or self._sleep(_IDLE):
                 return False
-            self._handlers.activity.set_connected(True)  # Not being subscribed is no fault now.
+            # A paused worker need not be subscribed, so it must not be reported as disconnected.
+            self._handlers.activity.set_connected(True)
             refresh_all()
         return True
 
@@ -260,8 +272,10 @@ class Worker:
         return not self._stop.is_set and self._count < self._max_messages
 
     def _fetch(self, timeout: float) -> Sequence[Incoming]:
-        limit = min(max(self._batch, self.source.fetch_size), self._max_messages - self._count)
-        items = self.source.fetch(int(limit), min(timeout, self._waiting.seconds_until_due()))
+        wanted = max(self._largest_batch, self.source.fetch_size)
+        limit = int(min(wanted, self._max_messages - self._count))
+        timeout = min(timeout, self._waiting.seconds_until_due())
+        items = self.source.fetch(limit, timeout)
         self._extender.add(items)
         if self._leased:
             self._unsettled |= dict.fromkeys(items)
@@ -322,22 +336,26 @@ class Worker:
             if not self._wait_while_paused() or not self._should_continue():
                 return
             if batch and self.source.is_lost(batch[0].item):  # A pause has ended its subscription.
-                batch = [each for each in batch if not self.source.is_lost(each.item)]
+                batch = [received for received in batch if not self.source.is_lost(received.item)]
                 continue
             if remaining and not self._ends_batch(remaining[0], batch, batch_consumers):
-                each = remaining.popleft()
-                if self.source.is_lost(each.item) or self._queue_if_blocked(each):
+                current = remaining.popleft()
+                if self.source.is_lost(current.item) or self._queue_if_blocked(current):
                     continue
-                if isinstance(each, Received) and self._defer(each):
-                    continue
-                if isinstance(each, Received) and (consumers := self._batched_by(each)):
-                    batch.append(each)
-                    batch_consumers[each.item.ordering_key] = consumers
-                    continue
-                self._handle_alone(each)
+                if isinstance(current, Received):
+                    if self._defer(current):
+                        continue
+                    consumers = self._batched_by(current)
+                    if consumers:
+                        batch.append(current)
+                        batch_consumers[current.item.ordering_key] = consumers
+                        continue
+                self._handle_alone(current)
             else:
-                remaining.extendleft(reversed(self._handle_batch(batch)))
-                batch, batch_consumers = [], {}
+                undecided = self._handle_batch(batch)
+                remaining.extendleft(reversed(undecided))
+                batch = []
+                batch_consumers = {}
             if catch_up and not batch:
                 self._catch_up()
 
@@ -370,11 +388,14 @@ class Worker:
             return True
         if item.ordering_key is None or item.ordering_key not in batch_consumers:
             return False
-        is_early = _seconds_until(item.hold_until) > 0 or _seconds_until(item.due_at) > 0
-        is_early |= isinstance(following, Received) and self._waiting.was_interrupted(following)
-        return is_early or batch_consumers[item.ordering_key] != self._batched_by(following)
+        if _seconds_until(item.hold_until) > 0 or _seconds_until(item.due_at) > 0:
+            return True
+        if isinstance(following, Received) and self._waiting.was_interrupted(following):
+            return True
+        return batch_consumers[item.ordering_key] != self._batched_by(following)
 
     def _queue_if_blocked(self, fetched: Fetched) -> bool:
+        """If an earlier message with the same ordering key waits, put this one behind it and return True."""
         blocked = self._waiting.blocking(fetched.item)
         if blocked:
             blocked.behind.append(fetched)
@@ -389,23 +410,31 @@ class Worker:
         if self._drain and self._drain.is_left(received):
             if item.ordering_key is not None:
                 self._waiting.block(Blocked(item, inf))
-        elif interrupted := self._waiting.interrupted_wait(received):
+            return True
+        interrupted = self._waiting.interrupted_wait(received)
+        if interrupted:
             until, attempt = interrupted
             self._retry_in_place(received.at_attempt(attempt), until)
-        elif item.ordering_key is not None and (seconds := _seconds_until(item.hold_until)) > 0:
-            again = partial(self._handle, [received])
-            self._waiting.block(Blocked(item, monotonic() + seconds, again))
-        elif item.due_at and (delay := item.due_at - datetime.now(UTC)).total_seconds() > 0:
-            if self._drain:
-                self._drain.leave(received)
-            self._settle(item, Postpone(delay, ""), received.message.attempt)
-        else:
-            return False
-        return True
+            return True
+        if item.ordering_key is not None:
+            seconds = _seconds_until(item.hold_until)
+            if seconds > 0:
+                again = partial(self._handle, [received])
+                self._waiting.block(Blocked(item, monotonic() + seconds, again))
+                return True
+        if item.due_at:
+            delay = item.due_at - datetime.now(UTC)
+            if delay.total_seconds() > 0:
+                if self._drain:
+                    self._drain.leave(received)
+                self._settle(item, Postpone(delay, ""), received.message.attempt)
+                return True
+        return False
 
     def _handle_alone(self, fetched: Fetched) -> None:
         if isinstance(fetched, Undecoded):
-            self._count += isinstance(fetched.disposition, GiveUp)
+            if isinstance(fetched.disposition, GiveUp):
+                self._count += 1
             self._handlers.count(fetched.item, "", fetched.disposition)
             self._settle(fetched.item, fetched.disposition, 1)
         elif not fetched.consumers:
@@ -413,9 +442,8 @@ class Worker:
             self._handlers.count(fetched.item, "", disposition)
             self._carry_out(fetched, disposition)
         else:
-            for received, disposition in self._repeating_in_outage(
-                self._handlers.run_alone, fetched
-            ):
+            decisions = self._repeating_in_outage(self._handlers.run_alone, fetched)
+            for received, disposition in decisions:
                 self._carry_out(received, disposition)
 
     def _handle_batch(self, batch: Sequence[Received]) -> list[Received]:
@@ -429,7 +457,7 @@ class Worker:
             decided.add(received.item)
             if not self._queue_if_blocked(received):
                 self._carry_out(received, disposition)
-        return [each for each in batch if each.item not in decided]
+        return [received for received in batch if received.item not in decided]
 
     def _repeating_in_outage(
         self, run: Callable[[T], list[tuple[Received, Disposition]]], work: T
@@ -452,6 +480,7 @@ class Worker:
         return []
 
     def _carry_out(self, received: Received, disposition: Disposition) -> None:
+        """Apply the disposition: keep the message in memory for its retry, or settle it at the source."""
         self._count += 1
         attempt = received.message.attempt
         if self._drain:
@@ -459,9 +488,10 @@ class Worker:
         if self.source.is_lost(received.item):
             return
         if isinstance(disposition, RetryLater | Postpone) and received.retries_in_place:
-            again = received.at_attempt(attempt + isinstance(disposition, RetryLater))
+            is_postponed = isinstance(disposition, Postpone)
+            again = received.at_attempt(attempt if is_postponed else attempt + 1)
             until = monotonic() + disposition.delay.total_seconds()
-            self._retry_in_place(again, until, is_postponed=isinstance(disposition, Postpone))
+            self._retry_in_place(again, until, is_postponed=is_postponed)
             return
         if isinstance(disposition, GiveUp) and not self._handlers.announce(received, disposition):
             return
@@ -472,10 +502,12 @@ class Worker:
         if self._drain:
             due_at = datetime.now(UTC) + timedelta(seconds=until - monotonic())
             self.source.note_wait(again.item, due_at, failures=again.message.attempt - 1)
-            until = inf if is_postponed else until
+            if is_postponed:
+                until = inf
         self._waiting.block(Blocked(again.item, until, then, again, is_postponed))
 
     def _settle(self, item: Incoming, disposition: Disposition, attempt: int) -> None:
+        """Tell the source to acknowledge, retry or dead-letter the message."""
         source = self.source
         if not isinstance(disposition, Ack):
             item.cause = disposition.cause
@@ -500,7 +532,7 @@ class Worker:
 
     def _dead_letter(self, item: Incoming, reason: str) -> None:
         self.source.dead_letter(item, reason)
-        if item.cause != Cause.STOPPED:  # That is no error, and has been logged.
+        if item.cause != Cause.STOPPED:  # A stop is not an error, and has already been logged.
             log_dead_letter(self.source.id_of(item), item.queue, reason)
 
     def _between_messages(self, *, idle: bool) -> None:
