@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
@@ -42,6 +43,7 @@ from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER, Kind
 from django_outbox.messages.task_kinds import add_task_kind
 from django_outbox.operations.monitoring.extensions import (
     add_condition,
+    add_extension,
     add_optional_extension,
     add_reading,
 )
@@ -69,7 +71,6 @@ class OutboxConfig(AppConfig):
         """Register the checks, and import the modules in ``DISCOVERED`` from every app."""
         # Every process runs this, so it imports as little as it can: docs/decisions/start-up.md.
         from django_outbox.checks import register_checks
-        from django_outbox.operations import installation
 
         log_safety.install()
         _register_mail()
@@ -83,7 +84,7 @@ class OutboxConfig(AppConfig):
         pre_save.connect(
             on_use("operations.loading.keep_null_payload"), self.get_model("OutboxMessage")
         )
-        installation.install()
+        _register_operations()
         if apps.is_installed("django_outbox.encryption"):
             _connect_encryption()
             _connect_erasure()
@@ -103,6 +104,24 @@ class OutboxConfig(AppConfig):
         setting_changed.connect(_follow_tasks_setting)
         setting_changed.connect(_wake_on_commit)
         setting_changed.connect(_install_durable_tasks)
+
+
+def _register_operations() -> None:
+    """Register what is pruned, what adds to the statistics, and what follows django-tenants."""
+    from django_outbox.models import DeadLetterStatus
+    from django_outbox.operations.dead_letters.status import StoredLettersStatus
+    from django_outbox.operations.prunable import register_expired
+
+    add_extension(StoredLettersStatus())
+    for status in DeadLetterStatus:
+        name = "dead_letters" if status is DeadLetterStatus.DEAD else f"{status}_dead_letters"
+        register_expired(name, partial(on_use("operations.dead_letters.table.expired"), status))
+    register_expired("audit_entries", on_use("operations.audit.expired"))
+    register_expired("audited_messages", on_use("operations.audit_trail.expired"))
+    if apps.is_installed("django_tenants"):
+        from django_outbox.operations.tenants import watch_tenants
+
+        watch_tenants()
 
 
 def _register_mail() -> None:
