@@ -27,11 +27,11 @@ from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.spawning import copy_app, inherit, inherited, load_app
+from django_outbox.brokers.celery.state import uses_outbox
 from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.brokers.celery.wakeups.other_apps import warn_of_second_app
 from django_outbox.celery_workers.shutdown import Shutdown, recognise_shutdowns
 from django_outbox.conf import celery_app_path, has_durable_setting, outbox_settings
-from django_outbox.durable.calls.task_classes import uses_outbox
 from django_outbox.foundation.libraries.missing import log_features, require
 from django_outbox.foundation.libraries.names import CELERY, DJANGO, DURABLE_CALLS
 from django_outbox.foundation.startup.lazy import on_use
@@ -50,8 +50,7 @@ def install_worker(sender: Any, **kwargs: Any) -> None:
     is_durable = _is_in_project() and has_durable_setting()
     try:
         if is_durable:
-            require(*CELERY, *DURABLE_CALLS, *(each for each in DJANGO if each.is_essential))
-            on_use("durable.revoking.hear_revokes")()
+            _prepare_for_durable_tasks()
         _install(sender)
         _exit_if_misrouted()
     except Exception as error:
@@ -62,6 +61,14 @@ def install_worker(sender: Any, **kwargs: Any) -> None:
         logger.exception(text, extra={"event": "worker_not_installed"})
         if is_durable:  # Celery's signal would swallow an Exception.
             raise SystemExit(f"{text} {error}") from error
+
+
+def _prepare_for_durable_tasks() -> None:
+    essential = [feature for feature in DJANGO if feature.is_essential]
+    require(*CELERY, *DURABLE_CALLS, *essential)
+    from django_outbox.durable.revoking import hear_revokes
+
+    hear_revokes()
 
 
 def _exit_if_misrouted() -> None:

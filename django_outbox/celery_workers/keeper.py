@@ -16,14 +16,12 @@ from collections.abc import Callable, Hashable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from time import monotonic, sleep
+from time import monotonic
 from typing import Any, Final
-from uuid import UUID
 
 from django.db import Error as DatabaseError
 
 from django_outbox.brokers.celery.log import logger
-from django_outbox.celery_workers.series import JobSeries
 from django_outbox.databases.connection_cache import in_background, shared_connection
 from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.outboxes import OutboxTable
@@ -39,27 +37,20 @@ _AGAIN: Final = 0.5
 #: The seconds between two warnings about the same database.
 _WARN_EVERY: Final = 60.0
 #: The seconds for which a worker that stops waits for the jobs that are due.
-_LAST_JOBS: Final = 5.0
+LAST_JOBS: Final = 5.0
 
 
 class Keeper:
     """Runs jobs for one worker. Any thread may add them."""
 
-    def __init__(self, pool: str, count: Callable[..., None]) -> None:
-        self.pool = pool
-        """The kind of the worker's pool, such as ``prefork``."""
-        self.count = count
-        """Is given the outbox, task, cause, reason and seconds of each attempt, for the dashboard."""
+    def __init__(self) -> None:
         self.consumer: Any = None
         """The part of the worker that receives messages, or None while it is not connected."""
         self.leases = Leases()
-        self.unsettled: set[UUID] = set()
-        """The lease tokens of the finished runs whose outcomes wait for the database."""
         self.failed_at = defaultdict[str, float](lambda: -inf)
         """The monotonic time at which each database was last unavailable."""
         self._warned_at = defaultdict[str, float](lambda: -inf)
         self._tracks: set[Track] = set()
-        self._endings: dict[OutboxTable, JobSeries] = {}
         self._is_stopped = False
         self._for_main_loop = deque[Callable[[], object]]()
         self._bell: tuple[socket.socket, socket.socket] | None = None
@@ -87,7 +78,7 @@ class Keeper:
             try:
                 return self._serve(outbox, job, is_urgent=is_urgent)
             except Exception as error:
-                if on_failure and not _is_outage(error):
+                if on_failure and not is_outage(error):
                     self.in_main_loop(on_failure)
                 raise
 
@@ -110,11 +101,6 @@ class Keeper:
         self._tracks.add(track)
         agenda.plan(partial(self._guarded, alias, job), after, key, track)
 
-    def endings(self, outbox: OutboxTable) -> JobSeries:
-        """Return the series of the jobs that end the outbox's calls outside the pool."""
-        series = JobSeries(partial(self.run_in_outbox, outbox), _is_outage)
-        return self._endings.setdefault(outbox, series)
-
     def _serve(self, outbox: OutboxTable, job: AgendaJob, *, is_urgent: bool) -> float | None:
         if not is_urgent and monotonic() < self.failed_at[outbox.database] + _AGAIN / 2:
             return _AGAIN  # One job is enough to find out whether the database is back.
@@ -128,7 +114,7 @@ class Keeper:
         except UnknownTenant:
             return None  # It has been deleted.
         except Exception as error:
-            if _is_outage(error):
+            if is_outage(error):
                 now = monotonic()
                 self.failed_at[alias] = now
                 if now > self._warned_at[alias] + _WARN_EVERY:
@@ -171,18 +157,11 @@ class Keeper:
             if self._for_main_loop:
                 self._for_main_loop.popleft()()
 
-    def stop(self, patience: float) -> None:
-        """Finish the jobs that are due, and drop the others. Unsettled runs get ``patience`` seconds first."""
-        ends = monotonic() + patience
-        while self.unsettled and monotonic() < ends:
-            sleep(_AGAIN / 5)
+    def stop(self, seconds: float = LAST_JOBS) -> None:
+        """Wait up to ``seconds`` for the jobs that are due, and drop the others."""
         self.consumer = None
-        ends = monotonic() + _LAST_JOBS
-        while self._is_ending_calls() and monotonic() < ends:
-            self._run_steps()  # Celery's main loop has ended.
-            sleep(0.005)
         self._is_stopped = True
-        ends = max(ends, monotonic() + _AGAIN)
+        ends = monotonic() + max(seconds, _AGAIN)
         for track in self._tracks.copy():
             agenda.finish(track, ends - monotonic())
             agenda.cancel(track)
@@ -192,11 +171,9 @@ class Keeper:
             for end in self._bell:
                 end.close()
 
-    def _is_ending_calls(self) -> bool:
-        return any(series.is_busy for series in self._endings.copy().values())
 
-
-def _is_outage(error: Exception) -> bool:
+def is_outage(error: Exception) -> bool:
+    """Return whether a job that has raised this error will succeed once its database is back."""
     return isinstance(error, DatabaseError) and (is_transient(error) or is_unmigrated(error))
 
 

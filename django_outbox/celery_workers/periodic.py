@@ -61,7 +61,9 @@ def add_periodic_tasks(app: Celery, *, ticks: bool = True) -> None:
     if apps.models_ready and has_receive_setting():  # The app's module may have set Django up.
         on_use("brokers.celery.events.queues.add_received_queues")()
     if apps.models_ready and has_durable_setting():
-        on_use("durable.installing.follow_setting")()
+        from django_outbox.durable.installing import follow_setting
+
+        follow_setting()
     add = partial(_add_entries, app)
     add()
     # The project may still assign beat_schedule. Beat sends this signal before it reads the schedule.

@@ -1,68 +1,35 @@
-"""The workers' uses of the table ``WakeUpCount``."""
+"""Let the workers take turns at a job, through the rows of the table ``WakeUpCount``."""
 
 from __future__ import annotations
 
 from datetime import timedelta
-from math import ceil
-from typing import Any, Final
+from typing import Any
 
 from django_outbox.brokers.celery.wakeups.jobs import Job
 from django_outbox.context import fitted
 from django_outbox.databases import database_for
-from django_outbox.databases.clock import DatabaseNow, as_aware, as_moment, as_parameter
-from django_outbox.deliveries.store import LaneKey
+from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import WakeUpCount
-
-_WAITING: Final = "waiting "
 
 
 def take_turn(alias: str, name: str, interval: timedelta) -> bool:
     """Return True to only one of the processes that ask about this name during each ``interval``."""
-    row = _row_of(alias, name)
+    row = row_of(alias, name)
     if row.filter(sent_at__lte=DatabaseNow() - interval).update(sent_at=DatabaseNow()):
         return True
-    if is_new := not row.exists():
+    is_new = not row.exists()
+    if is_new:
         database_for(alias).insert_missing([WakeUpCount(job=fitted(name, 255))])
     return is_new
-
-
-def store_progress(alias: str, queue: str, priority: int, sent_at: float) -> None:
-    """Tell the other workers that a message which was sent at this Unix time has passed through the queue."""
-    database, name = database_for(alias), f"progress {priority} {queue}"
-    time = as_parameter(as_aware(ceil(sent_at * 1e6)), database.connection)
-    row = _row_of(alias, name)
-    if not row.filter(sent_at__lt=time).update(sent_at=time) and not row.exists():
-        database.insert_missing([WakeUpCount(job=fitted(name, 255), sent_at=time)])
-
-
-def read_progress(alias: str, queue: str, priority: int) -> float:
-    """Return the latest time that ``store_progress()`` was given, or 0."""
-    row = _row_of(alias, f"progress {priority} {queue}").first()
-    return as_moment(row.sent_at, database_for(alias).connection).timestamp() if row else 0.0
-
-
-def announce_lane(alias: str, lane: LaneKey) -> None:
-    """Tell the other workers that the lane has limited or ordered calls which may start."""
-    destination_id, queue, niceness = lane
-    take_turn(alias, f"{_WAITING}{destination_id} {niceness} {queue}", timedelta(0))
-
-
-def announced_lanes(alias: str, within: timedelta) -> list[LaneKey]:
-    """Return the lanes that ``announce_lane()`` has recently been given."""
-    rows = WakeUpCount.objects.using(alias).filter(job__startswith=_WAITING)
-    lanes = []
-    for name in rows.filter(sent_at__gte=DatabaseNow() - within).values_list("job", flat=True):
-        destination_id, niceness, queue = name.removeprefix(_WAITING).split(" ", 2)
-        lanes.append((int(destination_id), queue, int(niceness)))
-    return lanes
 
 
 def note_arrival(job: Job, number: int) -> None:
     """Record the number of a wake-up from release 0.4, whose workers send no more while two are missing."""
     # A higher number than was sent comes from before a restore, or from another database.
-    row = _row_of(job.database, job.own_route)
+    row = row_of(job.database, job.own_route)
     row.filter(arrived__lt=number, sent__gte=number).update(arrived=number)
 
 
-def _row_of(alias: str, name: str) -> Any:
+def row_of(alias: str, name: str) -> Any:
+    """Return a queryset for the row with this name."""
     return WakeUpCount.objects.using(alias).filter(job=fitted(name, 255))

@@ -7,6 +7,8 @@ as Playwright, also leave their loop running after a task has returned.
 
 from __future__ import annotations
 
+import asyncio
+import os
 import sys
 from asyncio import _get_running_loop, _set_running_loop
 from collections.abc import Iterator
@@ -15,6 +17,15 @@ from typing import Any, Final
 
 #: For each greenlet in ``hiding_event_loop()``, the loop to put in place at its next switch.
 _swapped: Final[dict[Any, Any]] = {}
+
+
+def is_async() -> bool:
+    """Return whether Django refuses this thread's queries, because it runs an event loop."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return not os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE")
 
 
 def uses_greenlets() -> bool:

@@ -25,7 +25,7 @@ from django_outbox.databases import (
 )
 from django_outbox.foundation.orm.tables import is_configured
 from django_outbox.foundation.orm.tenancy import Tenants, UnknownTenant, as_tenant, configured
-from django_outbox.tenants import current_tenant
+from django_outbox.tenants import current_tenant, sharing_tenant
 
 
 class OutboxTable(NamedTuple):
@@ -43,6 +43,13 @@ class OutboxTable(NamedTuple):
     def _served_as_tenant(self) -> Iterator[None]:
         with as_tenant(self.tenant), serving(self.database):
             yield
+
+
+def outbox_in(alias: str) -> OutboxTable:
+    """Return the outbox that the current tenant has in this database."""
+    if sharing_tenant(apps.get_model("django_outbox", "OutboxMessage")):
+        return OutboxTable(alias)
+    return OutboxTable(alias, current_tenant())
 
 
 def listed_aliases() -> tuple[str, ...]:

@@ -1,25 +1,30 @@
-"""System checks for durable tasks, and for the projects that would gain from them.
+"""System checks for durable tasks, for the projects that would gain from them, and for ``OutboxCelery``.
 
-They run only if ``OUTBOX["CELERY"]["APP"]`` is set. Importing this module does not import Celery.
+They run in every project that uses Celery, so they import the rest of this package only if they need
+it. Importing this module does not import Celery.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+import sys
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from importlib.util import find_spec
 from inspect import iscoroutinefunction
 from typing import Any, Final
 
+from django.conf import settings as django_settings
 from django.core import checks
 from django.core.checks import CheckMessage
 from django.db import connections
 
-from django_outbox.conf import outbox_settings
+from django_outbox.brokers.celery.checks import outbox_app
+from django_outbox.conf import celery_app_path, has_durable_setting, outbox_settings
 from django_outbox.databases import alias_for, outbox_alias
 from django_outbox.databases.features import uses_sql
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.foundation.startup.parts import unloaded_celery_apps
 from django_outbox.messages.routing import matches
 from django_outbox.models import ProcessedMessage
 
@@ -35,18 +40,21 @@ _OF_CONSUMERS: Final = {
 }
 _BUILT_IN: Final = ("celery.", "django_outbox.")
 _SETTING: Final = "OUTBOX['CELERY']['DURABLE']"
+#: The packages whose task classes take a lock when a task is called.
+_LOCKING_PACKAGES: Final = ("celery_once", "celery_singleton")
+#: The keys of ``OUTBOX["CELERY"]`` that have an effect only on calls through the outbox.
+_FOR_CALLS: Final = frozenset({"OUTSIDE_TRANSACTION", "EXCLUDE", "SEAL"})
 
 
 def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
     """Check the database, the patterns, the queues, and the options of the ordinary tasks."""
+    if not celery_app_path():
+        return
     patterns = outbox_settings().celery.durable
     if patterns is not None:
         yield from _check_database()
     if (tasks := _ordinary_tasks()) is None:
         return
-    from django_outbox.durable.consumer import read_options
-    from django_outbox.durable.matching import has_own_strategy, is_selected
-
     for pattern in patterns or ():
         if not any(matches(pattern, name) for name in tasks):
             yield matches_no_task(pattern)
@@ -54,14 +62,18 @@ def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
     if patterns:
         yield from _check_queues()
     for name, task in tasks.items():
-        if is_selected(name) and not has_own_strategy(task):
-            yield from _check_durable(task)
-            try:
-                read_options(task)
-            except ValueError as error:
-                yield invalid_option(name, str(error))
+        if _is_durable(name, task):
+            yield from _check_durable(name, task)
         elif given := [each for each in _OPTIONS if _is_option(getattr(task, each, None))]:
             yield options_without_effect(name, given)
+
+
+def _is_durable(name: str, task: Any) -> bool:
+    if not outbox_settings().celery.durable:
+        return False
+    from django_outbox.durable.matching import has_own_strategy, is_selected
+
+    return is_selected(name) and not has_own_strategy(task)
 
 
 def check_globs(names: Collection[str]) -> Iterator[CheckMessage]:
@@ -103,8 +115,9 @@ def _may_get_durable_calls(app: Any, queue: str) -> bool:
     return not routed or not routed.isdisjoint(durable_tasks(app))
 
 
-def _check_durable(task: Any) -> Iterator[CheckMessage]:
+def _check_durable(name: str, task: Any) -> Iterator[CheckMessage]:
     from django_outbox.brokers.celery.compat import function_of
+    from django_outbox.durable.consumer import read_options
 
     for option, instead in _OF_CONSUMERS.items():
         if getattr(task, option, None) is not None:
@@ -114,16 +127,20 @@ def _check_durable(task: Any) -> Iterator[CheckMessage]:
         callers = (each for each in type(task).__mro__ if "__call__" in vars(each))
         if all(each.__module__.startswith(_BUILT_IN) for each in callers):
             yield never_awaited(task.name)
+    try:
+        read_options(task)
+    except ValueError as error:
+        yield invalid_option(name, str(error))
 
 
 def check_relay_queue(**kwargs: Any) -> Iterator[CheckMessage]:
     """Warn if ``OutboxCelery`` makes the calls of other queues wait for the tasks of the relay's queue."""
-    if (tasks := _ordinary_tasks()) is None:
+    if not celery_app_path() or (tasks := _ordinary_tasks()) is None:
         return
     from django_outbox.brokers.celery.project import project_app
+    from django_outbox.brokers.celery.state import uses_outbox
     from django_outbox.brokers.celery.wakeups.routes import destination_of, queue_names
     from django_outbox.durable.calls.bypass import is_excluded
-    from django_outbox.durable.calls.task_classes import uses_outbox
     from django_outbox.durable.matching import is_selected
 
     if not uses_outbox(project_app()):
@@ -144,8 +161,8 @@ def _ordinary_tasks() -> dict[str, Any] | None:
     if not find_spec("celery"):
         return None
     from django_outbox.brokers.celery.project import project_app
+    from django_outbox.brokers.celery.state import is_ordinary
     from django_outbox.brokers.celery.wakeups.discovery import project_tasks
-    from django_outbox.durable.matching import is_ordinary
 
     try:
         if project_tasks().problems:
@@ -169,6 +186,132 @@ def _check_database() -> Iterator[CheckMessage]:
             f"the outbox is in the database {alias!r}, and the inbox in {inbox!r}",
             "Make the routers put all models of django_outbox into one database.",
         )
+
+
+def check_calls(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Warn if the outbox's Celery app is not loaded, or if shared tasks would use another app.
+
+    Also warn about the ``rpc://`` result backend, with which calling a task needs the broker.
+    """
+    app = outbox_app()
+    if app is None:
+        given = getattr(django_settings, "OUTBOX", {}).get("CELERY") or ()
+        if _FOR_CALLS.intersection(given) and not has_durable_setting():
+            yield no_celery_app()
+        else:
+            yield from map(app_not_loaded, unloaded_celery_apps())
+    storing = app or _durable_app()
+    if storing and str(storing.conf.result_backend or "").startswith("rpc"):
+        yield results_need_the_broker()
+    if _is_integration_loaded():
+        yield from _check_current_app(app)
+
+
+def _durable_app() -> Any:
+    """Return the Celery app if it has durable tasks and can be imported, or else None."""
+    if outbox_settings().celery.durable and find_spec("celery"):
+        from django_outbox.brokers.celery.project import project_app
+
+        with suppress(ImproperlyConfiguredOutbox):
+            return project_app()
+    return None
+
+
+def _check_current_app(app: Any) -> Iterator[CheckMessage]:
+    """Check that the current Celery app, which ``shared_task`` uses, sends through the outbox.
+
+    This check does not read ``app.tasks``, because that would finalize the app.
+    """
+    from celery import current_app
+    from kombu.utils.imports import symbol_by_name
+
+    from django_outbox.brokers.celery.state import uses_outbox
+
+    current: Any = current_app
+    if uses_outbox(current):
+        return
+    if app is not None and app.set_as_current:
+        yield app_without_outbox(
+            f"The current Celery app is {current.main!r}, but only {app.main!r} uses the outbox, so calls"
+            " of shared tasks bypass it.",
+            "Remove the other app, or create it with set_as_current=False.",
+        )
+    elif _is_outbox_task(symbol_by_name(current.task_cls)):
+        yield _base_class_alone(f"The Celery app {current.main!r}")
+
+
+def check_task_classes(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Warn about Celery task classes that do not work with the outbox.
+
+    These are classes that take a lock or override ``delay`` or ``apply_async``, and ``OutboxTask``
+    in an app that does not use the outbox.
+
+    This loads the tasks and finalizes the app. It must remain a deployment check, because a worker
+    runs the other checks before it has imported its task modules.
+    """
+    if not _is_integration_loaded():
+        return
+    from celery import current_app
+    from celery.contrib.django.task import DjangoTask
+
+    from django_outbox.brokers.celery.state import uses_outbox
+    from django_outbox.durable.calls.bypass import is_excluded
+    from django_outbox.durable.calls.task_classes import OutboxTask, is_for_outbox
+
+    app = outbox_app() or _durable_app()
+    if app is None and not has_durable_setting():
+        names = [name for name, task in current_app.tasks.items() if isinstance(task, OutboxTask)]
+        if names and not uses_outbox(current_app):
+            yield _base_class_alone(f"The task {max(names)!r}")
+    if app is None:
+        return
+    with suppress(Exception):  # A worker reports a task module that cannot be imported.
+        app.loader.import_default_modules()
+    if not outbox_settings().celery.app:  # Otherwise, an ordinary check does this.
+        yield from check_globs(app.tasks)
+    tasks = {
+        name: task
+        for name, task in sorted(app.tasks.items())
+        if is_for_outbox(app, name) and not is_excluded(name)
+    }
+    locking = [name for name, task in tasks.items() if _takes_a_lock(task)]
+    if locking:
+        yield unsuitable_task_class(
+            locking,
+            "take a lock when they are called. If the transaction is rolled back, the task never runs and"
+            " the lock is not released.",
+            "List these tasks in OUTBOX['CELERY']['EXCLUDE'], or call them only from on_commit callbacks.",
+        )
+    waiting = [
+        name
+        for name, task in tasks.items()
+        if isinstance(task, DjangoTask) and not isinstance(task, OutboxTask) and name not in locking
+    ]
+    if waiting:
+        yield unsuitable_task_class(
+            waiting,
+            "override delay() or apply_async(), so their delay_on_commit() runs after the commit and is"
+            " not part of the transaction.",
+            "If the override does nothing that a rollback would have to undo, such as taking a lock, add"
+            " django_outbox.contrib.celery.OutboxTask as the last base class. Otherwise list the tasks in"
+            " OUTBOX['CELERY']['EXCLUDE'].",
+        )
+
+
+def _takes_a_lock(task: Any) -> bool:
+    return any(cls.__module__.partition(".")[0] in _LOCKING_PACKAGES for cls in type(task).__mro__)
+
+
+def _is_integration_loaded() -> bool:
+    """Return whether the project has imported the names with which an app can use the outbox."""
+    modules = ("django_outbox.contrib.celery", "django_outbox.durable.calls.app")
+    return any(name in sys.modules for name in modules)
+
+
+def _is_outbox_task(task_class: type) -> bool:
+    """Return whether the class derives from ``OutboxTask``, without importing that class."""
+    task_classes = sys.modules.get("django_outbox.durable.calls.task_classes")
+    return task_classes is not None and issubclass(task_class, task_classes.OutboxTask)
 
 
 def unsuitable_database(problem: str, hint: str) -> checks.Error:
@@ -246,4 +389,52 @@ def queue_setting_ignored(queue: str, setting: str, advice: str) -> checks.Warni
         " If the broker drops the message of such a call, it is sent again.",
         hint=f"{advice}, or list the queue's tasks in OUTBOX['CELERY']['EXCLUDE'].",
         id="django_outbox.W324",
+    )
+
+
+def no_celery_app() -> checks.Warning:
+    return checks.Warning(
+        "OUTBOX['CELERY'] is set, but no loaded Celery app uses the outbox, so relays would not"
+        " send stored task calls.",
+        hint="Create the app with OutboxCelery, and import it in the project's __init__.py, as"
+        " Celery's guide for Django describes.",
+        id="django_outbox.W040",
+    )
+
+
+def results_need_the_broker() -> checks.Warning:
+    return checks.Warning(
+        "Celery's result_backend is rpc://, so calling a task connects to the broker immediately"
+        " unless its result is ignored. Such calls fail while the broker is down.",
+        hint="Use another result backend, or set task_ignore_result = True.",
+        id="django_outbox.W041",
+    )
+
+
+def app_not_loaded(module: str) -> checks.Warning:
+    return checks.Warning(
+        f"The module {module} makes a Celery app use the outbox, but Django does not import it at"
+        " start-up, so relays would never send the stored calls.",
+        hint=f"Import the app in the project's __init__.py: from {module} import app as celery_app",
+        id="django_outbox.W071",
+    )
+
+
+def app_without_outbox(problem: str, hint: str) -> checks.Warning:
+    return checks.Warning(problem, hint=hint, id="django_outbox.W072")
+
+
+def _base_class_alone(subject: str) -> checks.Warning:
+    return app_without_outbox(
+        f"{subject} uses OutboxTask, but the app does not send its calls through the outbox.",
+        "Create the app with OutboxCelery, or pass it to send_through_outbox().",
+    )
+
+
+def unsuitable_task_class(tasks: Sequence[str], problem: str, hint: str) -> checks.Warning:
+    more = f" and {len(tasks) - 5} more" if len(tasks) > 5 else ""
+    return checks.Warning(
+        f"The classes of the tasks {', '.join(map(repr, tasks[:5]))}{more} {problem}",
+        hint=hint,
+        id="django_outbox.W073",
     )

@@ -17,7 +17,7 @@ from kombu.utils.imports import symbol_by_name
 
 from django_outbox.brokers.celery.compat import queue_length
 from django_outbox.foundation.libraries.guards import needs
-from django_outbox.foundation.libraries.names import DURABLE_RUNS, WORKER_REPORTS
+from django_outbox.foundation.libraries.names import DURABLE_RUNS
 
 _trace: Final[Any] = celery_trace
 _state: Final[Any] = state
@@ -240,9 +240,3 @@ def when_done(job: Any, callback: Callable[[Any], None]) -> None:
         job.link(callback)
     else:
         job.f.add_done_callback(callback)
-
-
-@needs(WORKER_REPORTS, otherwise=lambda _: "")
-def pool_name(worker: Any) -> str:
-    """Return the kind of the worker's pool, such as ``prefork``."""
-    return str(worker.pool_cls.__module__.rpartition(".")[2])

@@ -5,18 +5,17 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any, Final
 from weakref import WeakKeyDictionary
-from zlib import crc32
 
 from celery.utils.time import rate
 
 from django_outbox.brokers.celery.project import project_app
+from django_outbox.brokers.celery.state import is_ordinary
 from django_outbox.consumers.options import AttemptOptions
 from django_outbox.consumers.registry import Consumer
-from django_outbox.durable.matching import is_ordinary
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages import Message
-from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS, fitting_topic
+from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS
 
 #: With one attempt, the engine never repeats an interrupted call by itself, and does not mark a call as
 #: started while the one before it is running. ``DurableAttempt`` decides on every repetition.
@@ -34,17 +33,6 @@ def task_of(app: Any, payload: object) -> Any:
     name = payload.get("task") if isinstance(payload, dict) else None
     task = app.tasks.get(name) if isinstance(name, str) else None
     return task if task is not None and is_ordinary(task) else None
-
-
-def checksum_of(topic: str) -> int:
-    """Return the number that stands for a task in a heartbeat, which may list thousands of them."""
-    return crc32(topic.encode())
-
-
-def task_checksums(app: Any) -> list[int]:
-    """Return ``checksum_of()`` for each task whose stored calls this app can run."""
-    names = [name for name, task in list(app.tasks.items()) if is_ordinary(task)]
-    return [checksum_of(fitting_topic(DURABLE_TASKS, name)) for name in names]
 
 
 def read_options(task: Any) -> AttemptOptions:

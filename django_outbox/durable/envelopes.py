@@ -17,8 +17,6 @@ from django_outbox.brokers.celery.wakeups.sender import Parcel, send_parcel
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.messages import Message
 from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS
-from django_outbox.models import OutboxMessage
-from django_outbox.tenants import current_tenant, sharing_tenant
 
 #: The wake-up's arguments for an envelope, and for a marker (see recovery.py).
 ENVELOPE, MARKER = "envelope", "marker"
@@ -72,11 +70,6 @@ class Envelope(NamedTuple):
 def digest_of(payload: Mapping[str, Any]) -> str:
     """Return a text that changes when a retry replaces the call's message."""
     return blake2b(str(payload.get("call")).encode(), digest_size=12).hexdigest()
-
-
-def outbox_in(alias: str) -> OutboxTable:
-    """Return the outbox that the current tenant has in this database."""
-    return OutboxTable(alias, None if sharing_tenant(OutboxMessage) else current_tenant())
 
 
 def _job(outbox: OutboxTable, queue: str, niceness: int, eta: float = 0.0) -> Job:

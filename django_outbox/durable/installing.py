@@ -14,11 +14,11 @@ from celery.app.control import Control
 from django.apps import apps
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.app import intercept_sending
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.names import PURGE_ADVICE
 from django_outbox.brokers.celery.state import durable_apps, periodic_apps
 from django_outbox.conf import celery_app_path, has_durable_setting
+from django_outbox.durable.calls.app import intercept_sending
 from django_outbox.foundation.startup.lazy import on_use
 
 

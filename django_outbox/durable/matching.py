@@ -16,7 +16,7 @@ from celery import Task
 from django.db import Error as DatabaseError
 
 from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.state import durable_apps
+from django_outbox.brokers.celery.state import durable_apps, is_ordinary
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries, store_destinations
@@ -41,11 +41,6 @@ def is_selected(name: str) -> bool:
     """Return whether ``DURABLE`` matches the name, and it is neither excluded nor one of our own."""
     patterns = outbox_settings().celery.durable or ()
     return matches_any(patterns, name) and not is_excluded(name)
-
-
-def is_ordinary(task: Any) -> bool:
-    """Return whether this is not a consumer task, whose events are durable anyway."""
-    return not hasattr(type(task), "outbox_consumer")
 
 
 @needs(DURABLE_RUNS)

@@ -13,9 +13,9 @@ from django.db import Error as DatabaseError
 from django_outbox.brokers.celery import state
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases.outboxes import outbox_in
 from django_outbox.durable.calls.side_connection import on_usable_connection
 from django_outbox.durable.calls.storing import ORDER_KEY, NewCall
-from django_outbox.durable.envelopes import outbox_in
 from django_outbox.exceptions import InvalidPayload, MessageTooLarge
 from django_outbox.producer.packed import ALWAYS_FITS, refuse_unstorable
 

@@ -16,6 +16,7 @@ from django_outbox.context import uncommitted_consumer
 from django_outbox.databases import Database, database_for, outbox_alias, set_to
 from django_outbox.databases.event_loops import hiding_event_loop, uses_greenlets
 from django_outbox.databases.joining import is_handlers_thread, join
+from django_outbox.databases.outboxes import outbox_in
 from django_outbox.deliveries.fan_out import OFFERED
 from django_outbox.durable import broker_options, refusals, steps, transactions
 from django_outbox.durable.beat import ending_beat_without_keys
@@ -35,7 +36,6 @@ from django_outbox.durable.calls.storing import (
     topic_of_task,
 )
 from django_outbox.durable.calls.writing import has_transaction, write_call
-from django_outbox.durable.envelopes import outbox_in
 from django_outbox.durable.matching import is_durable, is_selected
 from django_outbox.durable.queues import queue_of_call, urgency_of
 from django_outbox.durable.results import note_uncommitted

@@ -13,14 +13,18 @@ from math import ceil
 from time import time
 from typing import Any, Final
 
+from django.db import connections
+
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, NamedCall
 from django_outbox.brokers.celery.wakeups.sender import wake_for_commit, wake_in_background
+from django_outbox.databases.clock import as_moment
+from django_outbox.databases.outboxes import outbox_in
 from django_outbox.deliveries.fan_out import OFFERED
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.durable.calls.storing import ORDER_KEY, Captured
 from django_outbox.durable.consumer import options_of_task
-from django_outbox.durable.envelopes import Envelope, outbox_in, send_envelope
+from django_outbox.durable.envelopes import Envelope, send_envelope
 from django_outbox.durable.rows import RETRIED_AT
 from django_outbox.messages.routing import DURABLE_CONSUMER, niceness_of
 from django_outbox.models import OutboxMessage
@@ -41,6 +45,13 @@ def is_offered_at_once(app: Any, call: Captured, *, has_key: bool) -> bool:
     if (due_at := call.due_at) is None:
         return True
     return due_at.timestamp() < time() + _LONGEST_TIMER and not (has_key or _has_quorum_queues())
+
+
+def due_time_of(row: OutboxMessage, alias: str) -> datetime | None:
+    """Return the end of a new call's countdown, or None if the call is due now."""
+    if row.available_at > row.created_at:
+        return as_moment(row.available_at, connections[alias])
+    return None
 
 
 def wake_for_call(job: Job, row: OutboxMessage, hints: Hints, due_at: datetime | None) -> None:

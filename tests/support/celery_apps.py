@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from django_outbox import conf
-from django_outbox.brokers.celery import app as celery_app
+from django_outbox.durable.calls import app as celery_app
 from django_outbox.publishers.registry import close_publishers
 
 

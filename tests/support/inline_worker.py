@@ -10,9 +10,9 @@ from celery.concurrency.solo import TaskPool
 from celery.exceptions import TaskRevokedError
 from celery.worker import state
 
-from django_outbox.celery_workers.main_process import MainProcess
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.durable.consumer import CONSUMER
+from django_outbox.durable.worker.main_process import DurableMainProcess
 
 
 class Consumer:
@@ -37,7 +37,7 @@ class InlineWorker:
     def __init__(self, app):
         self.app, self.pool_cls, self.state = app, TaskPool, state
         self.outbox_heartbeats = SimpleNamespace(activities={})
-        self.main, self.jobs = MainProcess(self), {}
+        self.main, self.jobs = DurableMainProcess(self), {}
         self.has_started = False
         self.main.keeper.run_on_track = self._plan
         self.main.keeper.leases.keep = lambda lease: None  # It would outlive the worker's "death".

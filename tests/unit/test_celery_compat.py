@@ -25,7 +25,7 @@ from kombu.asynchronous.timer import Timer
 from kombu.utils.limits import TokenBucket
 
 from django_outbox.brokers.celery import compat
-from django_outbox.durable.calls.storing import encoded
+from django_outbox.brokers.celery.outgoing import encoded
 from tests.support.celery_versions import changed
 from tests.support.threads import PATIENCE, elsewhere
 

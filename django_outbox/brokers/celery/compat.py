@@ -609,3 +609,9 @@ def read_whole_reports(task_pool: Any, seconds: float) -> None:
 
     patient = type(handler.__name__, (handler,), {"_recv_message": read})
     task_pool.Pool = type(pool.__name__, (pool,), {"ResultHandler": patient})
+
+
+@needs(WORKER_REPORTS, otherwise=lambda _: "")
+def pool_name(worker: Any) -> str:
+    """Return the kind of the worker's pool, such as ``prefork``."""
+    return str(worker.pool_cls.__module__.rpartition(".")[2])

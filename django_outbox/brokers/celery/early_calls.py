@@ -16,8 +16,8 @@ from celery import signals
 
 from django_outbox.brokers.celery.state import is_worker_or_beat
 from django_outbox.context import uncommitted_consumer
+from django_outbox.databases.event_loops import is_async
 from django_outbox.foundation.logs.safety import get_logger
-from django_outbox.foundation.startup.lazy import on_use
 
 logger = get_logger("django_outbox.consumers.celery")
 
@@ -58,7 +58,7 @@ def _warn(consumer: str, task: str) -> None:
     if (call := _early_call()) is None:
         return
     place, advice = call
-    if on_use("durable.calls.side_connection.is_async")():
+    if is_async():
         advice = _ADVICE_FOR_ASYNC
     if (task, *place) in _warned:
         return

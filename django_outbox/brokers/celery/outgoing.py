@@ -10,6 +10,8 @@ from typing import Any, Final, TypeAlias
 from kombu import Exchange, Queue, binding
 from kombu.utils import json
 
+from django_outbox.brokers.celery import compat
+from django_outbox.exceptions import UnsendableMessage
 from django_outbox.messages import Message
 
 Entity: TypeAlias = Queue | Exchange
@@ -70,3 +72,24 @@ def _queue(fields: dict[str, Any]) -> Queue:
 def _with_exchange(fields: dict[str, Any]) -> dict[str, Any]:
     exchange = fields["exchange"]
     return {**fields, "exchange": exchange and Exchange(**exchange)}
+
+
+def encoded(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bytes:
+    """Return a task message's headers and properties in AMQP's binary format, as Celery sends them.
+
+    Properties that AMQP does not define are left out. If a value cannot be encoded, raise
+    ``UnsendableMessage``, which names the property but not the value.
+    """
+    given = {**properties, "application_headers": dict(headers)}
+    flags, pieces = 0, []
+    for name, flag, encode in compat.amqp_properties():
+        if given.get(name) is None:
+            continue
+        flags |= flag
+        try:
+            pieces.append(encode(given[name]))
+        except Exception as error:  # The encoder's errors vary, and some quote the value.
+            part = "one of its headers" if name == "application_headers" else f"its {name}"
+            problem = f"cannot be encoded for AMQP: {type(error).__name__}"
+            raise UnsendableMessage(part, problem) from None
+    return flags.to_bytes(2, "big") + b"".join(pieces)

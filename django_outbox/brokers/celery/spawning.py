@@ -12,8 +12,7 @@ from typing import Any, Final
 from celery.app.utils import find_app
 from kombu.utils.imports import symbol_by_name
 
-from django_outbox.brokers.celery.app import intercept_sending
-from django_outbox.durable.calls.task_classes import uses_outbox
+from django_outbox.brokers.celery.state import uses_outbox
 
 #: The arguments of each function, by its path. Its module may need Django, so it cannot be pickled itself.
 inherited: Final[dict[str, tuple[Any, ...]]] = {}
@@ -38,6 +37,9 @@ def load_app(path: str, settings: dict[str, Any], calls: dict[str, tuple[Any, ..
 
 def copy_app(create: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
     """Return Celery's copy of an app that cannot be imported, with the outbox's task methods."""
-    if uses_outbox(app := create(*arguments)):
+    app = create(*arguments)
+    if uses_outbox(app):
+        from django_outbox.durable.calls.app import intercept_sending
+
         intercept_sending(app)
     return app

@@ -18,6 +18,7 @@ from celery import signals
 from django.apps import apps
 from django.db import connections, router
 from django.db.models.signals import post_migrate, pre_migrate
+from kombu.utils.imports import symbol_by_name
 
 from django_outbox.brokers.celery import compat
 from django_outbox.databases import set_to
@@ -40,6 +41,11 @@ def attempt_number(request: Any) -> int:
     The broker's delivery count is not used, because it includes messages that were only prefetched.
     """
     return int(request.retries or 0) + 1
+
+
+def is_ordinary(task: Any) -> bool:
+    """Return whether this is not a consumer task, whose events are durable anyway."""
+    return not hasattr(type(task), "outbox_consumer")
 
 
 def is_from_pool(error: BaseException) -> bool:
@@ -82,7 +88,13 @@ durable_apps: Final = WeakSet[Any]()
 #: The apps for which ``add_consumer_queue()`` was called.
 receiving_apps: Final = WeakSet[Any]()
 
-_is_worker_or_beat = _is_worker = False
+_is_worker_or_beat = False
+_is_worker = False
+
+
+def uses_outbox(app: Any) -> bool:
+    """Return whether the app sends its task calls through the outbox."""
+    return getattr(symbol_by_name(app.amqp_cls), "sends_through_outbox", False)
 
 
 def is_worker_or_beat() -> bool:
@@ -98,7 +110,8 @@ def is_worker() -> bool:
 def mark_as_worker() -> None:
     """Note that this process belongs to ``celery worker``."""
     global _is_worker_or_beat, _is_worker
-    _is_worker_or_beat = _is_worker = True
+    _is_worker_or_beat = True
+    _is_worker = True
 
 
 signals.celeryd_init.connect(on_use("celery_workers.installing.note_command"))
@@ -110,7 +123,9 @@ def _on_beat_start(sender: Any, **kwargs: Any) -> None:
     global _is_worker_or_beat
     _is_worker_or_beat = True
     if sender.app in durable_apps:
-        on_use("durable.beat.verify_keys")(sender)
+        from django_outbox.durable.beat import verify_keys
+
+        verify_keys(sender)
 
 
 @cache
@@ -146,7 +161,8 @@ def is_migrating() -> bool:
 
 def has_outbox_table(alias: str) -> bool:
     """Return whether the database has the outbox table with all its columns."""
-    connection, options = connections[alias], _message_model()._meta
+    connection = connections[alias]
+    options = _message_model()._meta
     if not uses_sql(connection):
         return True  # A collection needs no migration to accept a document.
     with connection.cursor() as cursor:

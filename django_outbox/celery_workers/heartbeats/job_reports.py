@@ -7,10 +7,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from time import monotonic, time
 from typing import Any, Final
+from zlib import crc32
 
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.compat import pool_name
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
+from django_outbox.brokers.celery.state import is_ordinary
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of
 from django_outbox.brokers.celery.wakeups.routes import queue_of, route_of
 from django_outbox.celery_workers.heartbeats.datagrams import DATAGRAM_BYTES, fitting_error, report
@@ -20,11 +23,9 @@ from django_outbox.consumers.registry import all_consumers, with_reactions
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.dispatch import Claim
 from django_outbox.deliveries.runners import needed_runners
-from django_outbox.durable.compat import pool_name
-from django_outbox.durable.consumer import task_checksums
 from django_outbox.foundation.libraries.guards import needs, skip
 from django_outbox.foundation.libraries.names import WORKER_REPORTS
-from django_outbox.messages.routing import DURABLE_CONSUMER
+from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS, fitting_topic
 
 #: The most deliveries that fit into a datagram about a lease.
 _MOST_IDS: Final = 400
@@ -58,6 +59,17 @@ def report_lease(call_id: str, outbox: OutboxTable, claim: Claim) -> None:
     if compat.is_pool_process() and len(claim.deliveries) <= _MOST_IDS:
         ids = [each.id for each in claim.deliveries]
         report("lease", call_id, outbox, claim.deliveries[0].token.hex, ids)
+
+
+def checksum_of(topic: str) -> int:
+    """Return the number that stands for a task in a heartbeat, which may list thousands of them."""
+    return crc32(topic.encode())
+
+
+def task_checksums(app: Any) -> list[int]:
+    """Return ``checksum_of()`` for each task whose stored calls this app can run."""
+    names = [name for name, task in list(app.tasks.items()) if is_ordinary(task)]
+    return [checksum_of(fitting_topic(DURABLE_TASKS, name)) for name in names]
 
 
 def _jobs() -> Iterator[Job]:

@@ -15,10 +15,10 @@ from django_outbox.databases import serving
 from django_outbox.databases.clock import as_microseconds, read_clock
 from django_outbox.databases.errors import is_transient
 from django_outbox.databases.features import uses_sql
+from django_outbox.databases.outboxes import outbox_in
 from django_outbox.deliveries.lanes import LATE_COMMIT, LaneFinder
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.durable.envelopes import outbox_in
 from django_outbox.runtime.stop import StopFlag
 from django_outbox.tenants import claiming
 

@@ -13,8 +13,7 @@ from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import MOST_IDS, Hints, Job, Work
 from django_outbox.brokers.celery.wakeups.sender import wake_for_commit
 from django_outbox.databases.clock import as_microseconds, as_moment
-from django_outbox.durable.envelopes import outbox_in
-from django_outbox.durable.waking import wake_for_call
+from django_outbox.databases.outboxes import outbox_in
 from django_outbox.foundation.logs import Traceback, class_name
 from django_outbox.foundation.orm.transactions import on_commit
 from django_outbox.messages.routing import Kind
@@ -24,21 +23,25 @@ from django_outbox.models import OutboxMessage, Status
 def wake_on_commit(messages: Sequence[OutboxMessage], **kwargs: Any) -> None:
     """Arrange for a wake-up after the commit. This is a receiver of ``message_enqueued``."""
     # Skip messages that Debezium publishes, which are never pending.
-    first = next((each for each in messages if each.status == Status.PENDING), None)
-    if first is not None:
-        alias = first._state.db or ""
-        work = Work.MAIL if first.kind == Kind.MAIL else Work.RELAY
-        job = Job(work, *outbox_in(alias))
-        # A large batch is itself a backlog, so none of it goes first. MongoDB's ids are no numbers.
-        goes_first = len(messages) <= MOST_IDS and isinstance(first.pk, int)
-        ids = [each.pk for each in messages] if goes_first else []
-        hints = Hints(as_microseconds(as_moment(first.created_at, connections[alias])), ids)
-        send = partial(wake_for_commit, job, hints)
-        if first.kind == Kind.DURABLE_TASK:  # It is always enqueued alone.
-            is_later = first.available_at > first.created_at
-            due_at = as_moment(first.available_at, connections[alias]) if is_later else None
-            send = partial(wake_for_call, job, first, hints, due_at)
-        on_commit(partial(_wake, job, (first.pk, messages[-1].pk), send), using=alias)
+    first = next((message for message in messages if message.status == Status.PENDING), None)
+    if first is None:
+        return
+    alias = first._state.db or ""
+    work = Work.MAIL if first.kind == Kind.MAIL else Work.RELAY
+    job = Job(work, *outbox_in(alias))
+    ids = []
+    # A large batch is itself a backlog, so none of it goes first. MongoDB's ids are no numbers.
+    if len(messages) <= MOST_IDS and isinstance(first.pk, int):
+        ids = [message.pk for message in messages]
+    created_at = as_moment(first.created_at, connections[alias])
+    hints = Hints(as_microseconds(created_at), ids)
+    send = partial(wake_for_commit, job, hints)
+    if first.kind == Kind.DURABLE_TASK:  # It is always enqueued alone.
+        from django_outbox.durable.waking import due_time_of, wake_for_call
+
+        send = partial(wake_for_call, job, first, hints, due_time_of(first, alias))
+    id_range = (first.pk, messages[-1].pk)
+    on_commit(partial(_wake, job, id_range, send), using=alias)
 
 
 def _wake(job: Job, id_range: tuple[int, int], send: Callable[[], None]) -> None:

@@ -24,8 +24,6 @@ from django_outbox.deliveries.lanes import full_survey
 from django_outbox.deliveries.runners import needed_runners
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.durable import consumer as durable
-from django_outbox.durable.worker.offering import Offering
 from django_outbox.messages.routing import DURABLE_CONSUMER, Kind
 from django_outbox.models import DestinationKind, OutboxMessage
 from django_outbox.models.paused import PauseWatch
@@ -86,14 +84,15 @@ class Waker:
         return self._route(job.work, job.name) == wake_up.route
 
     def consumers(self) -> Mapping[str, Consumer]:
-        """Return the consumers that can get deliveries, by name."""
+        """Return the consumers that can get deliveries, by name, except for that of durable tasks."""
         declared = all_consumers() if self._has_deliveries else []
         if declared != self._known.declared:
             by_name = {each.name: each for each in with_reactions(declared)}
             if self._has_deliveries:
-                # Stored calls and received events still run after their settings are removed.
-                for each in (durable.CONSUMER, *project_tasks().finishing):
-                    by_name.setdefault(each.name, each)
+                # Received events are still handled after their setting is removed.
+                for consumer in project_tasks().finishing:
+                    by_name.setdefault(consumer.name, consumer)
+            by_name.pop(DURABLE_CONSUMER, None)
             self._known = _Consumers(declared, by_name, {})
         return self._known.by_name
 
@@ -111,7 +110,7 @@ class Waker:
                 for each in by_name.values()
                 if not each.runs_tasks and self._route(Work.CONSUMER, each.name) == wake_up.route
             }
-        is_named = name in by_name and name not in own and name != DURABLE_CONSUMER
+        is_named = name in by_name and name not in own
         return own | {name: by_name[name]} if is_named else own
 
     def wake(self, lanes: Iterable[Lane], unblock_from: int | None = None) -> bool:
@@ -139,11 +138,9 @@ class Waker:
 
     def _offer_due(self, lanes: Sequence[Lane]) -> None:
         """Send the envelopes that are due now. A keeper sends the rest."""
-        offering = Offering(self._relay.outbox, self.pauses)
-        for lane in lanes:
-            again: Lane | None = lane
-            while again and again.due_in <= 0:
-                again = offering.offer(again)
+        from django_outbox.durable.worker.offering import Offering
+
+        Offering(self._relay.outbox, self.pauses).offer_due(lanes)
 
     def set_timer(self, job: Job, seconds: float, hints: Hints) -> None:
         """Wake the job later. Several processes may do so, which must not use up Celery's rate limit."""
@@ -174,8 +171,10 @@ class Waker:
 
     def unpaused(self) -> set[str]:
         """Return the names of the consumers that are not paused."""
-        names = self.consumers().keys()
-        return names - self.pauses.current().consumers if names else set()
+        if not self._has_deliveries:
+            return set()
+        names = {*self.consumers(), DURABLE_CONSUMER}  # Stored calls run even without DURABLE.
+        return names.difference(self.pauses.current().consumers)
 
     def job_of(self, lane: Lane) -> Job:
         """Return the job that handles the lane's deliveries."""

@@ -5,8 +5,6 @@ The caller waits for a background job. All callers of the process share one conn
 
 from __future__ import annotations
 
-import asyncio
-import os
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextvars import copy_context
@@ -18,6 +16,7 @@ from django.db import connections
 
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connection_cache import in_background, shared_connection
+from django_outbox.databases.event_loops import is_async
 from django_outbox.databases.features import uses_sql
 from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.orm.tenancy import same_tenant
@@ -31,15 +30,6 @@ _PATIENCE: Final = 10.0
 
 class SideConnectionBusy(DatabaseError):
     """The caller has stopped waiting for the side connection. Its work may still run."""
-
-
-def is_async() -> bool:
-    """Return whether Django refuses this thread's queries, because it runs an event loop."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return not os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE")
 
 
 def cannot_connect() -> bool:

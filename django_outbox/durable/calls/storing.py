@@ -26,23 +26,23 @@ from kombu.compression import decompress
 from kombu.utils import json
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.outgoing import Entity, entities_to_text
+from django_outbox.brokers.celery.outgoing import Entity, encoded, entities_to_text
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context, uncommitted_consumer
 from django_outbox.databases import Database, database_for, outbox_alias, set_to
 from django_outbox.databases.clock import as_utc
+from django_outbox.databases.event_loops import is_async
 from django_outbox.databases.parking import is_parked_time
 from django_outbox.databases.rows import NewMessage
 from django_outbox.durable.calls.bypass import reason_to_bypass, report_bypass
 from django_outbox.durable.calls.keys import KEY_OPTION, KeyedCall
 from django_outbox.durable.calls.origin import note_origin
-from django_outbox.durable.calls.side_connection import is_async
 from django_outbox.durable.calls.writing import write_call
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
-from django_outbox.exceptions import InvalidIdentifier, InvalidKey, UnsendableMessage
+from django_outbox.exceptions import InvalidIdentifier, InvalidKey
 from django_outbox.foundation.libraries.missing import require
 from django_outbox.foundation.libraries.names import STORED_CALLS
 from django_outbox.messages import JSON_CONTENT_TYPE, HeaderValue, Message, read_json
@@ -150,27 +150,6 @@ def _destination(app: Any, declared: Sequence[Entity]) -> dict[str, str | None]:
         case [Queue() as queue] if app.amqp.queues.get(queue.name) is queue:
             return {"queue": queue.name}
     return {"queue": None, "declare": entities_to_text(declared)}
-
-
-def encoded(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bytes:
-    """Return a task message's headers and properties in AMQP's binary format, as Celery sends them.
-
-    Properties that AMQP does not define are left out. If a value cannot be encoded, raise
-    ``UnsendableMessage``, which names the property but not the value.
-    """
-    given = {**properties, "application_headers": dict(headers)}
-    flags, pieces = 0, []
-    for name, flag, encode in compat.amqp_properties():
-        if given.get(name) is None:
-            continue
-        flags |= flag
-        try:
-            pieces.append(encode(given[name]))
-        except Exception as error:  # The encoder's errors vary, and some quote the value.
-            part = "one of its headers" if name == "application_headers" else f"its {name}"
-            problem = f"cannot be encoded for AMQP: {type(error).__name__}"
-            raise UnsendableMessage(part, problem) from None
-    return flags.to_bytes(2, "big") + b"".join(pieces)
 
 
 class _CapturingProducer(Producer):

@@ -16,9 +16,8 @@ from typing import Any
 from celery import Task
 from celery.contrib.django.task import DjangoTask
 from django.db import transaction
-from kombu.utils.imports import symbol_by_name
 
-from django_outbox.brokers.celery.state import is_for_commit, resending
+from django_outbox.brokers.celery.state import is_for_commit, resending, uses_outbox
 from django_outbox.databases import database_for, outbox_alias, set_to
 from django_outbox.foundation.startup.lazy import on_use
 
@@ -86,11 +85,6 @@ class OutboxTask(DjangoTask, _RetriesDirectly):  # type: ignore[type-arg] # gene
         return super().apply_async_on_commit(*args, **kwargs)
 
 
-def uses_outbox(app: Any) -> bool:
-    """Return whether the app sends its task calls through the outbox."""
-    return getattr(symbol_by_name(app.amqp_cls), "sends_through_outbox", False)
-
-
 def is_for_outbox(app: Any, task: str) -> bool:
     """Return whether the task is durable, or belongs to an app that sends its calls through the outbox."""
     return uses_outbox(app) or _is_durable(app, task)
@@ -105,8 +99,8 @@ def _is_stored_now(task: Any) -> bool:
     """
     if task.app.conf.task_always_eager or not is_for_outbox(task.app, task.name):
         return False
+    from django_outbox.databases.event_loops import is_async
     from django_outbox.durable.calls.bypass import reason_to_bypass
-    from django_outbox.durable.calls.side_connection import is_async
 
     is_in_transaction = database_for(outbox_alias()).is_in_transaction
     if transaction.get_connection().in_atomic_block and not is_in_transaction:

@@ -13,12 +13,12 @@ from django.db import Error as DatabaseError
 from django_outbox.databases import Database
 from django_outbox.databases.connection_cache import are_shared, shared_connection
 from django_outbox.databases.errors import is_transient, is_unmigrated, lost_connection
+from django_outbox.databases.event_loops import is_async
 from django_outbox.databases.features import has_one_writer
 from django_outbox.durable.calls.bypass import Bypass
 from django_outbox.durable.calls.side_connection import (
     SideConnectionBusy,
     cannot_connect,
-    is_async,
     on_side_connection,
 )
 from django_outbox.encryption.compat import is_in_test_case

@@ -37,12 +37,12 @@ from django_outbox.consumers.policy import (
 )
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases.errors import is_retryable, is_transient, lost_connection
+from django_outbox.databases.outboxes import outbox_in
 from django_outbox.deliveries.recovery import marks
 from django_outbox.deliveries.source import LeasedDelivery
 from django_outbox.durable import compat, rows
 from django_outbox.durable.calls.storing import stored_call
 from django_outbox.durable.consumer import options_of_task, task_of
-from django_outbox.durable.envelopes import outbox_in
 from django_outbox.durable.installing import intercept_calls
 from django_outbox.durable.run import (
     Run,

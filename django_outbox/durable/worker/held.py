@@ -19,8 +19,6 @@ from celery.exceptions import TimeLimitExceeded
 
 from django_outbox.brokers.celery.log import logger
 from django_outbox.causes import Cause
-from django_outbox.celery_workers.keeper import Keeper
-from django_outbox.celery_workers.series import JobSeries
 from django_outbox.consumers.policy import UNKNOWN_CAUSES, Failed
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.leases import KeptLease
@@ -35,6 +33,7 @@ from django_outbox.durable.worker.answers import Refusal, answer
 from django_outbox.durable.worker.attempt import DurableAttempt
 from django_outbox.durable.worker.claiming import Offer
 from django_outbox.durable.worker.executing import PoolReport, log_error, run_offer
+from django_outbox.durable.worker.keeper import CallKeeper, JobSeries
 from django_outbox.durable.worker.line import Place
 from django_outbox.durable.worker.missing import MissingCalls
 from django_outbox.durable.worker.outcomes import RunOutcome
@@ -61,7 +60,7 @@ _OLDEST_SHARE: Final = 60.0
 class Holder(Protocol):
     """What a held call needs of ``Reception``."""
 
-    keeper: Keeper
+    keeper: CallKeeper
 
     def add(self, held: HeldCall) -> None: ...
 

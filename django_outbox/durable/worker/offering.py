@@ -6,7 +6,7 @@ their envelope was lost. ``Delivery.offered_at`` is NULL for them. A claim reset
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from math import inf
 from time import time
@@ -64,6 +64,13 @@ class Offering:
         self._outbox, self._pauses, self._store = outbox, pauses, store_for(outbox.database)
         self._rows = Delivery.objects.using(outbox.database)
         self._messages = OutboxMessage.objects.using(outbox.database)
+
+    def offer_due(self, lanes: Iterable[Lane]) -> None:
+        """Offer all calls of these lanes that are due now."""
+        for lane in lanes:
+            rest: Lane | None = lane
+            while rest and rest.due_in <= 0:
+                rest = self.offer(rest)
 
     def offer(self, lane: Lane) -> Lane | None:
         """Offer one batch of the lane's calls.

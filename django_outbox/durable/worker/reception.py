@@ -11,13 +11,13 @@ from time import monotonic, time
 from typing import Any, Final
 
 from django_outbox.brokers.celery.wakeups.jobs import WakeUp
-from django_outbox.celery_workers.keeper import Keeper
-from django_outbox.celery_workers.turns import store_progress
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.store import Lane
 from django_outbox.durable.envelopes import Envelope
+from django_outbox.durable.worker.announcements import store_progress
 from django_outbox.durable.worker.held import HeldCall
 from django_outbox.durable.worker.holding import HeldCalls
+from django_outbox.durable.worker.keeper import CallKeeper
 from django_outbox.durable.worker.line import Line, Place
 from django_outbox.durable.worker.missing import MissingCalls
 from django_outbox.durable.worker.opening import Opener
@@ -45,7 +45,7 @@ _STUCK: Final = 2.0
 class Reception:
     """The calls that one worker holds, from the arrival of their envelopes until their end."""
 
-    def __init__(self, keeper: Keeper) -> None:
+    def __init__(self, keeper: CallKeeper) -> None:
         self.keeper = keeper
         self.line = Line(self._advance_in)
         self.queues = Queues(keeper)

@@ -19,7 +19,7 @@ from uuid import UUID
 from django.db.models import Q, QuerySet
 
 from django_outbox.brokers.celery.log import logger
-from django_outbox.celery_workers.turns import announced_lanes, take_turn
+from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_aware, as_microseconds, read_clock
 from django_outbox.databases.outboxes import OutboxTable
@@ -27,6 +27,7 @@ from django_outbox.deliveries.limits import RECOUNT, offset_of
 from django_outbox.deliveries.store import FRONT_CALLS, Lane, LaneKey
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.durable.envelopes import send_marker
+from django_outbox.durable.worker.announcements import announced_lanes
 from django_outbox.durable.worker.lengths import is_drained, length_of
 from django_outbox.durable.worker.offering import MAY_START, Offering
 from django_outbox.durable.worker.taking import Taker, Taking

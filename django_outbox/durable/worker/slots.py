@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeAlias
 
+from django_outbox.brokers.celery.compat import pool_name
 from django_outbox.durable import compat
 
 _Hook: TypeAlias = Callable[[], None]
@@ -131,7 +132,7 @@ def watch_slots(worker: Any, on_end: _Hook, on_free: _Hook) -> Slots:
     If they can be counted, ``on_end`` is called between a task's end and Celery's report of it. ``on_free``
     is called after that report, and whenever else a slot has become free.
     """
-    pool = compat.pool_name(worker)
+    pool = pool_name(worker)
     if pool == "gevent" or (pool in ("thread", "solo") and worker.use_eventloop):
         return _Jobs(worker, on_end, on_free)
     if pool == "prefork" and worker.use_eventloop and worker.pool_putlocks:

@@ -23,13 +23,13 @@ from typing import Final, NamedTuple, Protocol
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, Work
 from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups, wake_in_background
-from django_outbox.celery_workers.keeper import Keeper
-from django_outbox.celery_workers.turns import announce_lane, read_progress
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.limits import RECOUNT, offset_of
 from django_outbox.deliveries.store import Lane, LaneKey
 from django_outbox.durable import compat
 from django_outbox.durable.envelopes import Envelope
+from django_outbox.durable.worker.announcements import announce_lane, read_progress
+from django_outbox.durable.worker.keeper import CallKeeper
 from django_outbox.durable.worker.line import SLICE, Line
 from django_outbox.durable.worker.queues import Backlog, Queues, Route
 from django_outbox.durable.worker.tickets import Ticket, Tickets
@@ -63,7 +63,7 @@ def wake_for_lane(outbox: OutboxTable, lane: Lane, *, goes_ahead: bool = False) 
 class Taker(Protocol):
     """What ``Taking`` needs of ``Reception``."""
 
-    keeper: Keeper
+    keeper: CallKeeper
     line: Line
     queues: Queues
     tickets: Tickets

@@ -19,6 +19,7 @@ from django.db.models import Min, QuerySet
 
 from django_outbox import tenants
 from django_outbox.brokers.celery.log import logger
+from django_outbox.celery_workers.heartbeats.job_reports import checksum_of
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.celery_workers.turns import take_turn
 from django_outbox.databases.clock import as_moment, read_clock
@@ -26,7 +27,6 @@ from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.databases.rows import chunks
 from django_outbox.deliveries.lifecycle import WAITS_FOR_CODE
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.durable.consumer import checksum_of
 from django_outbox.durable.envelopes import Envelope
 from django_outbox.durable.worker import claiming
 from django_outbox.durable.worker.answers import Refusal

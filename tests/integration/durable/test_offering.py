@@ -9,10 +9,11 @@ import pytest
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.wakeups import sender
 from django_outbox.databases.clock import DatabaseNow, read_clock
+from django_outbox.databases.outboxes import outbox_in
 from django_outbox.deliveries import grace, lifecycle
 from django_outbox.deliveries.grace import GRACE
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.durable.envelopes import ENVELOPE, LARGEST_COPY, MARKER, outbox_in
+from django_outbox.durable.envelopes import ENVELOPE, LARGEST_COPY, MARKER
 from django_outbox.durable.worker import claiming, offering, recovery, vouching
 from django_outbox.exceptions import PostponeMessage
 from django_outbox.models import (

@@ -7,7 +7,8 @@ from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups
-from django_outbox.durable.envelopes import ENVELOPE, outbox_in
+from django_outbox.databases.outboxes import outbox_in
+from django_outbox.durable.envelopes import ENVELOPE
 from django_outbox.durable.worker import held, line
 from django_outbox.models import Delivery, Quota
 from tests.support.databases import on_every_database

@@ -2,7 +2,7 @@
 
 import pytest
 
-from django_outbox.durable.consumer import task_checksums
+from django_outbox.celery_workers.heartbeats.job_reports import task_checksums
 from django_outbox.models import ConsumerProcess, Delivery, WakeUpCount
 from tests.support.databases import on_every_database
 from tests.support.durable_shop import booked

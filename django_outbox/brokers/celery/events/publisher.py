@@ -25,7 +25,7 @@ from kombu import Exchange, Queue
 from django_outbox.brokers.celery.connection import connection_options
 from django_outbox.brokers.celery.events.format import task_for, to_celery
 from django_outbox.brokers.celery.kombu_sender import KombuTaskSender
-from django_outbox.brokers.celery.outgoing import TaskCall, TaskRoute
+from django_outbox.brokers.celery.outgoing import TaskCall, TaskRoute, encoded
 from django_outbox.brokers.rabbitmq.frames import Outgoing, utf8
 from django_outbox.brokers.rabbitmq.options import (
     CONNECTION_KEYS,
@@ -50,7 +50,6 @@ from django_outbox.conf import (
     text,
     valid,
 )
-from django_outbox.durable.calls.storing import encoded
 from django_outbox.exceptions import UnsendableMessage
 from django_outbox.messages import Message
 from django_outbox.messages.amqp import PERSISTENT

@@ -17,7 +17,6 @@ from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.conf import has_durable_inbox, has_durable_setting, has_receive_setting
 from django_outbox.consumers.registry import Consumer, InvalidConsumer
-from django_outbox.durable import consumer as durable
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.logs import class_name, raised_at
 
@@ -112,4 +111,8 @@ def task_consumers() -> list[Consumer]:
         consumers = project_tasks().consumers
     except ImproperlyConfiguredOutbox:  # The system checks report it.
         return []
-    return [*consumers, durable.CONSUMER] if has_durable_setting() else consumers
+    if not has_durable_setting():
+        return consumers
+    from django_outbox.durable.consumer import CONSUMER
+
+    return [*consumers, CONSUMER]

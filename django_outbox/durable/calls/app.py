@@ -19,10 +19,10 @@ from kombu.utils.objects import cached_property
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
-from django_outbox.brokers.celery.state import durable_apps
+from django_outbox.brokers.celery.state import durable_apps, uses_outbox
 from django_outbox.conf import add_route
 from django_outbox.durable.calls.origin import enter_origin, leave_origin
-from django_outbox.durable.calls.task_classes import OutboxTask, adapt, uses_outbox
+from django_outbox.durable.calls.task_classes import OutboxTask, adapt
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.startup.installation import check_app_is_installed
 from django_outbox.foundation.startup.lazy import on_use
