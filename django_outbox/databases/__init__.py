@@ -142,7 +142,8 @@ def alias_for(model: type[Model]) -> str:
 
 
 def _routed(model: type[Model]) -> str:
-    alias, listed = router.db_for_write(model), outbox_settings().databases
+    alias = router.db_for_write(model)
+    listed = outbox_settings().databases
     if listed and alias not in listed and not _has_own_outbox():
         return main_alias()
     replaced = _replaced.get()

@@ -168,9 +168,11 @@ class Database(Transactions):
 
     def _copy(self, row_ids: Sequence[int]) -> None:
         values = ", ".join(self.copied_as.get(column, column) for column in COPIED_COLUMNS)
-        captured, columns = self._table_of("CapturedMessage"), ", ".join(COPIED_COLUMNS)
-        placeholders = {"captured": captured, "columns": columns, "values": values}
-        self._execute_on(_COPY, self.table, row_ids, **placeholders)
+        captured = self._table_of("CapturedMessage")
+        columns = ", ".join(COPIED_COLUMNS)
+        self._execute_on(
+            _COPY, self.table, row_ids, captured=captured, columns=columns, values=values
+        )
         self._execute_on(self.delete_listed, captured, row_ids)
 
     def _execute_on(
@@ -183,24 +185,25 @@ class Database(Transactions):
         """
         with self.connection.cursor() as cursor:
             for chunk in chunks(row_ids):
-                named = {"table": table, "ids": ", ".join(map(str, chunk))}
-                placeholders |= {
-                    "listed": self.listed.format(**named),
-                    "now": self.dialect.now,
-                    **named,
-                }
-                cursor.execute(sql.format(**placeholders), ())
+                ids = ", ".join(map(str, chunk))
+                listed = self.listed.format(table=table, ids=ids)
+                statement = sql.format(
+                    table=table, ids=ids, listed=listed, now=self.dialect.now, **placeholders
+                )
+                cursor.execute(statement, ())
 
     def is_same_as(self, alias: str) -> bool:
         """Return whether the database alias ``alias`` uses the same outbox table as this object's
         alias.
         """
-        ours, theirs = self.connection.settings_dict, connections[alias].settings_dict
+        ours = self.connection.settings_dict
+        theirs = connections[alias].settings_dict
         is_same = all(
             str(ours[key]) == str(theirs[key]) for key in ("ENGINE", "HOST", "PORT", "NAME")
         )
-        sockets = {each["OPTIONS"].get("unix_socket") for each in (ours, theirs)}
-        return is_same and len(sockets) == 1
+        return is_same and ours["OPTIONS"].get("unix_socket") == theirs["OPTIONS"].get(
+            "unix_socket"
+        )
 
     def claim(self, limits: Limits, leased_by: str) -> Batch | None:
         """Lease a batch of due messages and return it, or return None if none can be claimed now.
@@ -232,9 +235,8 @@ class Database(Transactions):
         if not settlements:
             return set()
         settled = lifecycle.Settled.of(settlements)
-        return settlements.keys() - self.retrying(
-            lambda: self._write(token, settled, delete_published)
-        )
+        written = self.retrying(lambda: self._write(token, settled, delete_published))
+        return settlements.keys() - written
 
     @abstractmethod
     def _claim_rows(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
@@ -268,8 +270,13 @@ class Database(Transactions):
         """Fill in the SQL template ``sql``, which stores one of the outcomes in lifecycle.py."""
         dialect = self.dialect
         changes = lifecycle.settling(outcome, now=dialect.now, due=dialect.due)
-        named = {"id_in_list": dialect.id_in_list, "failed": dialect.failed}
-        return sql.format(table=self.table, changes=changes, ids=ids, **named)
+        return sql.format(
+            table=self.table,
+            changes=changes,
+            ids=ids,
+            id_in_list=dialect.id_in_list,
+            failed=dialect.failed,
+        )
 
     def insert_new(
         self,
@@ -363,9 +370,8 @@ class Database(Transactions):
         """
         by_time = replace(limits, by_priority=False)
         seconds = self.dialect.seconds_until_due
-        rows = self._read_queue(
-            *self._claiming(_NEXT_DUE, by_time, only_due=False, seconds=seconds)
-        )
+        sql, params = self._claiming(_NEXT_DUE, by_time, only_due=False, seconds=seconds)
+        rows = self._read_queue(sql, params)
         return float(rows[0][0]) if rows else None
 
     def earliest_skipped(self, limits: Limits) -> tuple[datetime | None, float]:
@@ -386,7 +392,8 @@ class Database(Transactions):
 
         The limit on the total size, ``limits.bytes``, is ignored.
         """
-        rows = self._read_queue(*self._claiming(_CLAIMABLE_IDS, limits, rows=limits.rows))
+        sql, params = self._claiming(_CLAIMABLE_IDS, limits, rows=limits.rows)
+        rows = self._read_queue(sql, params)
         return [row_id for (row_id,) in rows]
 
     #: The pieces of SQL that differ between databases in ``FIRST_PARKED``, the query that finds an
@@ -410,7 +417,8 @@ class Database(Transactions):
             ids=", ".join(map(str, row_ids)),
             **self.parked_words,
         )
-        return {each for row in self._read_queue(sql, 2 * params) for each in row if each}
+        rows = self._read_queue(sql, 2 * params)  # The query has the condition twice.
+        return {row_id for row in rows for row_id in row if row_id}
 
     def _read_queue(self, sql: str, params: Sequence[Any]) -> Sequence[Sequence[Any]]:
         """Run a query that searches for claimable messages, and return its rows."""
@@ -432,8 +440,9 @@ class Database(Transactions):
         due = f"available_at <= {dialect.now} AND " if only_due else ""
         if self.supports_due_since and limits.due_since is not None:
             due += "available_at >= %s AND "
-        free = claimable(dialect, self.table, limits, due)
-        (with_busy, busy_params), (condition, free_params) = free.with_busy, free.condition
+        rule = claimable(dialect, self.table, limits, due)
+        with_busy, busy_params = rule.with_busy
+        condition, free_params = rule.condition
         condition = self._obeying_pauses(limits) + condition
         index = "django_outbox_tasks" if limits.by_priority else "django_outbox_due"
         text = sql.format(

@@ -45,7 +45,8 @@ def scalars_sql(
 ) -> tuple[str, list[Any]]:
     """Return one SELECT of the current time and of each query's result, and its parameters."""
     now, params = sql_of_now(connection)
-    columns, params = [now], [*params]
+    columns = [now]
+    params = [*params]
     for query in queries:
         sql, its_params = compat.sql_of(query.rows)
         if not query.is_value:
@@ -184,7 +185,8 @@ def search(
     """
     quote = connection.ops.quote_name
     now, now_params = sql_of_now(connection)
-    tables, params = list[str](), [*now_params]
+    tables: list[str] = []
+    params = [*now_params]
     for number, part in enumerate(parts):
         sql, part_params = compat.sql_of(part)
         tables.append(f"SELECT * FROM ({sql}) AS part{number}")

@@ -228,7 +228,8 @@ def claimable(dialect: Dialect, table: str, limits: Limits, due: str = "") -> Cl
     so that the result can be cached.
     """
     condition = f"{due}(lease_expires_at IS NULL OR lease_expires_at <= {dialect.now})"
-    params: tuple[Any, ...] = (DUE_SINCE,) * due.count("%s")
+    has_due_since = "%s" in due
+    params: tuple[Any, ...] = (DUE_SINCE,) if has_due_since else ()
     if limits.by_priority:
         condition += " AND niceness IS NOT NULL"
     for selection in (limits.topics, limits.reachable):
@@ -240,28 +241,13 @@ def claimable(dialect: Dialect, table: str, limits: Limits, due: str = "") -> Cl
     relayed = of_kinds(limits.kinds)
     if (is_unordered, unordered_params) == EVERYTHING:
         return ClaimRule(("", ()), (f"{condition} AND {relayed}", params))
-    select_blockers = partial(_select_blockers, dialect, table, limits.unordered, limits.blocking)
-    apart = limits.unroutable_apart
-    if apart:
-        or_first_of_topic = _OR_FIRST_OF_TOPIC.format(hint=dialect.hint)
-        and_topic_is_free = _AND_TOPIC_IS_FREE.format(hint=dialect.hint)
-        blockers, blocker_params = select_blockers(is_unroutable=False)
-    else:
-        or_first_of_topic = and_topic_is_free = ""
-        blockers, blocker_params = select_blockers(is_unroutable=None)
-    is_free = _IS_FREE.format(
-        hint=dialect.hint, or_first_of_topic=or_first_of_topic, and_topic_is_free=and_topic_is_free
-    )
-    busy = _BUSY.format(materialized=dialect.materialized, blockers=blockers)
-    if apart:
-        unroutable, unroutable_params = select_blockers(is_unroutable=True)
-        busy += _UNROUTABLE.format(materialized=dialect.materialized, blockers=unroutable)
-        blocker_params += unroutable_params
+    busy, blocker_params = _with_busy(dialect, table, limits)
+    is_free = _is_free(dialect, limits)
     search_params: tuple[Any, ...] = ()
     if dialect.indexes_busy_aggregates:
         # A relay starts from a due time after slow claims. The index of busy rows may then be full
         # of old row versions, so even counting the live ones would be slow.
-        if "%s" in due:
+        if has_due_since:
             are_many_busy = "TRUE"
         else:
             are_many_busy = _ARE_MANY_BUSY.format(table=table, many=MANY_BUSY_ROWS)
@@ -280,6 +266,31 @@ def claimable(dialect: Dialect, table: str, limits: Limits, due: str = "") -> Cl
         unordered=is_unordered, is_free=is_free, relayed=relayed
     )
     return ClaimRule((busy, blocker_params), (condition, params + unordered_params + search_params))
+
+
+def _with_busy(dialect: Dialect, table: str, limits: Limits) -> Fragment:
+    """Return the WITH clause that lists the aggregates in which a message blocks later ones."""
+    select_blockers = partial(_select_blockers, dialect, table, limits.unordered, limits.blocking)
+    if not limits.unroutable_apart:
+        blockers, params = select_blockers(is_unroutable=None)
+        return _BUSY.format(materialized=dialect.materialized, blockers=blockers), params
+    blockers, params = select_blockers(is_unroutable=False)
+    unroutable, unroutable_params = select_blockers(is_unroutable=True)
+    sql = _BUSY.format(materialized=dialect.materialized, blockers=blockers)
+    sql += _UNROUTABLE.format(materialized=dialect.materialized, blockers=unroutable)
+    return sql, params + unroutable_params
+
+
+def _is_free(dialect: Dialect, limits: Limits) -> str:
+    """Return the SQL condition that nothing in the sets of ``_with_busy()`` blocks a message."""
+    or_first_of_topic = ""
+    and_topic_is_free = ""
+    if limits.unroutable_apart:
+        or_first_of_topic = _OR_FIRST_OF_TOPIC.format(hint=dialect.hint)
+        and_topic_is_free = _AND_TOPIC_IS_FREE.format(hint=dialect.hint)
+    return _IS_FREE.format(
+        hint=dialect.hint, or_first_of_topic=or_first_of_topic, and_topic_is_free=and_topic_is_free
+    )
 
 
 def _search(dialect: Dialect, table: str, limits: Limits) -> Fragment:

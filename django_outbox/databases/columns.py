@@ -20,7 +20,9 @@ if TYPE_CHECKING:
     _TextField = TextField[str, str]
     _OptionalTextField = TextField[str | None, str | None]
 else:
-    _CharField, _TextField = CharField, TextField  # They are generic only in the type stubs.
+    # They are generic only in the type stubs.
+    _CharField = CharField
+    _TextField = TextField
     _OptionalTextField = TextField
 
 

@@ -113,11 +113,9 @@ def wrap_commit_callbacks(
 
 def transaction_depth(connection: BaseDatabaseWrapper) -> int | None:
     """Return the number of open ``atomic()`` blocks, or None if autocommit is off without one."""
-    return (
-        len(connection.atomic_blocks)
-        if connection.in_atomic_block
-        else (0 if autocommits(connection) else None)
-    )
+    if connection.in_atomic_block:
+        return len(connection.atomic_blocks)
+    return 0 if autocommits(connection) else None
 
 
 def leave_atomic_blocks(connection: BaseDatabaseWrapper, depth: int) -> bool:
@@ -138,7 +136,8 @@ def take_closed_in_transaction(connection: BaseDatabaseWrapper) -> bool:
 
 def disown(connection: BaseDatabaseWrapper) -> object:
     """Make Django forget the driver's connection and its transaction, and return that connection."""
-    driver, connection.connection = connection.connection, None
+    driver = connection.connection
+    connection.connection = None
     connection.in_atomic_block = connection.needs_rollback = False
     return driver
 
@@ -157,7 +156,8 @@ def had_errors(connection: BaseDatabaseWrapper) -> bool:
 
 def close_if_unusable(connection: BaseDatabaseWrapper) -> None:
     """Call ``close_if_unusable_or_obsolete()``, but ignore ``CONN_MAX_AGE`` this once."""
-    close_at, connection.close_at = getattr(connection, "close_at", None), None
+    close_at = getattr(connection, "close_at", None)
+    connection.close_at = None
     try:
         connection.close_if_unusable_or_obsolete()
     finally:

@@ -39,14 +39,16 @@ from django_outbox.foundation.orm.tenancy import as_tenant, configured
 
 #: The seconds for which a shared connection may be idle, in a Celery worker and elsewhere.
 #: PostgreSQL waits five seconds for other sessions before it refuses to drop a test database.
-_IDLE_IN_WORKER, _IDLE = 10.0, 3.0
+_IDLE_IN_WORKER = 10.0
+_IDLE = 3.0
 #: The seconds for which no further connection is opened after the server has refused one.
 _AFTER_REFUSAL: Final = 1.0
 
 #: The driver's connection of each idle connection, and the monotonic time at which to close it.
 #: Whoever removes an entry owns the driver's connection, so no lock is needed.
 _kept: Final[dict[BaseDatabaseWrapper, tuple[Any, float]]] = {}
-_borrowed, _prepared = WeakSet[BaseDatabaseWrapper](), WeakSet[BaseDatabaseWrapper]()
+_borrowed = WeakSet[BaseDatabaseWrapper]()
+_prepared = WeakSet[BaseDatabaseWrapper]()
 _pools: Final[dict[Hashable, _Pool]] = {}
 #: The most shared connections to each database, or 0 outside a Celery worker.
 _limit = 0
@@ -150,7 +152,9 @@ class _Pool:
         self.members: set[BaseDatabaseWrapper] = set()
         self._idle: list[BaseDatabaseWrapper] = []
         self._changed = threading.Condition()
-        self._limit, self._urgent, self._refused_at = _limit or 1, 0, -inf
+        self._limit = _limit or 1
+        self._urgent = 0
+        self._refused_at = -inf
 
     def take(self, like: BaseDatabaseWrapper, *, is_urgent: bool) -> BaseDatabaseWrapper:
         """Return an open connection. If the server is full, wait for one that another thread has."""
@@ -162,7 +166,8 @@ class _Pool:
             except BaseException as error:
                 self._refused_at = monotonic()
                 self.give_back(connection, may_keep=False)
-                has_others = any(it.connection or it in _kept for it in list(self.members))
+                members = list(self.members)
+                has_others = any(member.connection or member in _kept for member in members)
                 if not (has_others and isinstance(error, DatabaseError)):
                     raise
             else:
@@ -183,12 +188,15 @@ class _Pool:
                 self._urgent -= is_urgent
             if self._idle:
                 return self._idle.pop()
-            self.members.add(connection := copy_of(like))
+            connection = copy_of(like)
+            self.members.add(connection)
             connection.inc_thread_sharing()
             return connection
 
     def give_back(self, connection: BaseDatabaseWrapper, *, may_keep: bool) -> None:
-        until, is_kept = monotonic() + (_IDLE_IN_WORKER if _limit else _IDLE), False
+        seconds = _IDLE_IN_WORKER if _limit else _IDLE
+        until = monotonic() + seconds
+        is_kept = False
         try:
             is_kept = may_keep and len(self.members) <= self._limit and _keep(connection, until)
             if not is_kept:
@@ -196,8 +204,14 @@ class _Pool:
                     connection.close()
         finally:
             with self._changed:
-                (self._idle.append if is_kept else self.members.discard)(connection)
-                (self._changed.notify_all if self._urgent else self._changed.notify)()
+                if is_kept:
+                    self._idle.append(connection)
+                else:
+                    self.members.discard(connection)
+                if self._urgent:  # Only an urgent thread may go on, and it may be any of them.
+                    self._changed.notify_all()
+                else:
+                    self._changed.notify()
 
 
 def share_connections(limit: int) -> None:
@@ -227,7 +241,8 @@ def shared_connection(alias: str, *, is_urgent: bool = False, group: str = "") -
         if own.vendor not in SESSIONS or own in pool.members:
             yield
             return
-        connections[alias] = shared = pool.take(own, is_urgent=is_urgent)
+        shared = pool.take(own, is_urgent=is_urgent)
+        connections[alias] = shared
         may_keep = False
         try:
             yield
@@ -269,8 +284,8 @@ def in_background() -> Iterator[None]:
 
 def _in_child() -> None:
     """Leave the parent's connections alone. A copy of a socket would keep its session alive."""
-    drivers = [compat.disown(each) for pool in _pools.values() for each in pool.members]
-    drivers += [_kept.pop(each)[0] for each in _kept.copy()]
+    drivers = [compat.disown(member) for pool in _pools.values() for member in pool.members]
+    drivers += [_kept.pop(connection)[0] for connection in _kept.copy()]
     _inherited.extend(drivers)
     for driver in drivers:
         with suppress(Exception), Path(os.devnull).open("rb") as nothing:  # It may be closed.

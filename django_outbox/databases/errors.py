@@ -38,7 +38,9 @@ _OVERLOADED_STATES = frozenset({"57014"})
 _OVERLOADED_NUMBERS = frozenset({1021, 1037, 1038, 1041, 1114, 3024, 1969, 1317})
 
 #: How PostgreSQL, MySQL and MongoDB report a full disk.
-_FULL_STATE, _FULL_NUMBERS, _MONGODB_FULL_CODE = "53100", frozenset({1021, 1114}), 14031
+_FULL_STATE = "53100"
+_FULL_NUMBERS = frozenset({1021, 1114})
+_MONGODB_FULL_CODE = 14031
 #: MySQL's errors about a file or the storage engine, whose texts end with the system's error.
 _FILE_NUMBERS = frozenset({3, 1026, 1030, 1180})
 #: Parts of such a message that show that only one statement needed too much temporary space.

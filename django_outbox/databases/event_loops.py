@@ -57,12 +57,15 @@ class _Swapping:
     _latest: _Swapping
 
     def __init__(self, earlier: Any) -> None:
-        self._earlier, _Swapping._latest = earlier, self
+        self._earlier = earlier
+        _Swapping._latest = self
 
     def __call__(self, event: str, greenlets: tuple[Any, Any]) -> None:
-        for each in greenlets if self is self._latest else ():
-            if each in _swapped:
-                loop, _swapped[each] = _swapped[each], _get_running_loop()
-                _set_running_loop(loop)
+        if self is self._latest:
+            for greenlet in greenlets:
+                if greenlet in _swapped:
+                    loop = _swapped[greenlet]
+                    _swapped[greenlet] = _get_running_loop()
+                    _set_running_loop(loop)
         if self._earlier:
             self._earlier(event, greenlets)

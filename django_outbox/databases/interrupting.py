@@ -70,7 +70,8 @@ def cancel_statement(connection: BaseDatabaseWrapper) -> None:
 
     This may block while the server is unreachable. Errors are ignored.
     """
-    driver, asked = connection.connection, monotonic()
+    driver = connection.connection
+    asked = monotonic()
     with suppress(Exception):
         if connection.vendor == "sqlite":
             driver.interrupt()
@@ -83,7 +84,8 @@ def cancel_statement(connection: BaseDatabaseWrapper) -> None:
         return
     with suppress(Exception), closing(own_connection(connection.alias)) as other:
         other.set_autocommit(False)
-        session, label = session_of(connection), _label(connection)
+        session = session_of(connection)
+        label = _label(connection)
         SESSIONS[connection.vendor].cancel(other.connection, session, label, asked)
 
 

@@ -22,13 +22,15 @@ class Joinable:
     """A block in an open transaction that ``join()`` can add writes to."""
 
     def __init__(self, database: Database) -> None:
-        self._database, self._lock = database, threading.Lock()
+        self._database = database
+        self._lock = threading.Lock()
         self._writes: list[tuple[Callable[[], AbstractContextManager[object]], _Write]] = []
         self.thread: int | None = None
         """The thread that is in the block. A copy of the context can outlive that."""
 
     def __enter__(self) -> None:
-        self._token, self.thread = _current.set(self), threading.get_ident()
+        self._token = _current.set(self)
+        self.thread = threading.get_ident()
 
     def __exit__(self, kind: object, *details: object) -> None:
         __traceback_hide__ = True

@@ -220,7 +220,8 @@ class Settled:
                     failed = FailedAttempt(row_id, seconds, text, int(is_charged), refund, cause)
                     settled.failed.append(failed)
                 case Dead(reason, _, refund):
-                    text, cause = storable_text(reason), settlement.last_cause[:CAUSE_LENGTH]
+                    text = storable_text(reason)
+                    cause = settlement.last_cause[:CAUSE_LENGTH]
                     settled.failed.append(FailedAttempt(row_id, None, text, 1, refund, cause))
                 case _ as never:
                     assert_never(never)
@@ -229,12 +230,12 @@ class Settled:
     @property
     def ids(self) -> list[int]:
         """Return the row ids of all messages."""
-        failed = (each.row_id for each in self.failed)
+        failed = [attempt.row_id for attempt in self.failed]
         return [*self.published, *self.released, *self.expired, *failed]
 
     def without_failure(self) -> list[tuple[str, list[int]]]:
         """Return each outcome other than ``FAILED`` that occurred, with its row ids."""
-        groups = (PUBLISHED, self.published), (RELEASED, self.released), (EXPIRED, self.expired)
+        groups = [(PUBLISHED, self.published), (RELEASED, self.released), (EXPIRED, self.expired)]
         return [(outcome, ids) for outcome, ids in groups if ids]
 
 
@@ -290,14 +291,16 @@ def requeue(rows: Any) -> int:
     # creation time puts a message ahead of the later messages of its aggregate.
     due = Case(When(aggregate_id="", then=DatabaseNow()), default=F("created_at"))
     dead: QuerySet[Any] = rows.dead()
-    return changed + dead.update(**_PENDING_AGAIN, available_at=due, requeued_at=DatabaseNow())
+    changed += dead.update(**_PENDING_AGAIN, available_at=due, requeued_at=DatabaseNow())
+    return changed
 
 
 def discard(rows: Any, line: str) -> int:
     """Discard the dead and pending messages that are not in flight, and add ``line`` to their error."""
-    appended = Concat(F("last_error"), Value(f"\n{line}"))
-    with_line = _new_error(Q(last_error=""), line, appended)
-    error = with_line if line else F("last_error")
+    error: F | Case = F("last_error")
+    if line:
+        appended = Concat(F("last_error"), Value(f"\n{line}"))
+        error = _new_error(Q(last_error=""), line, appended)
     free: QuerySet[Any] = rows.not_leased().filter(status__in=UNPUBLISHED)
     # Only the replay is discarded, so the message still counts as published.
     replays = free.filter(replayed_at__isnull=False).update(
@@ -306,8 +309,9 @@ def discard(rows: Any, line: str) -> int:
     values = {"status": Status.DISCARDED, "last_error": error, "discarded_at": DatabaseNow()}
     # A scheduled message keeps its due time, so that it does not run early if it is restored.
     later = free.filter(~is_parked(), attempts=0, available_at__gt=DatabaseNow())
-    kept = later.update(**values, lease_token=None, lease_expires_at=None)
-    return replays + kept + free.update(**_TAKEN_AWAY, **values)
+    scheduled = later.update(**values, lease_token=None, lease_expires_at=None)
+    others = free.update(**_TAKEN_AWAY, **values)
+    return replays + scheduled + others
 
 
 def undo_discard(rows: QuerySet[Any]) -> int:

@@ -31,7 +31,8 @@ logger = get_logger("django_outbox.databases.listening")
 
 #: The upper two bytes ("ob" in ASCII) of the keys of the outbox's advisory locks.
 _LOCK_SPACE = 0x6F62 << 48
-CLAIM_LOCK, SLEEP_LOCK = 1, 2
+CLAIM_LOCK = 1
+SLEEP_LOCK = 2
 
 #: How many milliseconds a relay waits for the lock with which it announces that it sleeps.
 #: Producers' open transactions hold that lock.
@@ -164,8 +165,8 @@ class PostgreSQLListener(WorkListener):
         self._payloads: set[str] = set()
         self._may_queue = False
         self._next_attempt = 0.0
-        self._has_failed = False
         """The monotonic time of the next attempt to connect. Infinity means never."""
+        self._has_failed = False
         self._is_refused = False
 
     def prepare(self) -> bool:
@@ -181,13 +182,17 @@ class PostgreSQLListener(WorkListener):
             if is_read_only(connection):
                 raise ReadOnlyServer
             self._heard = False  # The caller is about to look for the announced rows.
-            self._announced = self._announced or not self._announces or self._lock(connection)
+            if not self._announces:
+                self._announced = True
+            elif not self._announced:
+                self._announced = self._lock(connection)
         except (DatabaseError, InterfaceError) as error:
             self._lose(error)
         return self._announced
 
     def queued_commits(self) -> int:
-        may_queue, self._may_queue = self._may_queue, False
+        may_queue = self._may_queue
+        self._may_queue = False
         if may_queue and self._connection is not None:
             try:
                 with self._connection.cursor() as cursor:
@@ -202,7 +207,9 @@ class PostgreSQLListener(WorkListener):
             self._read()
         except (DatabaseError, InterfaceError) as error:
             self._lose(error)
-        payloads, self._payloads, self._heard = self._payloads, set(), False
+        payloads = self._payloads
+        self._payloads = set()
+        self._heard = False
         return list(payloads)
 
     def cancel(self) -> None:
@@ -245,7 +252,8 @@ class PostgreSQLListener(WorkListener):
         finally:
             if self._connection is None:
                 connection.close()
-        self._is_refused, self._payloads = False, {""}
+        self._is_refused = False
+        self._payloads = {""}
         extra = {"event": "listening", "database": self._alias}
         if self._has_failed:
             logger.info("Listening for new messages again.", extra=extra)
@@ -261,8 +269,9 @@ class PostgreSQLListener(WorkListener):
         time, so this method waits only briefly and then returns False.
         """
         with connection.cursor() as cursor:
-            [(mine,)] = run_together(cursor, [each.format(key=self._key) for each in _ANNOUNCE], ())
-        return bool(mine)
+            statements = [sql.format(key=self._key) for sql in _ANNOUNCE]
+            [(has_lock,)] = run_together(cursor, statements, ())
+        return bool(has_lock)
 
     def wait(self, seconds: float, wake_fd: int | None = None) -> bool:
         deadline = time.monotonic() + seconds
@@ -313,7 +322,8 @@ class PostgreSQLListener(WorkListener):
         self._hear(notification.payload)
 
     def _hear(self, payload: str) -> None:
-        self._heard = self._may_queue = True
+        self._heard = True
+        self._may_queue = True
         self._payloads.add(payload if len(self._payloads) < _MOST_PAYLOADS else "")
 
     def _lose(self, error: Exception) -> None:

@@ -118,7 +118,8 @@ class WakeSleepingRelays(OnPostgreSQL):
     """
 
     def forwards(self, table: str) -> list[str]:
-        function, trigger = f'{table[:-1]}_wake"', '"django_outbox_wake"'
+        function = f'{table[:-1]}_wake"'
+        trigger = '"django_outbox_wake"'
         key = lock_key(f"'{table}'::regclass::oid", SLEEP_LOCK)
         return [
             _NOTIFY.format(function=function, channel=channel_of("TG_RELID")),
@@ -126,7 +127,8 @@ class WakeSleepingRelays(OnPostgreSQL):
         ]
 
     def backwards(self, table: str) -> list[str]:
-        function, trigger = f'{table[:-1]}_wake"', '"django_outbox_wake"'
+        function = f'{table[:-1]}_wake"'
+        trigger = '"django_outbox_wake"'
         return [f"DROP TRIGGER {trigger} ON {table}", f"DROP FUNCTION {function}()"]
 
     def describe(self) -> str:

@@ -55,9 +55,8 @@ INSERT INTO {table} ({columns}, available_at, created_at, status, published_at) 
 _PLACES = ", ".join("{payload}" if name == "payload" else "%s" for name in NEW_COLUMNS)
 _VALUES = f"({_PLACES}, {{due}}, {NOW}, {{settled}})"
 _PAYLOAD = list(NEW_COLUMNS).index("payload")
-#: The SQL values of ``status`` and ``published_at`` for a new row, keyed by whether the message is
-#: for Debezium. Such a message is stored as published.
-_SETTLED = {True: lifecycle.FOR_DEBEZIUM.format(now=NOW), False: lifecycle.FOR_RELAY}
+#: The SQL values of ``status`` and ``published_at`` for a message for Debezium, which is stored as published.
+_FOR_DEBEZIUM = lifecycle.FOR_DEBEZIUM.format(now=NOW)
 #: Adds hyphens to the 32 hexadecimal digits of a UUID.
 _HYPHENATED = "INSERT(INSERT(INSERT(INSERT({}, 21, 0, '-'), 17, 0, '-'), 13, 0, '-'), 9, 0, '-')"
 _RETURNING = " RETURNING message_id, id, available_at, created_at"
@@ -131,7 +130,8 @@ SELECT count(*) FROM (
 HAVING count(*) >= {rows} OR max(blocks)
 )"""
 #: The most rows of one aggregate, and the most aggregates, that such a claim reads.
-_ROWS_PER_AGGREGATE, _MOST_AGGREGATES = 250, 10
+_ROWS_PER_AGGREGATE = 250
+_MOST_AGGREGATES = 10
 _FREE = "(lease_expires_at IS NULL OR lease_expires_at <= {now})"
 
 # Always use the primary key, even if the optimizer prefers to scan a small table. A scan would wait
@@ -262,11 +262,13 @@ class MySQL(Database):
     def _insert_or_fail(
         self, cursor: CursorWrapper, rows: Sequence[NewMessage], payloads: _Payloads
     ) -> list[tuple[Any, ...]]:
-        values, params = [], []
+        values = []
+        params = []
         for row in rows:
             due, due_params = self._due(row)
             payload, payload_params = payloads[row.message_id]
-            settled, given = _SETTLED[row.kind == Kind.DEBEZIUM], row.values
+            settled = _FOR_DEBEZIUM if row.kind == Kind.DEBEZIUM else lifecycle.FOR_RELAY
+            given = row.values
             values.append(_VALUES.format(payload=payload, due=due, settled=settled))
             params += [row.message_id.hex, *given[1:_PAYLOAD], *payload_params]
             params += given[_PAYLOAD + 1 :]
@@ -345,33 +347,34 @@ class MySQL(Database):
             rows=", ".join([_PROCESSED_VALUES] * len(rows)),
             on_conflict=self._unless_processed,
         )
-        cursor.execute(
-            waiting + sql,
-            [
-                part
-                for message_id, *others in values
-                for part in (consumer, message_id.hex, *others)
-            ],
-        )
+        params: list[Any] = []
+        for message_id, *details in values:
+            params += (consumer, message_id.hex, *details)
+        cursor.execute(waiting + sql, params)
         known = cursor.rowcount - len(rows)
         if known and savepoint:
             # The row count does not say which rows already existed, so insert them again one by
             # one.
             self.connection.savepoint_rollback(savepoint)
-            return set().union(
-                *(self._insert_chunk(cursor, waiting, consumer, [row]) for row in rows)
-            )
+            new: set[UUID] = set()
+            for row in rows:
+                new |= self._insert_chunk(cursor, waiting, consumer, [row])
+            return new
         if savepoint:
             self.connection.savepoint_commit(savepoint)
-        return set() if known else {message_id for message_id, *_ in values}
+        if known:
+            return set()
+        return {message_id for message_id, *_ in values}
 
     @property
     def dialect(self) -> Dialect:
         return MARIADB if compat.is_mariadb(self.connection) else MYSQL
 
     def _claim_rows(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
-        with self._one_relay_claims(lease.seconds) as mine, self.transaction() as cursor:
-            ids = self._lock(cursor, self._candidates(cursor, limits)) if mine else []
+        with self._one_relay_claims(lease.seconds) as has_lock, self.transaction() as cursor:
+            if not has_lock:
+                return []
+            ids = self._lock(cursor, self._candidates(cursor, limits))
             if not ids:
                 return []
             cursor.execute(
@@ -398,9 +401,11 @@ class MySQL(Database):
 
     def _are_first(self, cursor: CursorWrapper, candidates: _Candidates, limits: Limits) -> bool:
         """Return True if it is cheap to find out that no other message blocks these candidates."""
-        aggregates = {each for each in candidates.values() if each}
-        if not aggregates or len(aggregates) > _MOST_AGGREGATES:
-            return not aggregates
+        aggregates = {aggregate for aggregate in candidates.values() if aggregate}
+        if not aggregates:
+            return True
+        if len(aggregates) > _MOST_AGGREGATES:
+            return False
         sql = _MAY_BE_BLOCKED.format(
             table=self.table,
             blocks="FALSE" if limits.blocking.is_nothing else "status = 'dead'",
@@ -408,7 +413,7 @@ class MySQL(Database):
             now=NOW,
             rows=_ROWS_PER_AGGREGATE,
         )
-        params = [part for each in aggregates for part in each]
+        params = [part for aggregate in aggregates for part in aggregate]
         cursor.execute(" UNION ALL ".join([sql] * len(aggregates)), params)
         return not cursor.fetchall()
 
@@ -418,12 +423,12 @@ class MySQL(Database):
         cursor.execute(sql, (*params, limits.rows))
         found: _Candidates = {}
         running = 0
-        for row_id, size, topic, *aggregate in cursor.fetchall():
+        for row_id, size, topic, aggregate_type, aggregate_id in cursor.fetchall():
             running += size
             if found and running > limits.bytes:
                 break
-            is_ordered = aggregate[1] and topic not in limits.unordered
-            found[row_id] = tuple(aggregate) if is_ordered else None
+            is_ordered = aggregate_id and topic not in limits.unordered
+            found[row_id] = (aggregate_type, aggregate_id) if is_ordered else None
         return found
 
     def _lock(self, cursor: CursorWrapper, candidates: _Candidates) -> list[int]:
@@ -439,12 +444,13 @@ class MySQL(Database):
         free = _FREE.format(now=NOW)
         cursor.execute(_LOCK.format(table=self.table, now=NOW, ids=places(ids), free=free), ids)
         locked = {row_id for (row_id,) in cursor.fetchall()}
-        taken, passed_over = list[int](), set[tuple[str, ...]]()
+        taken: list[int] = []
+        skipped: set[tuple[str, ...]] = set()
         for row_id, aggregate in candidates.items():
-            if row_id in locked and aggregate not in passed_over:
+            if row_id in locked and aggregate not in skipped:
                 taken.append(row_id)
             elif aggregate is not None:
-                passed_over.add(aggregate)
+                skipped.add(aggregate)
         return taken
 
     def _write(self, token: UUID, settled: lifecycle.Settled, delete_published: bool) -> set[int]:
@@ -454,9 +460,11 @@ class MySQL(Database):
             held = {row_id for (row_id,) in cursor.fetchall()}
             for outcome, wanted in settled.without_failure():
                 sql = _DELETE if delete_published and outcome == lifecycle.PUBLISHED else _SET
-                if listed := ", ".join(str(row_id) for row_id in wanted if row_id in held):
+                listed = ", ".join(str(row_id) for row_id in wanted if row_id in held)
+                if listed:
                     cursor.execute(self._settling(sql, outcome, listed))
-            if rows := [each for each in settled.failed if each.row_id in held]:
+            rows = [attempt for attempt in settled.failed if attempt.row_id in held]
+            if rows:
                 cursor.execute(self._settling(_SET_FAILED, lifecycle.FAILED), [json.dumps(rows)])
         return held
 
@@ -517,13 +525,14 @@ class MySQL(Database):
             name, default = cursor.fetchone()
             cursor.execute(_CHARACTER_SETS, [r"django\_outbox\_%", _EVERY_CHARACTER])
             tables = dict(cursor.fetchall())
-        if not (others := {default, *tables.values()} - {_EVERY_CHARACTER}):
+        others = {default, *tables.values()} - {_EVERY_CHARACTER}
+        if not others:
             return
         # CONVERT also sets the collation of each ExactCharField, which must stay exact.
         collation = exact_collation(self.connection)
         to = f"CHARACTER SET {_EVERY_CHARACTER}"
         fixes = [f"ALTER DATABASE {self.quote(name)} {to};"] if default in others else []
-        fixes += [f"ALTER TABLE {each} CONVERT TO {to} COLLATE {collation};" for each in tables]
+        fixes += [f"ALTER TABLE {table} CONVERT TO {to} COLLATE {collation};" for table in tables]
         caveat = " Each ALTER TABLE rewrites its table and blocks writes to it." if tables else ""
         problem = (
             f"The database {self.alias!r} or its outbox tables use the character set"

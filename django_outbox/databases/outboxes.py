@@ -106,9 +106,11 @@ def all_outboxes() -> list[OutboxTable]:
 
     The tenants come in a random order, so that all get their turn if the time is not enough for all.
     """
-    hook, model = configured(), apps.get_model("django_outbox", "OutboxMessage")
+    hook = configured()
+    model = apps.get_model("django_outbox", "OutboxMessage")
     with as_tenant(None):
-        routed, aliases = outbox_alias(), outbox_settings().databases
+        routed = outbox_alias()
+        aliases = outbox_settings().databases
         if not aliases and is_configured(routed) and router.allow_migrate_model(routed, model):
             aliases = (routed,)
     names = [] if hook is None else [str(each) for each in hook.names()]

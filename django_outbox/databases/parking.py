@@ -87,7 +87,8 @@ def shifted(alias: str, *, parks: bool) -> Any:
 
     If ``parks`` is true, the expression adds 7,200 years. Otherwise it subtracts them.
     """
-    due, template = F("available_at"), _SHIFTED.get(connections[alias].vendor)
+    due = F("available_at")
+    template = _SHIFTED.get(connections[alias].vendor)
     if template is None:
         return due + SHIFT if parks else due - SHIFT
     template = template.format(sign="+" if parks else "-")

@@ -125,8 +125,10 @@ class Partitions:
 
         That month's rows are moved into it from the default partition. A transaction must be open.
         """
-        leaf, default = self._quoted(name), self._quoted(f"{self._name}_default")
-        begins, ends = month, next_month(month)
+        leaf = self._quoted(name)
+        default = self._quoted(f"{self._name}_default")
+        begins = month
+        ends = next_month(month)
         # Block writes to the default partition until the new partition is attached. Take the lock
         # before reading anything: above READ COMMITTED, rows that are committed during the wait
         # would otherwise not be seen and moved.
@@ -173,7 +175,8 @@ class Partitions:
 
         The name of the default partition is ignored.
         """
-        found, begins = Q(pk__in=()), None
+        found = Q(pk__in=())
+        begins = None
         for each in self.all():
             if each.name in names and each.ends is not None:
                 since = (
@@ -223,7 +226,8 @@ class Partitions:
         if retention is None:
             cursor.execute(f"SELECT EXISTS (SELECT FROM {leaf})")
             return bool(cursor.fetchone()[0])
-        kept, params = [_KEPT.format(leaf=leaf, status="pending", younger="")], list[float]()
+        kept = [_KEPT.format(leaf=leaf, status="pending", younger="")]
+        params: list[float] = []
         for status, column in _AGED_BY.items():
             age = retention[status]
             younger = "" if age is None else _YOUNGER.format(column=column)
@@ -283,7 +287,8 @@ def next_month(month: datetime) -> datetime:
 # The migration operation that partitions the outbox. Projects' migrations import it, so do not move
 # it. docs/howto/retention.md describes the costs and benefits of partitioning.
 
-_LABEL, _MODEL = "django_outbox", "OutboxMessage"
+_LABEL = "django_outbox"
+_MODEL = "OutboxMessage"
 
 _REFERENCES = """
 SELECT conrelid::regclass::text FROM pg_constraint WHERE contype = 'f' AND confrelid = %s::regclass
@@ -379,10 +384,12 @@ class PartitionOutbox(Operation):
 
 
 def _partition(cursor: CursorWrapper, table: str, alias: str) -> None:
-    parent, earlier = _quoted(table), _quoted(f"{table}_earlier")
+    parent = _quoted(table)
+    earlier = _quoted(f"{table}_earlier")
     cursor.execute(f"LOCK TABLE {parent} IN ACCESS EXCLUSIVE MODE")
     _refuse_references(cursor, parent)
-    indexes, grants = _ask(cursor, _INDEXES, parent), _ask(cursor, _GRANTS, parent)
+    indexes = _ask(cursor, _INDEXES, parent)
+    grants = _ask(cursor, _GRANTS, parent)
     [(_, owner)] = _ask(cursor, SETTINGS, parent)
     last_value = _drop_identity(cursor, parent)
     _drop_wake_up(cursor, parent)
@@ -414,10 +421,12 @@ def _partition(cursor: CursorWrapper, table: str, alias: str) -> None:
 
 
 def _unite(cursor: CursorWrapper, table: str) -> None:
-    whole, parted = _quoted(table), _quoted(f"{table}_parted")
+    whole = _quoted(table)
+    parted = _quoted(f"{table}_parted")
     default = _quoted(f"{table}_default")
     cursor.execute(f"LOCK TABLE {whole} IN ACCESS EXCLUSIVE MODE")
-    indexes, grants = _ask(cursor, _INDEXES, whole), _ask(cursor, _GRANTS, whole)
+    indexes = _ask(cursor, _INDEXES, whole)
+    grants = _ask(cursor, _GRANTS, whole)
     [(options, owner)] = _ask(cursor, SETTINGS, default)
     last_value = _drop_identity(cursor, whole)
     _drop_wake_up(cursor, whole)

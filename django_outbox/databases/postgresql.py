@@ -138,7 +138,9 @@ _TYPES = tuple(column.type for column in NEW_COLUMNS.values())
 
 @lru_cache(maxsize=256)
 def _insert_sql(table: str, columns: tuple[str, ...], due: str, is_fresh: bool) -> str:
-    more_columns = on_conflict = available_at = ""
+    more_columns = ""
+    on_conflict = ""
+    available_at = ""
     if due == _CAPTURED:
         more_columns = ", status, published_at"
     elif due != NOW:
@@ -398,7 +400,8 @@ _READ_IN_ORDER = (
 class _IsAny(Func):
     """Whether the first expression is in the second, which is the text of an array of integers."""
 
-    template, arg_joiner = "(%(expressions)s::bigint[]))", " = ANY("
+    template = "(%(expressions)s::bigint[]))"
+    arg_joiner = " = ANY("
     output_field = BooleanField()
 
 
@@ -443,7 +446,8 @@ class PostgreSQL(Database):
 
     def some_ids(self, rows: QuerySet[Any], limit: int) -> list[Any]:
         query = rows.order_by().values("pk")[:limit].query
-        return [pk for (pk,) in self._read_with(_BY_PAGE, *query.get_compiler(self.alias).as_sql())]
+        sql, params = query.get_compiler(self.alias).as_sql()
+        return [pk for (pk,) in self._read_with(_BY_PAGE, sql, params)]
 
     def id_lists_by_page(self, queries: Sequence[QuerySet[Any]], limit: int) -> list[list[Any]]:
         unordered = [rows.order_by() for rows in queries]
@@ -471,7 +475,8 @@ class PostgreSQL(Database):
         """Run a query with the planner settings that the statement ``settings`` makes."""
         # In autocommit mode, statements that are sent together form a transaction, which ends the settings.
         is_alone = self.connection.get_autocommit()
-        with nullcontext() if is_alone else self.rolled_back(), self.connection.cursor() as cursor:
+        transaction = nullcontext() if is_alone else self.rolled_back()
+        with transaction, self.connection.cursor() as cursor:
             return run_together(cursor, [settings, sql], params)
 
     def earliest_skipped(self, limits: Limits) -> tuple[datetime | None, float]:
@@ -493,8 +498,8 @@ class PostgreSQL(Database):
             if super().try_writing(write):
                 return True
         with self.connection.cursor() as cursor:
-            for each in _RESUME_READING:
-                cursor.execute(each)
+            for sql in _RESUME_READING:
+                cursor.execute(sql)
         return False
 
     def insert_messages(self, rows: Sequence[NewMessage]) -> dict[UUID, Inserted]:
@@ -515,7 +520,9 @@ class PostgreSQL(Database):
                 cursor.execute(self._insert_many_sql[is_fresh], self._arrays(chunk))
                 returned += cursor.fetchall()
         written = inserted(returned)
-        if lost := self._not_stored({row.message_id for row in rows} - written.keys()):
+        skipped = {row.message_id for row in rows} - written.keys()
+        lost = self._not_stored(skipped)
+        if lost:
             raise IntegrityError(_OTHER_CONFLICT.format(id=min(lost), table=self.table))
         return written
 
@@ -525,20 +532,24 @@ class PostgreSQL(Database):
             return skipped
         with self.connection.cursor() as cursor:
             cursor.execute(_STORED.format(table=self.table), [plain_array(skipped)])
-            return skipped - {UUID(str(each)) for (each,) in cursor.fetchall()}
+            stored = {UUID(str(message_id)) for (message_id,) in cursor.fetchall()}
+        return skipped - stored
 
     def _insert_one(self, row: NewMessage) -> dict[UUID, Inserted]:
-        given = [
-            (column, value)
+        given = {
+            column: value
             for column, value, default in zip(NEW_COLUMNS, row.values, _DEFAULTS, strict=True)
             if value != default
-        ]
-        columns, params = zip(*given, strict=True)
+        }
+        columns = tuple(given)
+        params = tuple(given.values())
         due = NOW
         if row.available_at is not None:
-            due, params = _SCHEDULED, (*params, as_stored(row.available_at, self.connection))
+            due = _SCHEDULED
+            params += (as_stored(row.available_at, self.connection),)
         elif row.delay:
-            due, params = _DELAYED, (*params, row.delay.total_seconds())
+            due = _DELAYED
+            params += (row.delay.total_seconds(),)
         elif row.kind == Kind.DEBEZIUM:
             due = _CAPTURED
         with self.connection.cursor() as cursor:
@@ -547,8 +558,9 @@ class PostgreSQL(Database):
         if returned is None:
             # Without ON CONFLICT, the database reports the real conflict. There is none any more if
             # the duplicate has just been deleted.
-            is_lost = self._not_stored({row.message_id})
-            return self._insert_one(row._replace(is_fresh=True)) if is_lost else {}
+            if self._not_stored({row.message_id}):
+                return self._insert_one(row._replace(is_fresh=True))
+            return {}
         row_id, created_text, *scheduled = returned
         created_at = as_model_value(created_text)
         available_at = as_model_value(scheduled[0]) if scheduled else created_at
@@ -629,25 +641,27 @@ class PostgreSQL(Database):
         if len(rows) == 1:
             return self._insert_one_processed(connection, consumer, max_wait, rows[0])
         templates = ("SELECT {wait_briefly}", _INSERT_PROCESSED)
-        statements = [_inbox_sql(each, self.inbox_table, max_wait) for each in templates]
+        statements = [_inbox_sql(template, self.inbox_table, max_wait) for template in templates]
         ids, *texts, sequences = zip(*map(processed_row, rows), strict=True)
-        digits = [each.hex for each in ids]
+        digits = [message_id.hex for message_id in ids]
         by_digits = dict(zip(digits, ids, strict=True))
         arrays = (plain_array(digits), *map(text_array, texts), plain_array(sequences))
         params = (consumer, *arrays)
-        [(inserted, _, identity)] = self._run_for_inbox(connection, statements, params)
+        [(new_ids, _, identity)] = self._run_for_inbox(connection, statements, params)
         note_transaction(connection, identity)
-        return {by_digits[each] for each in inserted.replace("-", "").split()}
+        new_digits = new_ids.replace("-", "").split()
+        return {by_digits[key] for key in new_digits}
 
     def _insert_one_processed(
         self, connection: DatabaseWrapper, consumer: str, max_wait: float, row: Mapping[str, object]
     ) -> set[UUID]:
-        values = processed_row(row)
+        message_id, *details = processed_row(row)
         sql = _inbox_sql(_INSERT_ONE_PROCESSED, self.inbox_table, max_wait)
-        params = (consumer, values[0].hex, *values[1:])
-        if rows := self._run_for_inbox(connection, [sql], params):
-            note_transaction(connection, rows[0][1])
-            return {values[0]}
+        rows = self._run_for_inbox(connection, [sql], (consumer, message_id.hex, *details))
+        if rows:
+            _, identity = rows[0]
+            note_transaction(connection, identity)
+            return {message_id}
         # The caller's transaction continues, so restore its timeout.
         if compat.in_nested_block(connection):
             self._run_for_inbox(connection, [f"SELECT {_RESET_LOCK_TIMEOUT}"], ())
@@ -727,7 +741,10 @@ class PostgreSQL(Database):
                 raise
         if len(rows) == 1:
             return []
-        return [part for row in rows for part in self._insert_skipping_invisible(insert, [row])]
+        results: list[Written] = []
+        for row in rows:
+            results += self._insert_skipping_invisible(insert, [row])
+        return results
 
     @property
     def dialect(self) -> Dialect:
@@ -737,7 +754,8 @@ class PostgreSQL(Database):
         template = _CLAIM
         since: tuple[datetime, ...] = ()
         if limits.due_since:
-            template, since = _CLAIM_SINCE, (limits.due_since,)
+            template = _CLAIM_SINCE
+            since = (limits.due_since,)
         # The row limit is a literal, because a reused plan has to know that the limit is small.
         sql, params = self._claiming(template, limits, returning=_RETURNING, rows=limits.rows)
         params += (*since, limits.bytes, lease.token, lease.seconds, lease.leased_by)
@@ -750,7 +768,9 @@ class PostgreSQL(Database):
             self.warn_of_stuck_claim()
             return []
         would_overtake = bool(rows) and rows[0][0] is None
-        return self._claim_rows(replace(limits, due_since=None), lease) if would_overtake else rows
+        if would_overtake:
+            return self._claim_rows(replace(limits, due_since=None), lease)
+        return rows
 
     def _read_queue(self, sql: str, params: Sequence[Any]) -> Sequence[Sequence[Any]]:
         # The query needs the same planner settings as a claim to be fast.
@@ -780,8 +800,9 @@ class PostgreSQL(Database):
 
         A claim needs this level to see the leases of the claim that it waited for.
         """
-        is_first = not compat.in_atomic_block(self.connection)
-        return ["SET TRANSACTION ISOLATION LEVEL READ COMMITTED"] if is_first else []
+        if compat.in_atomic_block(self.connection):
+            return []
+        return ["SET TRANSACTION ISOLATION LEVEL READ COMMITTED"]
 
     def _calls_before_claim(self, limits: Limits) -> list[str]:
         """Return the SQL to run before a claim, as a list of at most one statement.
@@ -873,15 +894,16 @@ class PostgreSQL(Database):
             return False
         identities = set()
         try:
-            for each in (self.alias, alias):
-                with connections[each].cursor() as cursor:
+            for name in (self.alias, alias):
+                with connections[name].cursor() as cursor:
                     cursor.execute(_IDENTITY, [self.table])
                     identities.add(cursor.fetchone())
         except DatabaseError:
             # A relay has to start while a database is down. Poolers usually keep the name.
-            ours, theirs = self.connection.settings_dict, connections[alias].settings_dict
-            options = {each["OPTIONS"].get("options") for each in (ours, theirs)}
-            return ours["NAME"] == theirs["NAME"] and len(options) == 1
+            ours = self.connection.settings_dict
+            theirs = connections[alias].settings_dict
+            has_same_options = ours["OPTIONS"].get("options") == theirs["OPTIONS"].get("options")
+            return bool(ours["NAME"] == theirs["NAME"] and has_same_options)
         return len(identities) == 1
 
     def notice_lost_client(self) -> None:
@@ -900,7 +922,7 @@ class PostgreSQL(Database):
 
     def has_pk_in(self, keys: Sequence[Any]) -> Q:
         # Django and the server take longer to prepare each value of an IN list than to delete its row.
-        if not all(type(each) is int for each in keys):
+        if not all(type(key) is int for key in keys):
             return super().has_pk_in(keys)
         return Q(_IsAny(F("pk"), Value(plain_array(keys))))
 

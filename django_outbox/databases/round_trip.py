@@ -69,7 +69,8 @@ def sending_first(connection: BaseDatabaseWrapper, commands: Sequence[str]) -> I
         if is_sent:
             return execute(sql, params, many, context)
         is_sent = True
-        cursor, is_psycopg3 = context["cursor"], compat.uses_psycopg3()
+        cursor = context["cursor"]
+        is_psycopg3 = compat.uses_psycopg3()
         if is_psycopg3:
             compat.bind_on_client(cursor)
         try:
@@ -127,11 +128,13 @@ class PreparedStatements:
     def give_up(self, connection: BaseDatabaseWrapper) -> bool:
         """Stop preparing statements on this connection, and return whether it has been doing so."""
         session = self._sessions.setdefault(connection.connection, _Session())
-        was_preparing, session.is_given_up = not session.is_given_up, True
+        was_preparing = not session.is_given_up
+        session.is_given_up = True
         return was_preparing
 
     def _session(self, connection: BaseDatabaseWrapper) -> _Session:
-        if (session := self._sessions.get(connection.connection)) is None:
+        session = self._sessions.get(connection.connection)
+        if session is None:
             session = _Session(is_given_up=not leads_to_server(connection))
             self._sessions[connection.connection] = session
         return session

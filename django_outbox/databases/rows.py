@@ -130,10 +130,12 @@ def message_chunks(rows: Sequence[NewMessage]) -> Iterator[Sequence[NewMessage]]
     A message that exceeds the byte limit gets a chunk of its own.
     """
     for chunk in chunks(rows):
-        start = size = 0
+        start = 0
+        size = 0
         for position, row in enumerate(chunk):
             if position > start and size + row.size > BYTES_PER_STATEMENT:
                 yield chunk[start:position]
-                start, size = position, 0
+                start = position
+                size = 0
             size += row.size
         yield chunk[start:]

@@ -118,7 +118,8 @@ class SQLite(Database):
     def __init__(self, alias: str) -> None:
         super().__init__(alias)
         self._handler_lock = threading.RLock()
-        self._busy_since = self._busy_until = -inf
+        self._busy_since = -inf
+        self._busy_until = -inf
         """The monotonic times between which handlers have been running without a pause."""
 
     @property

@@ -57,24 +57,29 @@ class Retries:
     """
 
     def __init__(self, database: Transactions) -> None:
-        self._database, self._conflicts = database, 0
+        self._database = database
+        self._conflicts = 0
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
-        longest = None if error is None else self._longest_pause(error)
-        if longest is not None:
-            sleep(random.uniform(0, longest))  # noqa: S311 - spreads load, hides nothing
-        return longest is not None
+        if error is None:
+            return False
+        longest = self._longest_pause(error)
+        if longest is None:
+            return False
+        sleep(random.uniform(0, longest))  # noqa: S311 - spreads load, hides nothing
+        return True
 
     def _longest_pause(self, error: BaseException) -> float | None:
         """Return the maximum seconds to wait before the next try, or None if there is no next try."""
         if not isinstance(error, DatabaseError) or not is_retryable(error):
             return None
         self._conflicts += 1
-        is_last = self._conflicts == TRANSACTION_ATTEMPTS or self._database.is_in_transaction
-        return None if is_last else 0.01 * 2.0**self._conflicts
+        if self._conflicts == TRANSACTION_ATTEMPTS or self._database.is_in_transaction:
+            return None
+        return 0.01 * 2.0**self._conflicts
 
 
 class Transactions(ABC):
@@ -182,7 +187,10 @@ class Transactions(ABC):
 
     @property
     def must_roll_back(self) -> bool:
-        """Return whether a transaction is open that can no longer commit. Only after an error is that a query."""
+        """Return whether a transaction is open that can no longer commit.
+
+        This queries the database only if a statement has failed on the connection.
+        """
         if not self.is_in_transaction:
             return False
         connection = self.connection
@@ -303,7 +311,8 @@ class Transactions(ABC):
         switchover has moved the work to another server. The server is asked every few seconds, and
         only on a connection for which ``notice_lost_server()`` was called.
         """
-        connection, now = self.connection, monotonic()
+        connection = self.connection
+        now = monotonic()
         if not is_watched(connection) or now < self._asks_role_at.get(connection, 0.0):
             return
         if not compat.in_atomic_block(connection) and self.is_read_only:

@@ -12,8 +12,9 @@ from typing import Any, Final, Literal, NamedTuple
 from django.db import connections
 
 #: A standby or a slot has no start time, so it is reported once it is this many transactions behind.
-#: The second number applies to a slot that nobody is using.
-BEHIND, BEHIND_UNUSED = 100_000, 1_000
+BEHIND = 100_000
+#: The same for a slot that nobody is using.
+BEHIND_UNUSED = 1_000
 #: The least age at which a transaction of another database is reported.
 OTHER_DATABASE_AGE = timedelta(minutes=1)
 

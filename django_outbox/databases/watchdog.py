@@ -56,9 +56,12 @@ _FIRST_LOOK: Final = _SHORTEST
 _CONNECT_TIMEOUTS: Final = (3, 10)
 #: If connecting takes this many seconds and fails, the server counts as silent.
 _SLOW_FAILURE: Final = 1.5
-#: The seconds after which a fork ends a statement that is stuck, which only a pool's fork waits for,
-#: and at first one that works. For the third number of seconds, another fork is expected.
-_FORK_HURRY, _FORK_PATIENCE, _NEXT_FORK = 2.5, 5.0, 15.0
+#: The seconds after which a fork ends a statement that is stuck. Only a pool's fork waits that long.
+_FORK_HURRY = 2.5
+#: The seconds after which a fork first ends a statement that is making progress.
+_FORK_PATIENCE = 5.0
+#: For this many seconds after a fork, another one is expected.
+_NEXT_FORK = 15.0
 #: For this many seconds, a job tries to reach the server in order to end an abandoned session.
 _KEEP_TRYING: Final = 600.0
 #: From Linux's ``struct tcp_info``: the number of retransmissions, and the milliseconds since data
@@ -219,7 +222,8 @@ class _Watch:
     """Tells the watchdog when one Django connection waits, and examines a wait that takes long."""
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
-        self._connection, self._sessions = connection, SESSIONS[connection.vendor]
+        self._connection = connection
+        self._sessions = SESSIONS[connection.vendor]
         self._error: type[Exception] = connection.Database.Error  # type: ignore[attr-defined]
         self._patience = patience()
         shortest, longest = _CONNECT_TIMEOUTS
@@ -260,7 +264,8 @@ class _Watch:
     def _open(self, connect: Callable[[Any], Any], params: dict[str, Any]) -> _Link:
         __traceback_hide__ = True  # The parameters include the password.
         params = {"connect_timeout": self._connect_timeout, **params}
-        server, began = self._server, monotonic()
+        server = self._server
+        began = monotonic()
         try:
             driver = compat.connect_in_time(self._connection, connect, params)
         except self._error as error:
@@ -340,7 +345,8 @@ class _Watch:
 
     def examine(self, wait: _Wait) -> None:
         """Cut the connection if no answer is coming, or if a fork cannot wait for it."""
-        alias, text = self._connection.alias, "A connection to the database %r %s, so it is closed."
+        alias = self._connection.alias
+        text = "A connection to the database %r %s, so it is closed."
         try:
             if self._is_silent(wait):
                 _watchdog.last_cut[self._server] = monotonic()
@@ -381,10 +387,12 @@ class _Watch:
     def _is_in_vain(self, wait: _Wait) -> bool:
         if not self._is_pending(wait):
             return False
-        link, is_connected = wait.link, False
+        link = wait.link
+        is_connected = False
         try:
             with self._second_connection() as driver:
-                is_connected, is_stalled = True, (link.quiet_for() or 0) > self._patience
+                is_stalled = (link.quiet_for() or 0) > self._patience
+                is_connected = True
                 if self._sessions.is_working(driver, link.known_session, wait.began, is_stalled):
                     return False
         except self._error as error:
@@ -406,7 +414,8 @@ class _Watch:
         return False
 
     def _abandon(self, link: _Link) -> None:
-        session, began = link.known_session, monotonic()
+        session = link.known_session
+        began = monotonic()
 
         def end_session() -> float | None:
             is_over = self._end_session(session) or monotonic() > began + _KEEP_TRYING
@@ -467,9 +476,11 @@ class _Watchdog:
 
     def _look(self) -> float | None:
         self.looks_until = -inf
-        for watched, wait in (waits := self.waits.copy()).items():
+        waits = self.waits.copy()
+        for watched, wait in waits.items():
             if watched.is_overdue(wait):
-                wait.since, track = inf, Track("watchdog", wait, is_urgent=True)
+                wait.since = inf
+                track = Track("watchdog", wait, is_urgent=True)
                 agenda.plan(partial(watched.examine, wait), track=track)
         return _TICK if waits else None
 
