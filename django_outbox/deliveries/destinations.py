@@ -119,7 +119,7 @@ def _is_selected(pattern: str, rules: Sequence[tuple[str, bool]]) -> bool:
     """
     for position, (routed, is_selected) in enumerate(rules):
         if is_selected and overlap(routed, pattern) and may_subscribe(pattern, routed):
-            earlier = [each for each, _ in rules[:position]]
+            earlier = [earlier_pattern for earlier_pattern, _ in rules[:position]]
             if not covers(earlier, pattern):
                 return True
     return False
@@ -143,8 +143,8 @@ def unstored_patterns(using: str | None = None) -> dict[str, list[str]]:
     """
     stored = dict(stored_consumers(using).values_list("name", "patterns"))
     missing = {
-        each.name: sorted(set(each.patterns) - set(stored.get(each.name, ())))
-        for each in routed_consumers()
+        consumer.name: sorted(set(consumer.patterns) - set(stored.get(consumer.name, ())))
+        for consumer in routed_consumers()
     }
     return {name: patterns for name, patterns in missing.items() if patterns}
 
@@ -162,7 +162,7 @@ def store_consumers(
     :returns: The ``Destination`` row of each consumer.
     """
     chosen = routed_consumers() if consumers is None else consumers
-    wanted = {each.name: each.patterns for each in chosen}
+    wanted = {consumer.name: consumer.patterns for consumer in chosen}
     if DURABLE_CONSUMER in wanted:
         on_use("durable.matching.store_names")(using or outbox_alias())
     return store_destinations(DestinationKind.CONSUMER, wanted, using=using)
@@ -180,8 +180,9 @@ def store_destinations(
     database = database_for(using or outbox_alias())
     rows = Destination.objects.using(database.alias).filter(kind=kind, name__in=patterns)
     found = list(rows.order_by("name"))
-    missing = sorted(patterns.keys() - {each.name for each in found})
-    if not missing and all(set(patterns[each.name]) <= set(each.patterns) for each in found):
+    missing = sorted(patterns.keys() - {row.name for row in found})
+    has_all_patterns = all(set(patterns[row.name]) <= set(row.patterns) for row in found)
+    if not missing and has_all_patterns:
         return found
 
     def store() -> list[Destination]:
@@ -189,11 +190,11 @@ def store_destinations(
             new = [Destination(kind=kind, name=name, patterns=[]) for name in missing]
             if new:
                 database.insert_missing(new)
-            for each in rows.select_for_update().order_by("id"):
-                merged = sorted({*each.patterns, *patterns[each.name]})
-                if merged != each.patterns:
-                    each.patterns = merged
-                    each.save(using=database.alias, update_fields=["patterns"])
+            for row in rows.select_for_update().order_by("id"):
+                merged = sorted({*row.patterns, *patterns[row.name]})
+                if merged != row.patterns:
+                    row.patterns = merged
+                    row.save(using=database.alias, update_fields=["patterns"])
             return list(rows.order_by("name"))
 
     return database.retrying(store)

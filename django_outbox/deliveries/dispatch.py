@@ -91,7 +91,7 @@ def lanes_served(names: Collection[str], task_queues: Collection[str]) -> Callab
 
     If ``task_queues`` is not empty, it accepts only the Django tasks of those queues.
     """
-    queues = {stored_queue(each) for each in task_queues}
+    queues = {stored_queue(name) for name in task_queues}
 
     def serves(lane: Lane) -> bool:
         is_narrowed = queues and lane.runs_tasks
@@ -101,7 +101,10 @@ def lanes_served(names: Collection[str], task_queues: Collection[str]) -> Callab
 
 
 class ClaimObserver:
-    """Is told when other processes could help. Only workers that must wake each other need that."""
+    """Receives the progress of claims, so that a Celery worker can wake others when they could help.
+
+    This base class does nothing.
+    """
 
     def claimed(self, claim: Claim) -> None:
         """Note that the claim's deliveries are about to be handled."""
@@ -116,7 +119,8 @@ class ClaimObserver:
 class Claimer:
     """Claims deliveries from the lanes that its finder knows. Consumers share the time equally.
 
-    It never waits for work, and serves one thread. ``PollingClaimer`` lifts both limits.
+    It never waits for work, and only one thread may use it. ``PollingClaimer`` can wait, and can be
+    shared between threads.
     """
 
     def __init__(
@@ -127,8 +131,9 @@ class Claimer:
         pauses: PauseWatch | None = None,
     ) -> None:
         """``pauses`` is a cache that the claimer shares with other loops of its process."""
-        self.store, self.finder = store, finder
-        self.consumers = {each.name: each for each in consumers}
+        self.store = store
+        self.finder = finder
+        self.consumers = {consumer.name: consumer for consumer in consumers}
         self.paces = {name: Pace() for name in self.consumers}
         self.pauses = pauses or PauseWatch(store.database.alias)
         self.gate = DeliveryGate(store, self.pauses)
@@ -171,8 +176,9 @@ class Claimer:
 
         Paused consumers and those named in ``skip`` are left out. ``timeout`` is for subclasses that wait.
         """
-        while (claim := self._claim(limit, skip)) is None and self._is_moving:
-            pass
+        claim = self._claim(limit, skip)
+        while claim is None and self._is_moving:
+            claim = self._claim(limit, skip)
         return claim
 
     def postponement(self, delivery: ClaimedDelivery, delay: timedelta) -> timedelta:
@@ -181,7 +187,9 @@ class Claimer:
 
     def finish(self, claim: Claim) -> None:
         """Note that a thread has finished with a claim, and so may have made other deliveries due."""
-        ordered = [each.id for each in claim.deliveries if each.ordering_key is not None]
+        ordered = [
+            delivery.id for delivery in claim.deliveries if delivery.ordering_key is not None
+        ]
         self.finder.look_again(claim.lane, min(ordered, default=None))
         self.wake_up()
 
@@ -192,11 +200,14 @@ class Claimer:
         """Claim from the lane that is to be served next, or return None if no lane has due deliveries."""
         paused = self.pauses.current()
         names = self.consumers.keys() - skip - paused.consumers
-        known, self.next_lanes = [each for each in self.next_lanes if each.name in names], []
+        known = [lane for lane in self.next_lanes if lane.name in names]
+        self.next_lanes = []
         # An old survey would keep consumers waiting whose deliveries have become due since.
         is_fresh = monotonic() < self._surveyed_at + CLAIM_SECONDS
-        if is_fresh and (claim := self._claim_first(known, limit)):
-            return claim
+        if is_fresh:
+            claim = self._claim_first(known, limit)
+            if claim:
+                return claim
         self._is_moving = self.gate.catch_up()
         self._surveyed_at = monotonic()
         if self._is_moving or paused.topic_pauses != self._topic_pauses:
@@ -206,7 +217,7 @@ class Claimer:
 
     def _survey_and_claim(self, names: Collection[str], limit: int) -> Claim | None:
         self.lanes = self.finder.lanes(names)
-        due = [each for each in self.lanes if each.due_in <= 0]
+        due = [lane for lane in self.lanes if lane.due_in <= 0]
         return self._claim_first(self._in_fair_order(due), limit)
 
     def _claim_first(self, lanes: Sequence[Lane], limit: int) -> Claim | None:
@@ -225,8 +236,10 @@ class Claimer:
                 self._is_moving |= self.gate.has_parked or limiter.is_refused
                 continue
             if claim.is_full:
-                self.next_lanes = [lane] if claim.consumer.batch and not others else []
-            elif not any(each.has_successor for each in claim.deliveries):
+                self.next_lanes = []
+                if claim.consumer.batch and not others:
+                    self.next_lanes.append(lane)
+            elif not any(delivery.has_successor for delivery in claim.deliveries):
                 # This lane is now empty, so a survey would find only the others.
                 self.next_lanes = others
             return claim
@@ -238,10 +251,10 @@ class Claimer:
         The consumer whose handler has had the least time comes first. Within a consumer, a higher
         task priority comes first, and then the task queue that was served longest ago.
         """
-        paces = [self.paces[each.name] for each in lanes]
+        paces = [self.paces[lane.name] for lane in lanes]
         for pace in paces:  # An idle consumer does not save up time.
             pace.used = max(pace.used, self._least_used)
-        self._least_used = min((each.used for each in paces), default=self._least_used)
+        self._least_used = min((pace.used for pace in paces), default=self._least_used)
         return sorted(
             lanes,
             key=lambda lane: (
@@ -255,7 +268,8 @@ class Claimer:
         self, lane: Lane, limit: int, limiter: Limiter, others: Sequence[Lane]
     ) -> Claim | None:
         """Claim deliveries of this lane. ``others`` are the due lanes that would come next."""
-        consumer, began = self.consumers[lane.name], monotonic()
+        consumer = self.consumers[lane.name]
+        began = monotonic()
         rows = min(consumer.batch or self.paces[lane.name].rows, limit)
         settings = outbox_settings()
         size = settings.batch_bytes
@@ -263,7 +277,7 @@ class Claimer:
         lease = Lease.new(settings.lease, holder, takes_over=not self.gives_grace)
         if is_limited(consumer, lane):
             rows = min(consumer.batch or 1, rows)
-            may_wait = all(is_limited(self.consumers[each.name], each) for each in others)
+            may_wait = all(is_limited(self.consumers[other.name], other) for other in others)
             claimed = limiter.claim(
                 partial(self.store.claim, lane, rows, size, lease), may_wait=may_wait
             )
@@ -271,7 +285,8 @@ class Claimer:
             claim = self._claim_method(consumer)
             claimed = limiter.admit(self.gate, claim(lane, rows, size, lease))
         services = Services(self.store, consumer, lane.destination_id)
-        claimed = services.admit(self.gate, self.gate.admit(lane, claimed))
+        claimed = self.gate.admit(lane, claimed)
+        claimed = services.admit(self.gate, claimed)
         if not claimed:
             limiter.give_back()
             return None
@@ -279,25 +294,40 @@ class Claimer:
         # The other threads must not all choose this consumer before its handler has been timed.
         self.paces[lane.name].used += CLAIM_SECONDS / 100 + limiter.seconds_to_start
         is_full = len(claimed) >= rows or limiter.has_diverted
-        heads = [each for each in claimed if each.has_successor and not each.was_interrupted]
         # A successor runs while it is still blocked, so a requeued task could take its lock meanwhile.
-        if heads and len(claimed) < rows and not lane.runs_tasks and not services.is_down(""):
-            size -= sum(len(each.message.body) for each in claimed if each.message)
-            if size > 0:
-                more = self.store.claim_successors(lane, heads, rows - len(claimed), size, lease)
-                claimed += self.gate.admit(lane, more)
-        # Deliveries that were running during a crash may cause another one, so they are handled
-        # last. The one with the most failures is the last of all.
-        claimed.sort(key=lambda each: each.was_interrupted * (each.failures + 1))
+        if len(claimed) < rows and not lane.runs_tasks and not services.is_down(""):
+            claimed += self._claim_successors(lane, claimed, rows, size, lease)
+        claimed.sort(key=_crash_rank)
         return Claim(consumer, claimed, began, lane, services, limiter, is_full)
+
+    def _claim_successors(
+        self, lane: Lane, claimed: list[ClaimedDelivery], rows: int, size: int, lease: Lease
+    ) -> list[ClaimedDelivery]:
+        """Claim later deliveries of the same aggregates, up to a total of ``rows`` and ``size`` bytes."""
+        heads = [head for head in claimed if head.has_successor and not head.was_interrupted]
+        if not heads:
+            return []
+        used = sum(len(delivery.message.body) for delivery in claimed if delivery.message)
+        if used >= size:
+            return []
+        more = self.store.claim_successors(lane, heads, rows - len(claimed), size - used, lease)
+        return self.gate.admit(lane, more)
 
     def _claim_method(self, consumer: Consumer) -> Callable[..., list[ClaimedDelivery]]:
         """Return the store's method that claims for a consumer without limits in the fewest commits."""
-        claim = self.store.claim
         # During a pause or an outage, some of the claimed deliveries may have to be given back.
-        if self.starts_at_once and self.pauses.paused.topics.is_nothing:
-            if consumer.batch:
-                claim = self.store.claim_batch
-            elif not (consumer.outage_on or consumer.has_outages_by_topic):
-                claim = self.store.claim_and_start
-        return claim
+        if not self.starts_at_once or not self.pauses.paused.topics.is_nothing:
+            return self.store.claim
+        if consumer.batch:
+            return self.store.claim_batch
+        if consumer.outage_on or consumer.has_outages_by_topic:
+            return self.store.claim
+        return self.store.claim_and_start
+
+
+def _crash_rank(delivery: ClaimedDelivery) -> int:
+    """Return a sort key that puts last the deliveries which were running during a crash.
+
+    They may cause another crash. The one with the most failures is the last of all.
+    """
+    return delivery.failures + 1 if delivery.was_interrupted else 0

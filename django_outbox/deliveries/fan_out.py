@@ -69,9 +69,12 @@ def fan_out_alias() -> str:
 
 def note_lanes(rows: Iterable[NewDelivery], names: Mapping[int, str]) -> None:
     """Tell the running relay, if there is one, of these new deliveries. ``names`` has their consumers by id."""
-    if relayed := _relayed.get():
-        keys = {(row.destination_id, row.queue, row.niceness) for row in rows}
-        relayed.lanes.update(Lane(pk, names[pk], queue, nice, 0.0) for pk, queue, nice in keys)
+    relayed = _relayed.get()
+    if relayed is None:
+        return
+    keys = {(row.destination_id, row.queue, row.niceness) for row in rows}
+    for destination_id, queue, niceness in keys:
+        relayed.lanes.add(Lane(destination_id, names[destination_id], queue, niceness, 0.0))
 
 
 def fan_out(
@@ -98,23 +101,27 @@ def fan_out(
         route = routes.route_for(message.topic) if has_route else None
         is_ordered = message.is_ordered and (route is None or route.ordering is not Ordering.NONE)
         key = _ordering_key_of(message) if is_ordered else None
-        queue, niceness, limited, is_offered = _lane_of(message, has_limits)
-        columns = (
-            message.id,
-            message.topic,
-            len(message.body),
-            queue,
-            niceness,
-            key,
-            is_ordered and route is not None and route.on_dead is OnDead.BLOCK,
-            is_offered,
-        )
-        for each in destination_ids:
-            row = NewDelivery(each, *columns)
-            if limited:
-                if (each, limited) not in offsets:
-                    offsets[each, limited] = _offset_at(alias, each, limited)
-                row = row._replace(niceness=niceness + offsets[each, limited])
+        blocks_when_dead = is_ordered and route is not None and route.on_dead is OnDead.BLOCK
+        queue, niceness, limited_task, is_offered = _placement_of(message, has_limits)
+        size = len(message.body)
+        for destination_id in destination_ids:
+            offset = 0
+            if limited_task:
+                if (destination_id, limited_task) not in offsets:
+                    found = _offset_at(alias, destination_id, limited_task)
+                    offsets[destination_id, limited_task] = found
+                offset = offsets[destination_id, limited_task]
+            row = NewDelivery(
+                destination_id,
+                message.id,
+                message.topic,
+                size,
+                queue,
+                niceness + offset,
+                key,
+                blocks_when_dead,
+                is_offered,
+            )
             rows.append(row)
     if rows:
         store_for(alias).insert(rows)
@@ -124,7 +131,7 @@ def fan_out(
 def _ordering_key_of(message: Message) -> int:
     if isinstance(message, ReceivedMessage):
         # Another service's aggregate may have the same name as one of ours, or as a third service's.
-        owner = message.source, tenant_of(message)
+        owner = (message.source, tenant_of(message))
         return ordering_key(message.aggregate_type, message.aggregate_id, *owner)
     return ordering_key(message.aggregate_type, message.aggregate_id)
 
@@ -149,25 +156,43 @@ def _offset_at(alias: str, destination_id: int, task: str) -> int:
     runner = Destination.objects.using(alias).filter(
         pk=destination_id, kind=DestinationKind.CONSUMER, name__in=TASK_CONSUMERS
     )
-    return offset_for(store_for(alias), destination_id, task) if runner.exists() else 0
+    if not runner.exists():
+        return 0
+    return offset_for(store_for(alias), destination_id, task)
 
 
-def _lane_of(message: Message, has_limits: dict[str, bool]) -> tuple[str, int, str, bool]:
-    """Return a task's queue, its negated priority, its name if it has a limit, and ``is_offered``.
+class _Placement(NamedTuple):
+    """The values that decide in which lane the call of a task waits."""
 
-    For any other message, return empty values. ``has_limits`` is a cache, by topic.
-    """
+    queue: str = ""
+    niceness: int = 0
+    limited_task: str = ""
+    """The name of the task if it has a limit, which gives it lanes of its own."""
+    is_offered: bool = False
+
+
+_DEFAULT_PLACEMENT: Final = _Placement()
+
+
+def _placement_of(message: Message, has_limits: dict[str, bool]) -> _Placement:
+    """Read the placement from a task's call. ``has_limits`` is a cache, by topic."""
     if not message.topic.startswith(_TASKS):
-        return "", 0, "", False
+        return _DEFAULT_PLACEMENT
     call = json.loads(message.body)
     queue = call.get("queue_name") if isinstance(call, dict) else None
     if not isinstance(queue, str):
-        return "", niceness_of(call), "", False
+        return _Placement(niceness=niceness_of(call))
     is_limited = "max_rate" in call or "max_concurrency" in call
     if message.topic.startswith(f"{DURABLE_TASKS}."):  # Only the deployed code has its limits.
         if message.topic not in has_limits:
-            runner = consumer_named(DURABLE_CONSUMER) if is_registered(DURABLE_CONSUMER) else None
-            has_limits[message.topic] = bool(runner and runner.options_for(message).limits)
+            has_limits[message.topic] = _is_limited_in_code(message)
         is_limited = has_limits[message.topic]
-    limited = task_name(call) if is_limited else ""
-    return stored_queue(queue), niceness_of(call), limited, call.get(OFFERED) is True
+    limited_task = task_name(call) if is_limited else ""
+    is_offered = call.get(OFFERED) is True
+    return _Placement(stored_queue(queue), niceness_of(call), limited_task, is_offered)
+
+
+def _is_limited_in_code(call: Message) -> bool:
+    if not is_registered(DURABLE_CONSUMER):
+        return False
+    return bool(consumer_named(DURABLE_CONSUMER).options_for(call).limits)

@@ -29,7 +29,8 @@ class DeliveryGate:
     """
 
     def __init__(self, store: DeliveryStore, watch: PauseWatch) -> None:
-        self._store, self._watch = store, watch
+        self._store = store
+        self._watch = watch
         self._restored_after: tuple[int, ...] = ()
         self._searches_at = 0.0
         self._lock = threading.Lock()
@@ -62,22 +63,24 @@ class DeliveryGate:
         self.has_parked = False
         if self._unreleased:
             with self._lock:  # A webhook sender's new claim has the same token as its old one.
-                for each in claimed:
-                    self._unreleased.pop(each.id, None)
+                for delivery in claimed:
+                    self._unreleased.pop(delivery.id, None)
         topics = self._watch.paused.topics
         if topics.is_nothing:
             return claimed
         paused: list[ClaimedDelivery] = []
-        blocked = set[int | None]()
-        for each in sorted(claimed, key=lambda each: each.id):
-            if each.ordering_key in blocked or (each.message and each.message.topic in topics):
-                paused.append(each)
-                blocked |= {each.ordering_key} - {None}
+        blocked_keys: set[int] = set()
+        for delivery in sorted(claimed, key=lambda delivery: delivery.id):
+            is_paused = delivery.message and delivery.message.topic in topics
+            if is_paused or delivery.ordering_key in blocked_keys:
+                paused.append(delivery)
+                if delivery.ordering_key is not None:
+                    blocked_keys.add(delivery.ordering_key)
         if not paused:
             return claimed
         self.release(paused)
         self.has_parked = self._store.park(lane.condition) > 0
-        return [each for each in claimed if each not in paused]
+        return [delivery for delivery in claimed if delivery not in paused]
 
     def claim_unpaused(
         self, lane: Lane, rows: int, size: int, lease: Lease
@@ -94,13 +97,13 @@ class DeliveryGate:
         """Return the deliveries that ``Lifecycle.start()`` has started, and release the others."""
         started = self._store.start(deliveries, is_counted=is_counted)
         if len(started) < len(deliveries):
-            self.release(each for each in deliveries if not each.may_have_run)
+            self.release(delivery for delivery in deliveries if not delivery.may_have_run)
         return started
 
     def give_up(self, deliveries: Iterable[ClaimedDelivery]) -> None:
         """Note that the next ``release()`` or ``catch_up()`` must release the deliveries."""
         with self._lock:
-            self._unreleased |= {each.id: each for each in deliveries}
+            self._unreleased |= {delivery.id: delivery for delivery in deliveries}
 
     def release(self, deliveries: Iterable[ClaimedDelivery] = ()) -> bool:
         """Release the deliveries and those that were given up earlier. Return whether any was released.
@@ -109,14 +112,17 @@ class DeliveryGate:
         """
         self.give_up(deliveries)
         with self._lock:
-            wanted = unreleased = list(self._unreleased.values())
+            wanted = list(self._unreleased.values())
             self._unreleased = {}
+        unreleased = wanted
         try:
             if wanted:
                 unreleased = self._store.release(wanted)
         finally:
             with self._lock:
-                self._unreleased = {each.id: each for each in unreleased} | self._unreleased
+                self._unreleased = {
+                    delivery.id: delivery for delivery in unreleased
+                } | self._unreleased
         return len(unreleased) < len(wanted)
 
     def catch_up(self, lanes: Collection[Lane] | None = None) -> bool:
@@ -127,16 +133,21 @@ class DeliveryGate:
         reads one row of each of these lanes instead of the whole backlog.
         """
         self.release()
-        paused, now = self._watch.paused, monotonic()
-        if now < self._searches_at and paused.ended in ((), self._restored_after):
+        paused = self._watch.paused
+        now = monotonic()
+        has_newly_ended = paused.ended not in ((), self._restored_after)
+        if now < self._searches_at and not has_newly_ended:
             return False
-        moved = self._restore(None if paused.ended else lanes)
+        if paused.ended:  # Its deliveries may be in any lane.
+            lanes = None
+        moved = self._restore(lanes)
         self._restored_after = paused.ended
         self._searches_at = now + _SEARCH_INTERVAL if moved.is_complete else 0.0
         return moved.rows > 0
 
     def _restore(self, lanes: Collection[Lane] | None) -> Moved:
-        store, database = self._store, self._store.database
+        store = self._store
+        database = store.database
 
         def restore() -> Moved:
             with database.transaction() as cursor, locked_pauses(database) as paused:
@@ -145,8 +156,8 @@ class DeliveryGate:
 
         def is_any_parked() -> bool:
             if lanes is not None:
-                topics = filter(None, map(store.first_parked_topic, lanes))
-                return any(each not in self._watch.paused.topics for each in topics)
+                topics = (store.first_parked_topic(lane) for lane in lanes)
+                return any(topic and topic not in self._watch.paused.topics for topic in topics)
             with database.transaction() as cursor:
                 database.walk_indexes(cursor)
                 return store.parked(except_for=self._watch.paused.topics).exists()

@@ -27,10 +27,12 @@ class EndedLeases:
     """The running deliveries of a lane whose leases have ended when this object is created."""
 
     def __init__(self, store: DeliveryStore, lane: Lane) -> None:
-        self._store, self.lane = store, lane
+        self._store = store
+        self.lane = lane
         self._seen_at = read_clock(store.database.alias)
         self.found = store.ended_leases(lane, self._seen_at)
-        self._grace_ends = monotonic() + (GRACE if self.found else min(_AGAIN, GRACE))
+        seconds = GRACE if self.found else min(_AGAIN, GRACE)
+        self._grace_ends = monotonic() + seconds
 
     def grace_left(self, failed_at: float) -> float:
         """Return the seconds to wait, if the database was last unavailable at this monotonic time."""
@@ -40,12 +42,12 @@ class EndedLeases:
         return max(self._grace_ends, failed_at + after_outage) - monotonic()
 
     def unrenewed(self) -> QuerySet[Delivery]:
-        """Return those that nobody has renewed, settled or taken over."""
+        """Return the deliveries that nobody has renewed, settled or taken over since they were found."""
         return self._ended().filter(id__in=self.found, is_running=True)
 
     def take_over(self) -> bool:
-        """Mark those that nobody has renewed as interrupted, and return whether there were any."""
-        keys = {*self.found.values()} - {None}
+        """Mark the unrenewed deliveries as interrupted, and return whether there were any."""
+        keys = {key for key in self.found.values() if key is not None}
         in_same_batch = Q(self.lane.condition, ordering_key__in=keys, status=DeliveryStatus.BLOCKED)
         self._store.take_over(self._ended().filter(in_same_batch))
         return self._store.take_over(self.unrenewed()) > 0

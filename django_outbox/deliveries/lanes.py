@@ -27,7 +27,9 @@ from django_outbox.models import DestinationKind
 
 #: The time between two full surveys is the duration of one, multiplied by a factor, but at most the
 #: cap in seconds. The smaller factor applies if there may be work that no notification describes.
-_SPACING, _URGENT_SPACING, _SPACING_CAP = 200, 50, 30.0
+_SPACING: Final = 200
+_URGENT_SPACING: Final = 50
+_SPACING_CAP: Final = 30.0
 #: Without notifications: how many microseconds a delivery may take to commit, and for how many
 #: seconds a lane is still read after its last delivery.
 LATE_COMMIT: Final = 1_000_000
@@ -63,7 +65,8 @@ class SurveySpacing:
 
     def interval(self, *, is_urgent: bool = True) -> float:
         """Return the seconds between two full surveys. They are urgent if work may come unannounced."""
-        return min(min(self._costs) * (_URGENT_SPACING if is_urgent else _SPACING), _SPACING_CAP)
+        factor = _URGENT_SPACING if is_urgent else _SPACING
+        return min(min(self._costs) * factor, _SPACING_CAP)
 
 
 def full_survey(store: DeliveryStore, kind: str, names: Collection[str]) -> list[Lane]:
@@ -117,7 +120,10 @@ class LaneFinder:
 
         ``interval`` is the minimum number of seconds between full surveys while notifications arrive.
         """
-        self._store, self._serves, self._interval, self._clock = store, serves, interval, clock
+        self._store = store
+        self._serves = serves
+        self._interval = interval
+        self._clock = clock
         self._kind = str(kind)
         self._watched: dict[LaneKey, _Watched] = {}
         self._finished: deque[tuple[Lane, int | None]] = deque()
@@ -141,7 +147,8 @@ class LaneFinder:
                     for pk, name, queue, niceness, since in json.loads(payload)
                 ]
             except (ValueError, TypeError):  # It is empty, or from another release.
-                self.is_unsure = is_relevant = True
+                self.is_unsure = True
+                is_relevant = True
                 continue
             for lane in filter(self._serves, lanes):
                 self._rewind(lane, is_announced=True)
@@ -157,7 +164,8 @@ class LaneFinder:
 
     def expect(self, names: Collection[str]) -> None:
         """Note that these destinations have new deliveries, which no notification will announce."""
-        if not {each.lane.name for each in self._watched.values()}.issuperset(names):
+        watched_names = {watched.lane.name for watched in self._watched.values()}
+        if not watched_names.issuperset(names):
             self.forget()
 
     def forget(self) -> None:
@@ -168,9 +176,9 @@ class LaneFinder:
     def seconds_to_survey(self) -> float:
         """Return the seconds until the next full survey is due."""
         is_urgent = self.is_unsure or not self.is_listening
-        interval = max(
-            self._spacing.interval(is_urgent=is_urgent), 0 if is_urgent else self._interval
-        )
+        interval = self._spacing.interval(is_urgent=is_urgent)
+        if not is_urgent:
+            interval = max(interval, self._interval)
         return max(self._surveyed_at + interval - self._clock(), 0.0)
 
     def announced(self, names: Collection[str]) -> Lane | None:
@@ -181,20 +189,26 @@ class LaneFinder:
         if self._finished or self.seconds_to_survey <= 0:
             return None
         now = self._clock()
-        due = [each for each in self._watched.values() if each.look_at <= now]
-        if len(due) != 1 or not due[0].is_announced or due[0].lane.name not in names:
+        due = [watched for watched in self._watched.values() if watched.look_at <= now]
+        if len(due) != 1:
             return None
-        due[0].is_announced = False
-        return due[0].lane
+        [watched] = due
+        if not watched.is_announced or watched.lane.name not in names:
+            return None
+        watched.is_announced = False
+        return watched.lane
 
     def lanes(self, names: Collection[str]) -> list[Lane]:
         """Unblock what can proceed, and return the lanes of these consumers that have deliveries."""
         finished = [self._finished.popleft() for _ in range(len(self._finished))]
         is_known = self._store.surveys_from_a_time and self._names.issuperset(names)
         try:
-            self.was_partial = is_partial = is_known and self.seconds_to_survey > 0
+            is_partial = is_known and self.seconds_to_survey > 0
+            self.was_partial = is_partial
             self._unblock_after(finished, is_unheard=is_partial and not self.is_listening)
-            return self._survey_watched(frozenset(names)) if is_partial else self._survey(names)
+            if is_partial:
+                return self._survey_watched(frozenset(names))
+            return self._survey(names)
         except BaseException:
             self.forget()
             raise
@@ -203,8 +217,12 @@ class LaneFinder:
         began = self._clock()
         found = full_survey(self._store, self._kind, names)
         self._spacing.record(self._clock() - began)
-        self._names, self._surveyed_at, self.is_unsure = frozenset(names), began, False
-        self._watched = {key: each for key, each in self._watched.items() if self._is_kept(each)}
+        self._names = frozenset(names)
+        self._surveyed_at = began
+        self.is_unsure = False
+        self._watched = {
+            key: watched for key, watched in self._watched.items() if self._is_kept(watched)
+        }
         lanes = list(filter(self._serves, found))
         for lane in lanes:
             self._note(lane)
@@ -212,18 +230,24 @@ class LaneFinder:
 
     def _survey_watched(self, names: Collection[str]) -> list[Lane]:
         now = self._clock()
-        watched = [each for each in self._watched.values() if each.lane.name in names]
-        lanes = [each.lane._replace(due_in=each.look_at - now) for each in watched]
-        later = [each for each in lanes if each.due_in > 0 and self.is_listening]
-        asked = [each for each in lanes if each.due_in <= 0 or not self.is_listening]
+        asked: list[Lane] = []
+        later: list[Lane] = []  # A notification will come if one of these becomes due sooner.
+        for watched in self._watched.values():
+            if watched.lane.name not in names:
+                continue
+            lane = watched.lane._replace(due_in=watched.look_at - now)
+            if lane.due_in > 0 and self.is_listening:
+                later.append(lane)
+            else:
+                asked.append(lane)
         if not asked:
             return later
         with_work, database_now = self._store.survey_from(asked)
         for lane in asked:
-            each = self._watched[lane.key]
+            watched = self._watched[lane.key]
             since = max(lane.due_since, database_now - LATE_COMMIT)
-            each.lane = lane._replace(due_since=since)
-            if not self._is_kept(each):
+            watched.lane = lane._replace(due_since=since)
+            if not self._is_kept(watched):
                 del self._watched[lane.key]
         for lane in with_work:
             self._note(lane)
@@ -246,13 +270,15 @@ class LaneFinder:
 
     def _note(self, lane: Lane) -> None:
         """Remember a lane whose first delivery has just been read."""
-        now, since = self._clock(), lane.due_since
+        now = self._clock()
+        since = lane.due_since
         if not self.is_listening:
             database_now = since - round(lane.due_in * 1_000_000)
             since = min(since, database_now - LATE_COMMIT)
         self._watched[lane.key] = _Watched(lane._replace(due_since=since), now + lane.due_in, now)
 
     def _rewind(self, lane: Lane, *, is_announced: bool = False) -> None:
+        """Make the next survey read the lane, from its ``due_since`` or from an earlier known time."""
         if known := self._watched.get(lane.key):
             lane = lane._replace(due_since=min(lane.due_since, known.lane.due_since))
         self._watched[lane.key] = _Watched(lane, -inf, self._clock(), is_announced)

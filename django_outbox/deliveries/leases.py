@@ -69,10 +69,12 @@ class Leases:
 
     def keep(self, lease: KeptLease) -> None:
         """Renew a lease until it is dropped."""
-        self._kept[lease.token], outbox = lease, lease.outbox
+        self._kept[lease.token] = lease
+        outbox = lease.outbox
         track = Track("leases", outbox.database, is_urgent=True)
-        after = _at_most(_REVIEW_INTERVAL if lease.review else _QUERY_INTERVAL)
-        agenda.plan(partial(self._tend, outbox), after, (self, outbox), track)
+        interval = _REVIEW_INTERVAL if lease.review else _QUERY_INTERVAL
+        job = partial(self._review_and_renew, outbox)
+        agenda.plan(job, _at_most(interval), (self, outbox), track)
 
     def drop(self, token: UUID) -> None:
         """Stop renewing a lease."""
@@ -83,22 +85,24 @@ class Leases:
         self._kept.clear()
 
     def _of(self, outbox: OutboxTable) -> list[KeptLease]:
-        return [each for each in self._kept.copy().values() if each.outbox == outbox]
+        return [lease for lease in self._kept.copy().values() if lease.outbox == outbox]
 
-    def _tend(self, outbox: OutboxTable) -> float | None:
-        for each in self._of(outbox):
-            if each.review:
+    def _review_and_renew(self, outbox: OutboxTable) -> float | None:
+        """Look after the outbox's leases. Return the seconds until the next call, or None if none is left."""
+        for lease in self._of(outbox):
+            if lease.review:
                 with _logging_errors():
-                    each.review(each)
+                    lease.review(lease)
         own = self._of(outbox)
-        if any(monotonic() > each.checked_at + _at_most(_QUERY_INTERVAL) for each in own):
-            for some in chunks(own):
-                with _logging_errors(some), querying(outbox):
-                    _check(outbox.database, some)
+        if any(monotonic() > lease.checked_at + _at_most(_QUERY_INTERVAL) for lease in own):
+            for chunk in chunks(own):
+                with _logging_errors(chunk), querying(outbox):
+                    _check(outbox.database, chunk)
         return _at_most(_REVIEW_INTERVAL) if own else None
 
 
 def _at_most(seconds: float) -> float:
+    """Return this interval, or a shorter one if ``OUTBOX["LEASE"]`` is very short."""
     return min(outbox_settings().lease.total_seconds() / 12, seconds)
 
 
@@ -110,23 +114,29 @@ def querying(outbox: OutboxTable) -> Iterator[None]:
 
 
 def _check(alias: str, leases: Sequence[KeptLease]) -> None:
-    now, duration = monotonic(), outbox_settings().lease
+    """Report the deliveries that an operator has asked to stop, and renew the leases that end soon."""
+    now = monotonic()
+    duration = outbox_settings().lease
+    message_ids = [lease.message_id for lease in leases if lease.message_id]
+    delivery_ids = [pk for lease in leases for pk in lease.ids]
     rows = Delivery.objects.using(alias).filter(
-        Q(message_id__in=[each.message_id for each in leases if each.message_id])
-        | Q(id__in=[pk for each in leases for pk in each.ids])
+        Q(message_id__in=message_ids) | Q(id__in=delivery_ids)
     )
     is_ending = Q(lease_expires_at__lt=DatabaseNow() + duration * _RENEW_BELOW)
     urgent = rows.filter(is_ending | Q(stop_requested_at__isnull=False))
     found = list(urgent.values_list("id", "lease_token", "stop_requested_at"))
     stopped = {pk: token for pk, token, asked_at in found if asked_at}
-    for each in leases:  # This comes first, because on SQLite a handler can block the renewal.
-        ids = [pk for pk, token in stopped.items() if token == each.token or pk in each.ids]
-        if ids and each.on_stop:
-            each.on_stop(ids)
-    if tokens := {it.token for it in leases if it.is_renewed} & {row[1] for row in found}:
+    for lease in leases:  # This comes first, because on SQLite a handler can block the renewal.
+        ids = [pk for pk, token in stopped.items() if token == lease.token or pk in lease.ids]
+        if ids and lease.on_stop:
+            lease.on_stop(ids)
+    urgent_tokens = {token for _, token, _ in found}
+    tokens = {lease.token for lease in leases if lease.is_renewed} & urgent_tokens
+    if tokens:
         store_for(alias).renew(rows.filter(is_ending), tokens, duration)
-    for each in leases:
-        each.checked_at, each.is_warned_of = now, False
+    for lease in leases:
+        lease.checked_at = now
+        lease.is_warned_of = False
 
 
 @contextmanager
@@ -142,18 +152,23 @@ def _logging_errors(renewed: Sequence[KeptLease] = ()) -> Iterator[None]:
 
 def _warn_if_late(leases: Sequence[KeptLease], cause: str) -> None:
     """Log a failed renewal once. The handler's own connection may work, so nothing else would show it."""
-    now, seconds, late = monotonic(), outbox_settings().lease.total_seconds(), {}
-    for each in leases:
-        if each.consumer and not each.is_warned_of and now > each.checked_at + seconds / 6:
-            each.is_warned_of, late[each.consumer] = True, each
-    for name, each in late.items():
-        extra = {"consumer": name, "database": each.outbox.database, "error": cause}
+    now = monotonic()
+    seconds = outbox_settings().lease.total_seconds()
+    late = {}
+    for lease in leases:
+        if lease.consumer and not lease.is_warned_of and now > lease.checked_at + seconds / 6:
+            lease.is_warned_of = True
+            late[lease.consumer] = lease
+    for name, lease in late.items():
+        extra = {"consumer": name, "database": lease.outbox.database, "error": cause}
         logger.warning(
             "%s: the lease of a running handler could not be renewed in the database %r (%s). Unless that works"
             " within %.0f s, another worker can start the same message. Renewing needs a second"
             " connection, so check the database's limit of connections.",
-            *extra.values(),
-            max(each.checked_at + seconds * _RENEW_BELOW - now, 0),
+            name,
+            lease.outbox.database,
+            cause,
+            max(lease.checked_at + seconds * _RENEW_BELOW - now, 0),
             extra={"event": "lease_not_renewed", **extra},
         )
 

@@ -20,8 +20,8 @@ changes a delivery. It keeps these rules:
   skip such a row instead of waiting, so "no row was changed" never means "no row is left".
 - Of the unfinished deliveries with the same destination and *ordering key*, which is a hash of the
   message's aggregate, at most one is pending and the others are blocked.
-- A requeued delivery takes the turn of later ones that are not running. It is blocked, and keeps
-  ``may_unblock`` set, until none of them runs any more.
+- A requeued delivery runs before the later deliveries of its aggregate. While one of those is still
+  running, the requeued delivery is blocked and keeps ``may_unblock`` set.
 
 Finishing a delivery does not update the next one, because it happens in the handler's transaction.
 It sets ``may_unblock`` on its own row instead, and the next claim calls ``unblock``. Both
@@ -33,7 +33,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -139,7 +139,7 @@ class State(StrEnum):
     @classmethod
     def among(cls, *states: State, default: str = "") -> Case:
         """Return an expression for a delivery's state, or ``default`` if it is not one of these."""
-        cases = [When(each.condition, then=Value(each.value)) for each in states]
+        cases = [When(state.condition, then=Value(state.value)) for state in states]
         return Case(*cases, default=Value(str(default)), output_field=CharField())
 
 
@@ -176,9 +176,12 @@ def may_be_pruned() -> Q:
     And while one delivery of a message has never started, only the others show that it is too late
     to cancel the message, or to drop a newer one in its favour.
     """
-    same = {"message_id": OuterRef("message_id")}
-    may_repeat = OutboxMessage.objects.filter(**same, status__in=(Status.PENDING, Status.DEAD))
-    return has_none(may_repeat) & has_none(Delivery.objects.filter(_NEVER_STARTED, **same))
+    same_message = {"message_id": OuterRef("message_id")}
+    may_repeat = OutboxMessage.objects.filter(
+        **same_message, status__in=(Status.PENDING, Status.DEAD)
+    )
+    never_started = Delivery.objects.filter(_NEVER_STARTED, **same_message)
+    return has_none(may_repeat) & has_none(never_started)
 
 
 @dataclass(slots=True, eq=False)  # A frozen class is three times slower to create.
@@ -204,7 +207,7 @@ class ClaimedDelivery:
     is_stopped: bool = False
     """Whether an operator had asked to stop the delivery before this claim, so it must not start."""
     may_be_held: bool = False
-    """Whether its consumer, or any Django task if it is one, waits after ``PostponeConsumer``."""
+    """Whether ``PostponeConsumer`` has postponed its consumer or, for a Django task, any task."""
     was_limited: bool = False
     """Whether an earlier claim has stored limits for its consumer."""
     requeues: int = 0
@@ -324,7 +327,7 @@ LOCK_DESTINATIONS: Final = "SELECT id FROM {destinations} WHERE {ids} ORDER BY i
 _LOCK_BLOCKED: Final = """
 SELECT id, may_unblock FROM {table} {primary} WHERE {ids} AND {still_blocked} {skip_locked}
 """
-#: For each given ordering key, the delivery that has its turn, and one that was claimed as a successor.
+#: For each given ordering key, the pending delivery, and a blocked one that was claimed as a successor.
 _IN_TURN: Final = """
 SELECT anchor.destination_id, anchor.ordering_key, {first_pending}, {first_leased} FROM {keys}
 """
@@ -408,7 +411,8 @@ class Lifecycle(DeliveryTable):
         def insert() -> None:
             with self._transaction() as cursor:
                 known = self._lock_destinations(cursor, {row.destination_id for row in rows})
-                for chunk in chunks([row for row in rows if row.destination_id in known]):
+                insertable = [row for row in rows if row.destination_id in known]
+                for chunk in chunks(insertable):
                     self._insert_chunk(cursor, chunk)
                 if keys := ordering_keys(rows):
                     self._promote(cursor, keys)
@@ -470,14 +474,15 @@ class Lifecycle(DeliveryTable):
                 )
             if not flagged:
                 return [], False
-            requeued = {row[0]: row[1:3] for row in flagged if row[3] == DeliveryStatus.BLOCKED}
+            requeued = _blocked_among(flagged)
             waiting = self._make_way(cursor, requeued)
             keys = {(destination, key) for _, destination, key, _ in flagged if key is not None}
             promoted, skipped = self._promote(cursor, keys, requeued.keys() - waiting)
             cleared = [pk for pk, _, key, _ in flagged if key not in skipped and pk not in waiting]
-            if cleared:
-                self._on(cursor, _CLEAR, cleared)
-            return promoted, len(flagged) >= UNBLOCK_ROWS and bool(cleared)
+            if not cleared:
+                return promoted, False
+            self._on(cursor, _CLEAR, cleared)
+            return promoted, len(flagged) >= UNBLOCK_ROWS
 
     def unblock_after(self, deliveries: QuerySet[Delivery]) -> None:
         """Unblock the destinations of these deliveries, after a change has committed."""
@@ -493,15 +498,7 @@ class Lifecycle(DeliveryTable):
         """
         if not requeued:
             return set()
-        first = {key: pk for pk, key in sorted(requeued.items(), reverse=True)}
-        later: dict[int, tuple[int, int]] = {}
-        cursor.execute(self._sql(_IN_TURN), [json.dumps(list(first))])
-        for to, key, pending, leased in cursor.fetchall():
-            in_turn = [pending] if pending else []
-            if leased:
-                cursor.execute(self._sql(_LEASED_SUCCESSORS), [to, key])
-                in_turn += [pk for (pk,) in cursor.fetchall()]
-            later |= {pk: (to, key) for pk in in_turn if pk > first[to, key]}
+        later = self._later_deliveries(cursor, requeued)
         # Neither a resumed pause nor the end of an outage would make a blocked delivery due.
         due = Case(
             When(is_parked(), then=shifted(self.database.alias, parks=False)),
@@ -516,6 +513,27 @@ class Lifecycle(DeliveryTable):
             idle.update(**_UNCLAIMED, status=DeliveryStatus.BLOCKED, available_at=due)
         last_busy = {key: pk for pk, key in sorted(later.items())}
         return {pk for pk, key in requeued.items() if pk < last_busy.get(key, 0)}
+
+    def _later_deliveries(
+        self, cursor: CursorWrapper, requeued: Mapping[int, tuple[int, int]]
+    ) -> dict[int, tuple[int, int]]:
+        """Return the pending or leased deliveries that come after a requeued one of their aggregate.
+
+        The argument and the result both map ids to (destination id, ordering key) pairs.
+        """
+        first_ids = {key: pk for pk, key in sorted(requeued.items(), reverse=True)}
+        later: dict[int, tuple[int, int]] = {}
+        cursor.execute(self._sql(_IN_TURN), [json.dumps(list(first_ids))])
+        for destination_id, ordering_key, pending_id, leased_id in cursor.fetchall():
+            key = (destination_id, ordering_key)
+            ids = []
+            if pending_id:
+                ids.append(pending_id)
+            if leased_id:
+                cursor.execute(self._sql(_LEASED_SUCCESSORS), [destination_id, ordering_key])
+                ids += [pk for (pk,) in cursor.fetchall()]
+            later |= {pk: key for pk in ids if pk > first_ids[key]}
+        return later
 
     def _promote(
         self, cursor: CursorWrapper, keys: Collection[tuple[int, int]], ready: Collection[int] = ()
@@ -568,15 +586,17 @@ class Lifecycle(DeliveryTable):
         """
         if not deliveries:
             return []
-        marked = self._mark_started(deliveries, attempt_of(deliveries) if is_counted else None)
-        stopped = set[int | None]()
-        for each in sorted(deliveries, key=lambda each: each.id):
-            if each.id not in marked or each.ordering_key in stopped:
-                marked.discard(each.id)
-                stopped |= {each.ordering_key} - {None}
-            else:
-                each.may_have_run = True
-        return [each for each in deliveries if each.id in marked]
+        attempt = attempt_of(deliveries) if is_counted else None
+        marked = self._mark_started(deliveries, attempt)
+        stopped_keys: set[int] = set()
+        for delivery in sorted(deliveries, key=lambda delivery: delivery.id):
+            if delivery.id in marked and delivery.ordering_key not in stopped_keys:
+                delivery.may_have_run = True
+                continue
+            marked.discard(delivery.id)
+            if delivery.ordering_key is not None:
+                stopped_keys.add(delivery.ordering_key)
+        return [delivery for delivery in deliveries if delivery.id in marked]
 
     def _mark_started(self, deliveries: Sequence[ClaimedDelivery], attempt: int | None) -> set[int]:
         return self._change_unlocked(_START_HELD, deliveries, attempt)
@@ -598,10 +618,12 @@ class Lifecycle(DeliveryTable):
         """
         if result:
             self.execute(result, deliveries[0])
-        is_held = self._change(FINISH, deliveries, attempt_of(deliveries)) == len(deliveries)
-        if not is_held or then_start is None:
-            return is_held, False
-        return True, bool(self._mark_started([then_start], then_start.failures + 1))
+        finished = self._change(FINISH, deliveries, attempt_of(deliveries))
+        has_lease = finished == len(deliveries)
+        if not has_lease or then_start is None:
+            return has_lease, False
+        started = self._mark_started([then_start], then_start.failures + 1)
+        return True, bool(started)
 
     def finish_and_record(
         self, delivery: ClaimedDelivery, consumer: str, row: Mapping[str, object]
@@ -609,7 +631,8 @@ class Lifecycle(DeliveryTable):
         """Commit the end of the delivery with its inbox row, and return whether it still had its lease."""
         with self.database.atomic():
             self.database.insert_new(consumer, [row])
-            return self.finish([delivery])[0]
+            has_lease, _ = self.finish([delivery])
+            return has_lease
 
     def finish_late(self, delivery: ClaimedDelivery) -> bool:
         """Mark a delivery as done whose handler has succeeded after the loss of its lease.
@@ -618,9 +641,8 @@ class Lifecycle(DeliveryTable):
         Return whether it was changed.
         """
         values = {**_ENDED, "status": DeliveryStatus.DONE, "last_error": "", "last_cause": ""}
-        return bool(
-            self._update(self._rows.filter(pk=delivery.id), _OPEN | State.DEAD.condition, values)
-        )
+        rows = self._rows.filter(pk=delivery.id)
+        return self._update(rows, _OPEN | State.DEAD.condition, values) > 0
 
     def note_expected(self, delivery: ClaimedDelivery, error: str) -> None:
         """Record that a done call has ended with an exception which its task expects."""
@@ -657,7 +679,8 @@ class Lifecycle(DeliveryTable):
         the time in ``ClaimedDelivery.unroutable_for``, which the next counted attempt resets.
         """
         seconds = min(max(delay, timedelta(0)), _LONGEST_DELAY).total_seconds()
-        params = (seconds, is_unroutable, failures == delivery.failures)
+        is_postponed = failures == delivery.failures
+        params = (seconds, is_unroutable, is_postponed)
         return self._settle(_RETRY, delivery, failures, storable_text(reason), str(cause), *params)
 
     def end(
@@ -674,7 +697,7 @@ class Lifecycle(DeliveryTable):
         )
 
     def add_reaction(self, dead: ClaimedDelivery, destination_id: int, cause: str) -> None:
-        """Give the destination a due delivery that owes one more call of ``on_give_up``.
+        """Add one call of ``on_give_up`` to the destination's delivery of the message, and make it due.
 
         Call this in the transaction that marks ``dead`` as dead. If an earlier call is running, its
         worker loses the lease, so that it cannot finish the delivery without the new call.
@@ -683,9 +706,12 @@ class Lifecycle(DeliveryTable):
             pk=dead.id
         )
         key: dict[str, Any] = {"message_id": message_id, "destination_id": destination_id}
-        rows, owed = self._rows.filter(**key), [[uuid4().hex, str(cause)]]
-        # A locking read of a missing row would lock a gap on MySQL.
-        if earlier := rows.exists() and rows.select_for_update().first():
+        rows = self._rows.filter(**key)
+        owed = [[uuid4().hex, str(cause)]]
+        earlier = None
+        if rows.exists():  # A locking read of a missing row would lock a gap on MySQL.
+            earlier = rows.select_for_update().first()
+        if earlier:
             if earlier.status not in (DeliveryStatus.DONE, DeliveryStatus.DISCARDED):
                 owed = [*(earlier.give_ups or ()), *owed]
             rows.update(**_REQUEUED, give_ups=owed)
@@ -694,11 +720,11 @@ class Lifecycle(DeliveryTable):
         self.wake()
 
     def owed_reactions(self, delivery: ClaimedDelivery) -> list[list[str]]:
-        """Return the id and the cause of each call of ``on_give_up`` that the delivery owes."""
+        """Return the id and the cause of each call of ``on_give_up`` that the delivery has yet to make."""
         return self._rows.filter(pk=delivery.id).values_list("give_ups", flat=True).first() or []
 
     def keep_reactions(self, delivery: ClaimedDelivery, owed: list[list[str]]) -> None:
-        """Store which calls are still owed, unless the lease was lost."""
+        """Store the calls of ``on_give_up`` that are left, unless the lease was lost."""
         self._rows.filter(pk=delivery.id, lease_token=delivery.token).update(give_ups=owed)
 
     def expire(self, delivery: ClaimedDelivery, reason: str) -> None:
@@ -712,7 +738,9 @@ class Lifecycle(DeliveryTable):
     def _settle(self, sql: str, delivery: ClaimedDelivery, *params: Any) -> bool:
         params = (*_keeps_mark(delivery), *params)
         if delivery.may_have_run:
-            return self.database.retrying(lambda: self._change(sql, [delivery], *params)) == 1
+            changed = self.database.retrying(lambda: self._change(sql, [delivery], *params))
+            return changed == 1
+        # A project's transaction may have locked a delivery that has not started.
         return bool(self._change_unlocked(sql, [delivery], *params))
 
     def release(self, deliveries: Sequence[ClaimedDelivery]) -> list[ClaimedDelivery]:
@@ -721,21 +749,23 @@ class Lifecycle(DeliveryTable):
         They may have different leases. Return the deliveries that were skipped because another
         transaction has locked them.
         """
-        alike = defaultdict[tuple[Any, ...], list[ClaimedDelivery]](list)
-        for each in deliveries:
-            if each.must_not_repeat:
-                self.extend([each], 0)
+        # One statement releases the deliveries that have the same token and the same parameters.
+        groups: dict[tuple[UUID, tuple[Any, ...]], list[ClaimedDelivery]] = defaultdict(list)
+        for delivery in deliveries:
+            if delivery.must_not_repeat:
+                self.extend([delivery], 0)
             else:
-                alike[each.token, *_keeps_mark(each), each.failures].append(each)
+                groups[delivery.token, (*_keeps_mark(delivery), delivery.failures)].append(delivery)
         locked: list[ClaimedDelivery] = []
         released: set[int] = set()
-        for (_, *params), same in alike.items():
-            for chunk in chunks(same):
-                reached = self._change_unlocked(_RELEASE, chunk, *params)
-                released |= reached
-                if skipped := [each for each in chunk if each.id not in reached]:
-                    held = self.still_leased(skipped)
-                    locked += [each for each in skipped if each.id in held]
+        for (_token, params), group in groups.items():
+            for chunk in chunks(group):
+                changed = self._change_unlocked(_RELEASE, chunk, *params)
+                released |= changed
+                skipped = [delivery for delivery in chunk if delivery.id not in changed]
+                if skipped:
+                    leased = self.still_leased(skipped)
+                    locked += [delivery for delivery in skipped if delivery.id in leased]
         if released:
             self.wake(released)
         return locked
@@ -785,12 +815,16 @@ class Lifecycle(DeliveryTable):
 
         def update(ids: Collection[int]) -> list[int]:
             with self._transaction():
-                if locked := locked_ids(self._rows, ids, applies):
+                locked = locked_ids(self._rows, ids, applies)
+                if locked:
                     self._rows.filter(id__in=locked).update(**values)
                 return locked
 
         found = list(deliveries.using(self.database.alias).values_list("id", flat=True))
-        return [pk for ids in chunks(found) for pk in self.database.retrying(partial(update, ids))]
+        updated: list[int] = []
+        for chunk in chunks(found):
+            updated += self.database.retrying(partial(update, chunk))
+        return updated
 
     def note_overdue(self, delivery: ClaimedDelivery) -> None:
         """Store why the lease of a running delivery is about to end, so that nobody suspects a crash."""
@@ -799,9 +833,9 @@ class Lifecycle(DeliveryTable):
 
     def overdue(self, deliveries: Sequence[ClaimedDelivery]) -> set[int]:
         """Return the ids of the deliveries for whose last attempt ``note_overdue()`` was called."""
-        reasons = {(each.id, _OVERDUE.format(each.failures)) for each in deliveries}
-        rows = self._rows.filter(pk__in=[each.id for each in deliveries])
-        return {pk for pk, _ in reasons.intersection(rows.values_list("pk", "last_error"))}
+        notes = {delivery.id: _OVERDUE.format(delivery.failures) for delivery in deliveries}
+        errors = self._rows.filter(pk__in=ids_of(deliveries)).values_list("pk", "last_error")
+        return {pk for pk, error in errors if error == notes[pk]}
 
     def still_leased(
         self, deliveries: Sequence[ClaimedDelivery], *, lock: bool = False
@@ -812,15 +846,15 @@ class Lifecycle(DeliveryTable):
         locked until the open transaction ends.
         """
         with self.database.connection.cursor() as cursor:
-            ids, token = [each.id for each in deliveries], deliveries[0].token.hex
-            self._on(cursor, _LOCK_HELD if lock else _HELD, ids, after=[token])
+            sql = _LOCK_HELD if lock else _HELD
+            self._on(cursor, sql, ids_of(deliveries), after=[deliveries[0].token.hex])
             return {row_id for (row_id,) in cursor.fetchall()}
 
     def _change(self, sql: str, deliveries: Sequence[ClaimedDelivery], *params: Any) -> int:
         """Run an UPDATE on the deliveries that still have their lease, and return their number."""
         with self.database.connection.cursor() as cursor:
-            ids, token = [each.id for each in deliveries], deliveries[0].token.hex
-            return int(self._on(cursor, sql, ids, *params, after=[token]).rowcount)
+            self._on(cursor, sql, ids_of(deliveries), *params, after=[deliveries[0].token.hex])
+            return int(cursor.rowcount)
 
     def _change_unlocked(
         self, sql: str, deliveries: Sequence[ClaimedDelivery], *params: Any
@@ -829,14 +863,15 @@ class Lifecycle(DeliveryTable):
 
         Return their ids. The method never waits for a lock.
         """
-        ids, token = [each.id for each in deliveries], [deliveries[0].token.hex]
+        ids = ids_of(deliveries)
+        token = deliveries[0].token.hex
 
         def change() -> set[int]:
             with self._transaction() as cursor:
-                rows = self._on(cursor, _LOCK_HELD_IF_FREE, ids, after=token).fetchall()
+                rows = self._on(cursor, _LOCK_HELD_IF_FREE, ids, after=[token]).fetchall()
                 locked = {row_id for (row_id,) in rows}
                 if locked:
-                    self._on(cursor, sql, locked, *params, after=token)
+                    self._on(cursor, sql, locked, *params, after=[token])
                 return locked
 
         return self.database.retrying(change)
@@ -857,9 +892,8 @@ class Lifecycle(DeliveryTable):
             with database.transaction() as cursor, locked_pauses(database) as paused:
                 database.walk_indexes(cursor)
                 first = due.values_list("id", "topic")[:ROWS_PER_STATEMENT]
-                return self._shift(
-                    [pk for pk, topic in first if topic in paused.topics], parks=True
-                )
+                ids = [pk for pk, topic in first if topic in paused.topics]
+                return self._shift(ids, parks=True)
 
         return database.retrying(park)
 
@@ -876,9 +910,11 @@ class Lifecycle(DeliveryTable):
         The caller's transaction must have locked the pauses.
         """
         ids = list(self.parked(except_for=paused).values_list("id", flat=True)[:ROWS_PER_STATEMENT])
-        if rows := self._shift(ids, parks=False):
+        rows = self._shift(ids, parks=False)
+        if rows:
             self.wake(ids)
-        return Moved(rows, rows == len(ids) < ROWS_PER_STATEMENT)
+        is_complete = rows == len(ids) and len(ids) < ROWS_PER_STATEMENT
+        return Moved(rows, is_complete)
 
     def _shift(self, ids: Collection[int], *, parks: bool) -> int:
         if not ids:
@@ -899,9 +935,10 @@ class Lifecycle(DeliveryTable):
         def divert() -> int:
             with self._transaction():
                 first = due.values_list("id", "topic")[:ROWS_PER_STATEMENT]
-                ids = [pk for pk, each in first if each == topic]
+                ids = [pk for pk, row_topic in first if row_topic == topic]
                 rows = lock_matching(self._rows, ids, lane & State.DUE.condition)
-                if count := rows.update(niceness=F("niceness") + offset):
+                count = rows.update(niceness=F("niceness") + offset)
+                if count:
                     self.wake(ids)
                 return count
 
@@ -916,11 +953,8 @@ class Lifecycle(DeliveryTable):
         One of them becomes due after ``probe_in``, in case no other delivery has been lined up.
         """
         due = self._rows.filter(which, State.DUE.condition)
-        ids = list(
-            due.order_by("queue", "niceness", "available_at").values_list("id", flat=True)[
-                :ROWS_PER_STATEMENT
-            ]
-        )
+        in_order = due.order_by("queue", "niceness", "available_at")
+        ids = list(in_order.values_list("id", flat=True)[:ROWS_PER_STATEMENT])
         count = self._move(ids, State.DUE.condition, HOLD)
         self._move(ids[:1], _HELD_BACK, probe_in)
         return count
@@ -935,11 +969,15 @@ class Lifecycle(DeliveryTable):
         held = self._rows.filter(which, _HELD_BACK).values_list("id", flat=True)
         soon = held.filter(available_at__lt=DatabaseNow() + HOLD / 2)
         self._move(list(soon[:ROWS_PER_STATEMENT]), _HELD_BACK, HOLD)
-        ids = list(held.order_by(F("outage_failure").asc(nulls_first=True), "id")[: len(delays)])
+        by_failure = held.order_by(F("outage_failure").asc(nulls_first=True), "id")
+        ids = list(by_failure[: len(delays)])
         untried = held.filter(outage_failure=None).order_by("id")
-        if count := untried.count():
-            position = (count - 1, 0, count // 2)[turn % 3]
-            ids = list(dict.fromkeys([*untried[position : position + 1], *ids]))
+        count = untried.count()
+        if count:
+            positions = (count - 1, 0, count // 2)  # The newest, the oldest and the middle one.
+            position = positions[turn % len(positions)]
+            first = list(untried[position : position + 1])
+            ids = first + [pk for pk in ids if pk not in first]
         for pk, delay in zip(ids, delays, strict=False):
             self._move([pk], _HELD_BACK, delay)
         if ids:
@@ -959,16 +997,22 @@ class Lifecycle(DeliveryTable):
                 self.wake(ids)
 
         held = self._rows.filter(which, _HELD_BACK).order_by("id").values_list("id", flat=True)
-        ids, done = list(held), 0
+        ids = list(held)
         pending = self._rows.filter(which, status=DeliveryStatus.PENDING)
-        if is_mixed := pending.filter(outage_failure__isnull=False, attempts__gt=0).exists():
+        is_mixed = pending.filter(outage_failure__isnull=False, attempts__gt=0).exists()
+        if is_mixed:
             ids.sort(key=lambda pk: abs(pk - succeeded))
+        done = 0
         while done < len(ids):  # Each group becomes due a little later than the one before.
-            size = min(1 + done // 8, ROWS_PER_STATEMENT) if is_mixed else ROWS_PER_STATEMENT
+            size = ROWS_PER_STATEMENT
+            if is_mixed:
+                size = min(1 + done // 8, size)
             self.database.retrying(partial(move, ids[done : done + size]))
             done += size
         for pause in (0.05, 0.3):  # A worker that drops an old envelope locks its row for a moment.
-            if not (skipped := {*ids} & {*held.filter(available_at__gt=DatabaseNow())}):
+            still_held = held.filter(available_at__gt=DatabaseNow())
+            skipped = set(ids) & set(still_held)
+            if not skipped:
                 break
             sleep(pause)
             for chunk in chunks(sorted(skipped)):
@@ -1085,9 +1129,15 @@ class Lifecycle(DeliveryTable):
     def note_successes(
         self, deliveries: QuerySet[Delivery], times: Mapping[UUID, datetime]
     ) -> None:
-        """Record when the messages had succeeded, by id, that these new deliveries replay."""
-        found = deliveries.values_list("pk", "message_id")
-        changed = [Delivery(pk=pk, succeeded_at=times[key]) for pk, key in found if key in times]
+        """Store in the new deliveries of a replay when their messages had succeeded before.
+
+        ``times`` maps message ids to those times.
+        """
+        changed = [
+            Delivery(pk=pk, succeeded_at=times[message_id])
+            for pk, message_id in deliveries.values_list("pk", "message_id")
+            if message_id in times
+        ]
         self._rows.bulk_update(changed, ["succeeded_at"])
 
     def note_requeued(self, deliveries: QuerySet[Delivery]) -> None:
@@ -1118,9 +1168,9 @@ class Lifecycle(DeliveryTable):
         """
         waiting = deliveries.using(self.database.alias).filter(is_waiting_for_retry())
         outages = Outage.objects.using(self.database.alias)
-        for each in outages.exclude(since=None):
-            if waiting.filter(concerned_by(each)).exists():
-                outages.filter(pk=each.pk).update(probe_at=DatabaseNow())
+        for outage in outages.exclude(since=None):
+            if waiting.filter(concerned_by(outage)).exists():
+                outages.filter(pk=outage.pk).update(probe_at=DatabaseNow())
         held = Quota.objects.using(self.database.alias).filter(held_until__gt=DatabaseNow())
         for pk, destination_id, task in held.values_list("pk", "destination_id", "task"):
             if waiting.filter(destination_id=destination_id, topic__endswith=task).exists():
@@ -1191,14 +1241,15 @@ class Lifecycle(DeliveryTable):
     def delete_by_id(self, ids: Sequence[int]) -> int:
         """Do the same as ``delete()`` for the deliveries with these ids."""
         conditions = map(self.database.has_pk_in, chunks(sorted(ids)))
-        return sum(self._delete(self._rows.filter(each)) for each in conditions)
+        return sum(self._delete(self._rows.filter(condition)) for condition in conditions)
 
     def _delete(self, chunk: QuerySet[Delivery]) -> int:
         deleted, has_rest = self._delete_unless_awaited(chunk)
         if has_rest:
             self.discard(chunk.filter(_BLOCKING))
             self.unblock_after(chunk)
-            deleted += self._delete_unless_awaited(chunk)[0]
+            deleted_later, _ = self._delete_unless_awaited(chunk)
+            deleted += deleted_later
         return deleted
 
     def _delete_unless_awaited(self, chunk: QuerySet[Delivery]) -> tuple[int, bool]:
@@ -1211,8 +1262,12 @@ class Lifecycle(DeliveryTable):
 
         def delete_rows() -> tuple[int, bool]:
             with self.database.transaction():
-                finished = [row for row in locked.all() if row[1] not in _OPEN_STATUSES]
-                ids = [row_id for row_id, _, awaited in finished if not awaited]
+                finished = [
+                    (pk, awaited)
+                    for pk, status, awaited in locked.all()
+                    if status not in _OPEN_STATUSES
+                ]
+                ids = [pk for pk, awaited in finished if not awaited]
                 self._rows.filter(self.database.has_pk_in(ids)).only("id").delete()
             return len(ids), len(ids) < len(finished)
 
@@ -1234,8 +1289,7 @@ class Lifecycle(DeliveryTable):
                 remove_notes(chunk.filter(applies))
                 number = chunk.filter(applies).update(**values)
                 rows: Any = chunk.values_list("id", "destination_id", "ordering_key", "status")
-                blocked = {row[0]: row[1:3] for row in rows if row[3] == DeliveryStatus.BLOCKED}
-                self._make_way(cursor, blocked)
+                self._make_way(cursor, _blocked_among(rows))
                 return number
 
         count = 0
@@ -1261,6 +1315,20 @@ class Lifecycle(DeliveryTable):
     @property
     def _rows(self) -> QuerySet[Delivery]:
         return Delivery.objects.using(self.database.alias)
+
+
+def _blocked_among(rows: Iterable[tuple[int, int, Any, str]]) -> dict[int, tuple[int, int]]:
+    """Return the destination id and the ordering key of each blocked delivery, by its id."""
+    return {
+        pk: (destination_id, ordering_key)
+        for pk, destination_id, ordering_key, status in rows
+        if status == DeliveryStatus.BLOCKED
+    }
+
+
+def ids_of(deliveries: Iterable[ClaimedDelivery]) -> list[int]:
+    """Return the ids of the deliveries, in the same order."""
+    return [delivery.id for delivery in deliveries]
 
 
 def _keeps_mark(delivery: ClaimedDelivery) -> tuple[bool, bool]:

@@ -17,7 +17,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime, timedelta
-from math import inf
 from time import monotonic, sleep
 from typing import Any, Final, TypeVar
 
@@ -29,7 +28,7 @@ from django_outbox.consumers.registry import Consumer
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter, read_clock
 from django_outbox.databases.errors import is_void_plan
 from django_outbox.deliveries.gate import DeliveryGate
-from django_outbox.deliveries.lifecycle import ClaimedDelivery
+from django_outbox.deliveries.lifecycle import ClaimedDelivery, ids_of
 from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.foundation.orm.inserting import unless_stored
 from django_outbox.messages import Message
@@ -74,9 +73,11 @@ def offset_for(store: DeliveryStore, destination_id: int, task: str) -> int:
     tried = 0
     while True:
         offsets: dict[str, int] = dict(rows.values_list("task", "lane_offset"))
+        if task in offsets:
+            return offsets[task]
         last = max([tried, *offsets.values()])
-        if task in offsets or last >= _LAST_OFFSET:
-            return offsets.get(task, last)
+        if last >= _LAST_OFFSET:  # No offset is left, so the task shares the last one.
+            return last
         tried = last + _PRIORITIES
         _create(store, Quota(destination_id=destination_id, task=task, lane_offset=tried))
 
@@ -105,17 +106,23 @@ def limits_of(quota: Quota) -> SharedLimits:
 
 def governs_any(quota: Quota) -> bool:
     """Return whether a task's own lanes have open deliveries. Without a limit, new calls go elsewhere."""
-    lanes = quota.lane_offset - _PRIORITIES // 2, quota.lane_offset + _PRIORITIES // 2
+    lowest = quota.lane_offset - _PRIORITIES // 2
+    highest = quota.lane_offset + _PRIORITIES // 2
     rows = Delivery.objects.using(quota._state.db).open()
-    return rows.filter(destination_id=quota.destination_id, niceness__range=lanes).exists()
+    own = rows.filter(destination_id=quota.destination_id, niceness__range=(lowest, highest))
+    return own.exists()
 
 
 def taken_places(quota: Quota) -> dict[str, list[int]]:
-    """Return those of the quota's places whose claim still has a lease."""
-    ids = [pk for each in quota.places.values() for pk in each]
+    """Return those of the quota's places whose claim still has a lease.
+
+    A *place* is one of the ``max_concurrency`` calls that may run at once. It is stored as the token
+    of a claim, with the ids of that claim's deliveries.
+    """
+    ids = [pk for claimed_ids in quota.places.values() for pk in claimed_ids]
     rows = Delivery.objects.using(quota._state.db).filter(pk__in=ids)
     leased = rows.filter(lease_expires_at__gt=DatabaseNow()).values_list("lease_token", flat=True)
-    tokens = {each.hex for each in leased if each}
+    tokens = {token.hex for token in leased if token}
     return {token: own for token, own in quota.places.items() if token in tokens}
 
 
@@ -123,10 +130,17 @@ class Limiter:
     """Applies the limits to one claim. It makes no query unless something is limited or postponed."""
 
     def __init__(self, store: DeliveryStore, consumer: Consumer, lane: Lane) -> None:
-        self._store, self._consumer, self._lane = store, consumer, lane
-        self._limits, self._token, self._starts_at = NO_LIMITS, "", 0.0
-        self._starts: tuple[datetime | None, datetime | None] = None, None
-        """``Quota.started_at`` before and after this claim."""
+        self._store = store
+        self._consumer = consumer
+        self._lane = lane
+        self._limits = NO_LIMITS
+        self._token = ""
+        self._starts_at = 0.0
+        """The monotonic time at which the handler may be called."""
+        self._previous_start: datetime | None = None
+        """``Quota.started_at`` before this claim."""
+        self._own_start: datetime | None = None
+        """``Quota.started_at`` after this claim."""
         self.is_holding = False
         """Whether a handler of this claim has raised ``PostponeConsumer``."""
         self.is_refused = False
@@ -146,16 +160,20 @@ class Limiter:
 
         def take(quota: Quota, now: datetime) -> list[ClaimedDelivery]:
             nonlocal recheck
-            self._limits, began, recheck = NO_LIMITS, monotonic(), None
+            recheck = None  # The transaction may be repeated.
+            self._limits = NO_LIMITS
+            began = monotonic()
             is_too_early = early < self._next_start(quota, now) - now <= EARLY
             if is_too_early or now < self._moment(quota.not_before):
                 self.is_refused = True
                 return []
             quota.places = taken_places(quota)
             # Only its message tells the limits of a task, so the claim comes before the decision.
-            if not (claimed := lease()):
+            claimed = lease()
+            if not claimed:
                 return []
-            message, before = claimed[0].message, limits_of(quota)
+            message = claimed[0].message
+            before = limits_of(quota)
             self._adopt_limits(quota, message)
             start = self._next_start(quota, now)
             must_wait = _is_full(quota) or start > now + early
@@ -183,7 +201,8 @@ class Limiter:
 
     def _adopt_limits(self, quota: Quota, message: Message | None) -> None:
         limits = self._consumer.options_for(message).limits
-        quota.max_concurrency, quota.max_rate = limits.max_concurrency, limits.max_rate or ""
+        quota.max_concurrency = limits.max_concurrency
+        quota.max_rate = limits.max_rate or ""
 
     def _recheck_of(self, message: Message | None) -> Callable[[], None] | None:
         """Return a function that replaces a task's stored limits with those of the deployed code.
@@ -191,8 +210,11 @@ class Limiter:
         Return None if they are already known. The function imports the task outside a counted
         attempt, so it is only for limits that keep a task waiting or differ from those of the last claim.
         """
-        find = self._consumer.options_loader
-        if not (message and find and (load := find(message))):
+        find_loader = self._consumer.options_loader
+        if not message or not find_loader:
+            return None
+        load = find_loader(message)
+        if not load:
             return None
 
         def correct(quota: Quota, now: datetime) -> None:
@@ -208,27 +230,34 @@ class Limiter:
 
     def admit(self, gate: DeliveryGate, claimed: list[ClaimedDelivery]) -> list[ClaimedDelivery]:
         """Return the deliveries of an ordinary claim that no limit concerns, and give back the others."""
-        is_held = any(each.may_be_held for each in claimed)
-        if not self._consumer.has_outages_by_topic:
-            if claimed and claimed[0].was_limited:  # The status would still name the removed limit.
-                with suppress(DatabaseError):  # The next claim tries again.
-                    self._change(0, lambda quota, now: self._adopt_limits(quota, None))
-            if is_held:
-                gate.release(claimed)
-                self.is_refused = True
-            return [] if is_held else claimed
-        held = set[str]()
+        is_held = any(delivery.may_be_held for delivery in claimed)
+        if self._consumer.has_outages_by_topic:
+            return self._admit_tasks(gate, claimed, may_be_held=is_held)
+        if claimed and claimed[0].was_limited:  # The status would still name the removed limit.
+            with suppress(DatabaseError):  # The next claim tries again.
+                self._change(0, lambda quota, now: self._adopt_limits(quota, None))
         if is_held:
-            held = {each.task for each in self._rows().filter(held_until__gt=DatabaseNow())}
-        examples = {each.message.topic: each.message for each in claimed if each.message}
+            gate.release(claimed)
+            self.is_refused = True
+            return []
+        return claimed
+
+    def _admit_tasks(
+        self, gate: DeliveryGate, claimed: list[ClaimedDelivery], *, may_be_held: bool
+    ) -> list[ClaimedDelivery]:
+        """Divert the calls of limited or postponed tasks to their own lanes, and return the other calls."""
+        held: set[str] = set()
+        if may_be_held:
+            held = {quota.task for quota in self._rows().filter(held_until__gt=DatabaseNow())}
+        examples = {call.message.topic: call.message for call in claimed if call.message}
         for topic, message in examples.items():
             task = self._task_of(message)
             if task in held or self._consumer.options_for(message).limits:
-                own = [each for each in claimed if each.message and each.message.topic == topic]
+                own = [call for call in claimed if call.message and call.message.topic == topic]
                 gate.release(own)
                 moved = self._store.divert(self._lane.condition, topic, self._offset(task))
                 self.has_diverted |= moved > 0
-                claimed = [each for each in claimed if each not in own]
+                claimed = [call for call in claimed if call not in own]
         return claimed
 
     @property
@@ -246,7 +275,8 @@ class Limiter:
 
         def free(quota: Quota, now: datetime) -> None:
             seconds = monotonic() - self._starts_at
-            quota.seconds += (seconds - quota.seconds) * (_WEIGHT if quota.seconds else 1)
+            weight = _WEIGHT if quota.seconds else 1
+            quota.seconds += (seconds - quota.seconds) * weight
             self._free(quota, now)
 
         if self._limits.max_concurrency:
@@ -256,9 +286,8 @@ class Limiter:
         """Free the claim's place and its start, because its handler will not be called."""
 
         def free(quota: Quota, now: datetime) -> None:
-            before, own = self._starts
-            if quota.started_at and self._moment(quota.started_at) == own:
-                quota.started_at = before
+            if quota.started_at and self._moment(quota.started_at) == self._own_start:
+                quota.started_at = self._previous_start
             self._free(quota, now)
 
         if self._limits:
@@ -269,21 +298,26 @@ class Limiter:
 
         def extend(quota: Quota, now: datetime) -> None:
             if quota.held_until is None or self._moment(quota.held_until) < now + delay:
-                quota.held_until = quota.not_before = self._stored(now + delay)
+                quota.held_until = self._stored(now + delay)
+                quota.not_before = quota.held_until
 
         if not self.is_holding:  # Each message of a batch has the same result.
             self._change(self._offset(self._task_of(message)), extend)
             self.is_holding = True
 
     def _occupy(self, quota: Quota, claimed: list[ClaimedDelivery], start: datetime) -> None:
-        self._limits, self._token = limits_of(quota), claimed[0].token.hex
-        self._starts = quota.started_at, start
-        gap = (start - self._moment(quota.started_at)).total_seconds() if quota.started_at else inf
-        if gap < self._interval(quota, start) * _PUNCTUAL:
-            quota.reached_at = self._stored(start)
+        """Store in the quota that the claim starts at this time, and takes a place."""
+        self._limits = limits_of(quota)
+        self._token = claimed[0].token.hex
+        self._previous_start = quota.started_at
+        self._own_start = start
+        if quota.started_at:
+            gap = (start - self._moment(quota.started_at)).total_seconds()
+            if gap < self._interval(quota, start) * _PUNCTUAL:
+                quota.reached_at = self._stored(start)
         quota.started_at = self._stored(start)
         if quota.max_concurrency:
-            quota.places = {**quota.places, self._token: [each.id for each in claimed]}
+            quota.places = {**quota.places, self._token: ids_of(claimed)}
 
     def _free(self, quota: Quota, now: datetime) -> None:
         quota.places = {token: ids for token, ids in quota.places.items() if token != self._token}
@@ -323,8 +357,8 @@ class Limiter:
         def locked() -> T:
             with self._store.claiming():
                 quota = self._rows().select_for_update().get(lane_offset=offset)
-                before, now = dict(vars(quota)), read_clock(database.alias)
-                result = change(quota, now)
+                before = dict(vars(quota))
+                result = change(quota, read_clock(database.alias))
                 changed = [name for name, value in before.items() if getattr(quota, name) != value]
                 quota.save(using=database.alias, update_fields=changed)
                 return result
@@ -333,8 +367,9 @@ class Limiter:
             return database.retrying(locked)
         except Quota.DoesNotExist:
             # A task's row is missing only if a rollback has dropped the table.
-            own = {"destination_id": self._lane.destination_id, "lane_offset": offset}
-            _create(self._store, Quota(**own, task=str(offset or "")))
+            task = str(offset) if offset else ""
+            missing = Quota(destination_id=self._lane.destination_id, lane_offset=offset, task=task)
+            _create(self._store, missing)
             return database.retrying(locked)
 
     def _rows(self) -> QuerySet[Quota]:

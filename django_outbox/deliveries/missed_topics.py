@@ -6,11 +6,11 @@ for those of other services. Only an event that the project has enqueued shows t
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer, consumers_for, registry_problems
-from django_outbox.messages.routing import matches
+from django_outbox.messages.routing import task_for
 
 
 def may_miss_topics() -> bool:
@@ -26,11 +26,15 @@ def consumers_that_miss(topic: str) -> list[Consumer]:
     route = settings.routes.route_for(topic)
     if route is None or not send_to.keys() >= set(route.publishers) or registry_problems():
         return []
-    called = {_called_task(send_to[queue], topic) for queue in route.publishers} - {None}
-    return [each for each in consumers_for(topic) if called.isdisjoint((each.name, each.task_name))]
-
-
-def _called_task(entry: Iterable[str], topic: str) -> str | None:
-    if not isinstance(entry, Mapping):
-        return None
-    return next((task for pattern, task in entry.items() if matches(pattern, topic)), None)
+    called = set()
+    for queue in route.publishers:
+        tasks = send_to[queue]
+        # A list of patterns instead of a mapping sends plain events, which name no task.
+        task = task_for(tasks, topic) if isinstance(tasks, Mapping) else None
+        if task is not None:
+            called.add(task)
+    return [
+        consumer
+        for consumer in consumers_for(topic)
+        if consumer.name not in called and consumer.task_name not in called
+    ]

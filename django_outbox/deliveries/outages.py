@@ -44,10 +44,15 @@ def is_down(outage: Outage) -> bool:
 
 
 class Services:
-    """Applies ``outage_on`` to the deliveries of one claim. Each method takes ``Consumer.outage_topic()``."""
+    """Applies ``outage_on`` to the deliveries of one claim.
+
+    An argument named ``topic`` identifies a service. It is the result of ``Consumer.outage_topic()``.
+    """
 
     def __init__(self, store: DeliveryStore, consumer: Consumer, destination_id: int) -> None:
-        self._store, self._consumer, self._destination_id = store, consumer, destination_id
+        self._store = store
+        self._consumer = consumer
+        self._destination_id = destination_id
         self._seen: dict[str, Outage | None] = {}
         """The row of each service as it was before the current attempt, or None if it has none."""
         self._succeeded: dict[str, bool] = {}
@@ -64,37 +69,48 @@ class Services:
         if not consumer.outage_on and not consumer.has_outages_by_topic:
             return claimed
         by_topic = defaultdict[str, list[ClaimedDelivery]](list)
-        for each in claimed:
-            if each.message:
-                by_topic[consumer.outage_topic(each.message)].append(each)
+        for delivery in claimed:
+            if delivery.message:
+                by_topic[consumer.outage_topic(delivery.message)].append(delivery)
         for topic, own in by_topic.items():
             if not consumer.options_for(own[0].message).outage_on:
                 continue
-            self._seen[topic] = outage = self._rows(topic).first()
+            outage = self._rows(topic).first()
+            self._seen[topic] = outage
             if outage and is_down(outage):
-                own.sort(key=lambda each: each.was_attempted)
-                is_due = self._change(topic, self._take_probe)
-                yields = is_due and self._should_yield(own[0], outage)
-                held = own[1:] if is_due and not yields else own
-                gate.release(held)
-                if yields:
-                    self._change(topic, partial(self._line_up, at_once=True))
-                    gate.has_parked = True
-                elif is_due:
-                    self._probes[own[0].id] = topic
-                gate.has_parked |= self._change(topic, self._hold_back) > 0
-                claimed = [each for each in claimed if each not in held]
+                held = self._hold_all_but_probe(gate, topic, outage, own)
+                claimed = [delivery for delivery in claimed if delivery not in held]
         return claimed
+
+    def _hold_all_but_probe(
+        self, gate: DeliveryGate, topic: str, outage: Outage, claimed: list[ClaimedDelivery]
+    ) -> list[ClaimedDelivery]:
+        """Hold back and return the deliveries of a service that is down, except one if a probe is due."""
+        claimed = sorted(claimed, key=lambda delivery: delivery.was_attempted)
+        probe, *others = claimed
+        is_due = self._change(topic, self._take_probe)
+        yields = is_due and self._should_yield(probe, outage)
+        held = others if is_due and not yields else claimed
+        gate.release(held)
+        if yields:
+            self._change(topic, partial(self._line_up, at_once=True))
+            gate.has_parked = True
+        elif is_due:
+            self._probes[probe.id] = topic
+        if self._change(topic, self._hold_back) > 0:
+            gate.has_parked = True
+        return held
 
     def give_back(self, released: list[ClaimedDelivery]) -> None:
         """Line up the next probe at once if one of these deliveries was a probe and has not run."""
-        for each in released:
-            if each.id in self._probes and not each.may_have_run:
-                self._change(self._probes.pop(each.id), partial(self._line_up, at_once=True))
+        for delivery in released:
+            if delivery.id in self._probes and not delivery.may_have_run:
+                self._change(self._probes.pop(delivery.id), partial(self._line_up, at_once=True))
 
     def is_down(self, topic: str) -> bool:
         """Return whether the service was down when this claim last looked."""
-        return bool((outage := self._seen.get(topic)) and is_down(outage))
+        outage = self._seen.get(topic)
+        return outage is not None and is_down(outage)
 
     def note_failure(
         self, delivery: ClaimedDelivery, topic: str, error: str, requests: rules.Requests
@@ -106,7 +122,8 @@ class Services:
         )
 
         def note(outage: Outage, now: datetime) -> timedelta | None:
-            if not (found := list(own.values_list("outage_failure", flat=True))):
+            found = list(own.values_list("outage_failure", flat=True))
+            if not found:
                 return rules.SHORTEST_PAUSE  # The lease was lost.
             [previous] = found
             outage.failures += 1
@@ -116,7 +133,8 @@ class Services:
                 return None
             if outage.since is None or now > self._moment(outage.probe_at) + _FORGOTTEN:
                 outage.since = self._stored(now)
-            outage.in_a_row += previous is None
+            if previous is None:  # Each message counts only once.
+                outage.in_a_row += 1
             outage.error = error[:255]
             return self._pause(outage, now)
 
@@ -150,8 +168,12 @@ class Services:
             if topic not in self._seen:  # The task had not been imported when it was claimed.
                 self._seen[topic] = self._rows(topic).first()
             seen = self._seen[topic]
-            is_news = seen and (seen.since or seen.failures > seen.cleared)
-            if not (seen and is_news) or (not has_requested and self._needs_request(seen)):
+            if seen is None:
+                continue
+            has_failures = seen.since or seen.failures > seen.cleared
+            if not has_failures:
+                continue
+            if not has_requested and self._needs_request(seen):
                 continue
             if self._change(topic, partial(_clear, seen.failures)):
                 self._store.end_hold(concerned_by(seen), latest.id)
@@ -174,7 +196,8 @@ class Services:
         return rows.filter(concerned_by(outage), status=DeliveryStatus.PENDING)
 
     def _take_probe(self, outage: Outage, now: datetime) -> bool:
-        if is_due := now >= self._moment(outage.probe_at):
+        is_due = now >= self._moment(outage.probe_at)
+        if is_due:
             outage.probe_at = self._stored(now + rules.LONGEST_PAUSE)
         return is_due
 
@@ -193,9 +216,10 @@ class Services:
 
     def _pause(self, outage: Outage, now: datetime) -> timedelta:
         """Set the time of the next probe, and return the pause until then."""
-        pause = rules.pause_after(
-            now - self._moment(outage.since) if outage.since else timedelta(0)
-        )
+        down_for = timedelta(0)
+        if outage.since:
+            down_for = now - self._moment(outage.since)
+        pause = rules.pause_after(down_for)
         outage.probe_at = self._stored(now + pause)
         return pause
 
@@ -206,7 +230,8 @@ class Services:
         def locked() -> tuple[bool, Outage, T]:
             with database.transaction():
                 outage = self._rows(topic).select_for_update().get()
-                before, was_down = dict(vars(outage)), is_down(outage)
+                before = dict(vars(outage))
+                was_down = is_down(outage)
                 result = change(outage, read_clock(database.alias))
                 if vars(outage) != before:
                     outage.save(using=database.alias)
@@ -236,7 +261,9 @@ def _clear(seen: int, outage: Outage, _now: datetime) -> bool:
     failures of healthy messages count as attempts.
     """
     was_down = is_down(outage)
-    outage.cleared, outage.in_a_row, outage.since = max(outage.cleared, seen), 0, None
+    outage.cleared = max(outage.cleared, seen)
+    outage.in_a_row = 0
+    outage.since = None
     outage.needs_request = False
     return was_down
 

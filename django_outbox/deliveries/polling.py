@@ -47,9 +47,11 @@ class PollingClaimer(Claimer):
         self, store: DeliveryStore, consumers: Iterable[Consumer], task_queues: Collection[str] = ()
     ) -> None:
         """If ``task_queues`` is not empty, Django tasks are claimed only from those queues."""
-        intervals, consumers = outbox_settings().poll_interval, list(consumers)
-        self._shortest, self._longest = (each.total_seconds() for each in intervals)
-        serves = lanes_served({each.name for each in consumers}, task_queues)
+        shortest, longest = outbox_settings().poll_interval
+        self._shortest = shortest.total_seconds()
+        self._longest = longest.total_seconds()
+        consumers = list(consumers)
+        serves = lanes_served({consumer.name for consumer in consumers}, task_queues)
         finder = LaneFinder(store, serves, listening_interval(self._longest, inf))
         super().__init__(store, consumers, finder)
         self.is_draining = False
@@ -64,7 +66,10 @@ class PollingClaimer(Claimer):
         self._claim_lock = threading.Lock()
         self._progress = Progress()
         self._are_stored = False
-        self._futile_wake_ups, self._ignores_until = 0, 0.0
+        self._futile_wake_ups = 0
+        """The number of notifications since the last claim that found a delivery."""
+        self._ignores_until = 0.0
+        """The monotonic time until which notifications do not end a wait."""
         self._query_at = 0.0
         """The monotonic time of the next query for due deliveries, unless a wake-up comes earlier."""
         self._interval = self._shortest
@@ -96,7 +101,7 @@ class PollingClaimer(Claimer):
         until = monotonic() + timeout
         if not timeout:
             self.wake_up()
-        if not self._claim_lock.acquire(timeout=timeout or -1):
+        if not self._claim_lock.acquire(timeout=timeout or -1):  # -1 waits without a limit.
             return None
         try:
             # Watch this thread's progress. If it hangs, the threads that wait for the lock would
@@ -106,7 +111,9 @@ class PollingClaimer(Claimer):
                 self._is_exact = self.is_draining or not timeout
                 if not timeout:
                     return super().claim(limit, timeout, skip)
-                return self._claim(limit, skip) if self._wait(until) else None
+                if not self._wait(until):
+                    return None
+                return self._claim(limit, skip)
         except DatabaseError:
             self._failed_at = inf
             raise
@@ -124,7 +131,9 @@ class PollingClaimer(Claimer):
             return delay
         now = monotonic()
         since = now - self._postponed.setdefault(delivery.id, now)
-        return max(delay, timedelta(seconds=1 + 2 * since)) if since else delay
+        if not since:  # This is its first postponement.
+            return delay
+        return max(delay, timedelta(seconds=1 + 2 * since))
 
     def wake_up(self) -> None:
         """Wake the thread that is waiting for deliveries, so that it queries the database at once.
@@ -140,10 +149,14 @@ class PollingClaimer(Claimer):
         """Close the connection that listens for new deliveries. No thread may be claiming at the
         time.
         """
-        for each in (self._listener, *(self._wake_sockets or ())):
-            if each is not None:
-                each.close()
-        self._listener, self._wake_sockets, self._query_at = None, None, 0.0
+        if self._listener is not None:
+            self._listener.close()
+        if self._wake_sockets is not None:
+            for wake_socket in self._wake_sockets:
+                wake_socket.close()
+        self._listener = None
+        self._wake_sockets = None
+        self._query_at = 0.0
         self.finder.is_listening = False
 
     def _wait(self, until: float) -> bool:
@@ -153,23 +166,27 @@ class PollingClaimer(Claimer):
         """
         if self._wake_sockets is None:
             self._wake_sockets = socket.socketpair()
-            for each in self._wake_sockets:
-                each.settimeout(0)
+            for end in self._wake_sockets:
+                end.settimeout(0)
             self._listener = self.store.listener()
-        wake_socket, now = self._wake_sockets[0], monotonic()
-        until, is_ignoring = min(self._query_at, until), now < self._ignores_until
-        if until > now and (self._listener is None or is_ignoring):
-            if is_ignoring:
-                until = min(until, self._ignores_until)
-            select([wake_socket], [], [], until - now)
-        elif until > now and self._listener is not None:
-            self._listener.wait(until - now, wake_socket.fileno())
-        is_woken = is_notified = self._read_notifications()
+        wake_socket = self._wake_sockets[0]
+        now = monotonic()
+        until = min(self._query_at, until)
+        if until > now:
+            if now < self._ignores_until:
+                select([wake_socket], [], [], min(until, self._ignores_until) - now)
+            elif self._listener is None:
+                select([wake_socket], [], [], until - now)
+            else:
+                self._listener.wait(until - now, wake_socket.fileno())
+        is_notified = self._read_notifications()
+        is_woken = is_notified
         with suppress(BlockingIOError):
             is_woken |= bool(wake_socket.recv(4096))
         if not is_woken and monotonic() < self._query_at:
             return False
-        self._futile_wake_ups += is_notified
+        if is_notified:
+            self._futile_wake_ups += 1  # A successful claim resets this.
         # A listener that loses its connection reports a notification that names no lane.
         is_trusted = self.finder.is_listening and not self.finder.is_unsure
         is_checked = is_trusted and (is_notified or now < self._listener_checked_at + self._longest)
@@ -194,7 +211,9 @@ class PollingClaimer(Claimer):
         claim = super()._claim(limit, skip)
         self._failed_at = min(self._failed_at, monotonic())
         if claim:
-            self._interval, self._futile_wake_ups, self._ignores_until = self._shortest, 0, 0.0
+            self._interval = self._shortest
+            self._futile_wake_ups = 0
+            self._ignores_until = 0.0
             return claim
         futile = min(self._futile_wake_ups, len(_IGNORE_NOTIFICATIONS_FOR) - 1)
         self._ignores_until = monotonic() + _IGNORE_NOTIFICATIONS_FOR[futile]
@@ -222,13 +241,18 @@ class PollingClaimer(Claimer):
         if self._is_exact:
             self.finder.forget()
         # If other processes have recently been quicker, a survey is cheaper than a claim that finds nothing.
-        announced = self.finder.announced(names) if self._futile_wake_ups <= 1 else None
-        if announced and (claim := self._claim_first(self._in_fair_order([announced]), limit)):
-            return claim
+        announced = None
+        if self._futile_wake_ups <= 1:
+            announced = self.finder.announced(names)
+        if announced:
+            claim = self._claim_first(self._in_fair_order([announced]), limit)
+            if claim:
+                return claim
         return super()._survey_and_claim(names, limit)
 
     def _seconds_to_wait(self, lanes: Sequence[Lane]) -> float:
-        interval, self._interval = self._interval, min(2 * self._interval, self._longest)
+        interval = self._interval
+        self._interval = min(2 * interval, self._longest)
         if self.finder.is_listening:
             interval = self.finder.seconds_to_survey
         for lane in lanes:

@@ -22,7 +22,7 @@ from django_outbox.messages import Message
 
 
 class ReactionAttempt(Attempt):
-    """An attempt to make the calls of ``on_give_up`` that a delivery owes, which is usually one."""
+    """An attempt to make a delivery's outstanding calls of ``on_give_up``. There is usually one."""
 
     lease: LeasedDelivery | None
 
@@ -32,12 +32,15 @@ class ReactionAttempt(Attempt):
         processed = Processed.DUPLICATE
         if self.lease is None:
             return processed
-        store, delivery = self.lease.store, self.lease.delivery
+        store = self.lease.store
+        delivery = self.lease.delivery
         owed = store.owed_reactions(delivery)
         while owed:
-            (call_id, cause), *owed = owed
+            call_id, cause = owed[0]
+            owed = owed[1:]
             recorded = replace(message, id=UUID(call_id), event_id=call_id)
-            effect, ack = _Call(message, cause), None if owed else self.before_commit
+            effect = _Call(message, cause)
+            ack = None if owed else self.before_commit  # The last call finishes the delivery.
             [processed] = apply_once(self.consumer, [recorded], effect, before_commit=ack)
             if owed:  # The inbox may be pruned before the next call succeeds.
                 store.keep_reactions(delivery, owed)
@@ -48,9 +51,9 @@ class _Call(Effect):
     def __init__(self, message: Message, cause: str) -> None:
         super().__init__()
         self._message = message
-        self._cause = (
-            Cause(cause) if cause in list(Cause) else cause
-        )  # Newer code may have stored it.
+        self._cause = cause
+        if cause in list(Cause):  # Newer code may have stored a cause that this release lacks.
+            self._cause = Cause(cause)
 
     @contextmanager
     def prepared(self, consumer: Consumer, new: list[Message]) -> Iterator[Callable[[], object]]:

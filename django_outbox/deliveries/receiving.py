@@ -60,22 +60,24 @@ class Arrival:
 class DurableInbox:
     """The received events of one outbox. Use it inside ``serving()``, from one thread at a time."""
 
-    def __init__(self, alias: str, wake: Callable[[Sequence[Lane]], object] = len) -> None:
+    def __init__(
+        self, alias: str, wake: Callable[[Sequence[Lane]], object] = lambda lanes: None
+    ) -> None:
         """``wake`` is called with the lanes that have got deliveries, after each commit."""
         self._store = store_for(alias)
         self._database = self._store.database
         self._alias = alias
         self._wake = wake
         self._released_for: _Subscribers | None = None
-        """The consumers for which no event was waiting when this object last looked."""
+        """The subscribers for which no unhandled event was waiting at the last check."""
 
     def store(self, arrivals: Sequence[Arrival]) -> bool:
         """Store the events with their deliveries, in this order and in one transaction.
 
         A duplicate changes nothing, except that a task that it names gets a delivery if it has none.
 
-        Return False and store nothing if a new consumer must first get the events that wait for it, which
-        these would overtake. Each call gives it some of them, so call this method again.
+        Return False and store nothing if older events are waiting for a consumer that now exists, because
+        the new events would overtake them. Each call delivers some of the older events, so call it again.
         """
         __traceback_hide__ = True
         subscribers = self._store.subscribers(DestinationKind.CONSUMER)
@@ -89,7 +91,8 @@ class DurableInbox:
             with self._database.transaction() as cursor:
                 return self._write(cursor, arrivals, subscribers)
 
-        self._wake(self._database.retrying(write))
+        lanes = self._database.retrying(write)
+        self._wake(lanes)
         return True
 
     def release_waiting(self) -> bool:
@@ -100,7 +103,7 @@ class DurableInbox:
         self, cursor: CursorWrapper, arrivals: Sequence[Arrival], subscribers: _Subscribers
     ) -> list[Lane]:
         __traceback_hide__ = True
-        owners = self._lock_owners([each.message for each in arrivals])
+        owners = self._lock_owners([arrival.message for arrival in arrivals])
         destinations = _Destinations(self._alias, subscribers)
         new_rows: list[dict[str, Any]] = []
         deliveries: list[tuple[Message, list[int]]] = []
@@ -114,7 +117,8 @@ class DurableInbox:
             elif not arrival.consumer:
                 continue
             loaded = _as_loaded(message, row_id)
-            if consumer_ids := destinations.consumers_of(arrival):
+            consumer_ids = destinations.consumers_of(arrival)
+            if consumer_ids:
                 deliveries.append((loaded, consumer_ids))
             elif not _drops_unhandled():
                 # It needs no ordering key to wait, because _release() goes by the order of the rows.
@@ -127,8 +131,11 @@ class DurableInbox:
         return lanes
 
     def _lock_owners(self, messages: Sequence[Message]) -> dict[UUID, _Owner | None]:
-        """Return what is stored under the ids that these events may have. None is one of our own messages."""
-        ids = [each.id for each in messages] + [_spare_id_of(each) for each in messages]
+        """Lock the rows with the ids that these events may get, and return each row's topic and tenant.
+
+        The value is None for a message that this project has enqueued itself.
+        """
+        ids = [message.id for message in messages] + [_spare_id_of(message) for message in messages]
         rows = OutboxMessage.objects.using(self._alias).filter(message_id__in=ids)
         # The lock keeps pruning from deleting an event before its new delivery is committed.
         locked = rows.select_for_update().only("message_id", "kind", "topic", "headers").order_by()
@@ -187,7 +194,8 @@ class DurableInbox:
                     deliveries.append((message, list(subscribers(message.topic))))
                 return self._deliver(deliveries, consumers)
 
-        self._wake(self._database.retrying(move))
+        lanes = self._database.retrying(move)
+        self._wake(lanes)
         return True
 
 
@@ -221,7 +229,8 @@ class _Destinations:
         Its delivery was then skipped. The next attempt to store the event creates the destination again.
         """
         rows = Destination.objects.using(self._alias).filter(pk__in=self._ids.values())
-        if len(rows.select_for_update().order_by("id").values_list("id")) < len(self._ids):
+        locked = list(rows.select_for_update().order_by("id").values_list("id"))
+        if len(locked) < len(self._ids):
             raise IntegrityError("A consumer was removed while its events were being stored.")
 
     def _id_of(self, kind: str, name: str) -> int:
@@ -234,8 +243,9 @@ class _Destinations:
 def _drops_unhandled() -> bool:
     """Return whether the project wants no event to wait for a consumer."""
     return any(
-        each.backend == DATABASE_PUBLISHER and each.options.get("WITHOUT_CONSUMER") == "confirm"
-        for each in outbox_settings().publishers.values()
+        publisher.backend == DATABASE_PUBLISHER
+        and publisher.options.get("WITHOUT_CONSUMER") == "confirm"
+        for publisher in outbox_settings().publishers.values()
     )
 
 

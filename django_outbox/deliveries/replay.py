@@ -54,27 +54,28 @@ def deliver_again(
     the outbox are skipped. Return the ids of the messages that are still in the outbox.
     ``verb`` decides which finished deliveries are renewed.
     """
-    database, store = database_for(using), store_for(using)
+    database = database_for(using)
+    store = store_for(using)
 
     def deliver() -> set[UUID]:
         with database.transaction():
             # The lock keeps pruning from deleting a message before its new delivery is committed.
             stored = OutboxMessage.objects.using(using).select_for_update()
-            wanted = stored.filter(message_id__in=[each.id for each in messages])
+            wanted = stored.filter(message_id__in=[message.id for message in messages])
             found = set(wanted.values_list("message_id", flat=True))
             withdrawn = wanted.filter(in_stage(OutboxMessage, Stage.WITHDRAWN))
             ids = found - set(withdrawn.values_list("message_id", flat=True))
             own = Delivery.objects.using(using).filter(
                 message_id__in=ids, destination=destination_id
             )
-            before = dict(own.values_list("message_id", LAST_SUCCESS))
+            last_successes = dict(own.values_list("message_id", LAST_SUCCESS))
             _clear(own.filter(may(verb, Delivery)))
             kept = list(own.values_list("pk", flat=True))
-            fan_out(((each, [destination_id]) for each in messages if each.id in ids), using=using)
-            new = Delivery.objects.using(using).filter(
-                pk__in=list(own.exclude(pk__in=kept).values_list("pk", flat=True))
-            )
-            store.note_successes(new, {key: at for key, at in before.items() if at})
+            pairs = [(message, [destination_id]) for message in messages if message.id in ids]
+            fan_out(pairs, using=using)
+            new_ids = list(own.exclude(pk__in=kept).values_list("pk", flat=True))
+            new = Delivery.objects.using(using).filter(pk__in=new_ids)
+            store.note_successes(new, {key: time for key, time in last_successes.items() if time})
             store.note_requeued(new.filter(_IS_DURABLE))
             return found
 
@@ -85,5 +86,7 @@ def _clear(deliveries: DeliveryQuerySet) -> None:
     # Finished deliveries are created anew, so that they are in order with those that were pruned or never
     # existed. A dead one keeps its place, because later deliveries may be waiting for it. That of a durable
     # call is kept too, because its number of requeues decides about the call's expiry and revoke.
-    store_for(deliveries.db).delete(deliveries.exclude(Q(status=DeliveryStatus.DEAD) | _IS_DURABLE))
-    store_for(deliveries.db).reset(deliveries)
+    is_kept = Q(status=DeliveryStatus.DEAD) | _IS_DURABLE
+    store = store_for(deliveries.db)
+    store.delete(deliveries.exclude(is_kept))
+    store.reset(deliveries)

@@ -56,16 +56,25 @@ def register_runner(name: str, factory: RunnerFactory) -> None:
 def describe_runner(
     name: str, is_needed: Callable[[], object], is_due: Callable[[str], bool]
 ) -> None:
-    """Say when Celery's workers must be woken for a runner. The functions are as in ``_conditions``."""
-    _conditions[name] = is_needed, is_due
+    """Say when Celery's workers must be woken for a runner.
+
+    :param is_needed: Returns whether the settings give the runner anything to do.
+    :param is_due: Returns whether work is due in the database with the given alias.
+    """
+    _conditions[name] = (is_needed, is_due)
 
 
 def needed_runners() -> dict[str, Callable[[str], bool]]:
     """Return the names of the runners that may have work, each with a function that says if any is due."""
-    conditions = {
-        name: _conditions.get(name, (lambda: True, lambda _: False)) for name in _factories
-    }
-    return {name: is_due for name, (is_needed, is_due) in conditions.items() if is_needed()}
+    needed: dict[str, Callable[[str], bool]] = {}
+    for name in list(_factories):
+        if name not in _conditions:
+            needed[name] = lambda alias: False
+            continue
+        is_needed, is_due = _conditions[name]
+        if is_needed():
+            needed[name] = is_due
+    return needed
 
 
 def runner_named(name: str, alias: str) -> Runner | None:
@@ -78,7 +87,8 @@ def registered_runners(alias: str) -> list[Runner]:
 
     Factories that return None are skipped.
     """
-    return [runner for factory in _factories.values() if (runner := factory(alias)) is not None]
+    runners = [factory(alias) for factory in _factories.values()]
+    return [runner for runner in runners if runner is not None]
 
 
 def drain_together(runners: Sequence[Runner], stop: StopFlag) -> list[int]:
@@ -86,7 +96,9 @@ def drain_together(runners: Sequence[Runner], stop: StopFlag) -> list[int]:
 
     All calls are made in this thread. Return how many messages each runner has attempted.
     """
-    counts, idle, turn = [0] * len(runners), 0, 0
+    counts = [0] * len(runners)
+    idle = 0  # The number of runners in a row that have found no work.
+    turn = 0
     while idle < len(runners) and not stop.is_set:
         count = runners[turn].run_due(stop)
         counts[turn] += count
@@ -97,4 +109,4 @@ def drain_together(runners: Sequence[Runner], stop: StopFlag) -> list[int]:
 
 def run_together(runners: Sequence[Runner], stop: StopFlag) -> None:
     """Run the first runner in this thread and each other one in its own, until ``stop`` is set."""
-    in_parallel([partial(each.run, stop) for each in runners], stop)
+    in_parallel([partial(runner.run, stop) for runner in runners], stop)

@@ -153,10 +153,12 @@ class DatabaseSource(Source):
         :param turns: Lets a handler run while no other thread runs one, to find out whether it causes
             a crash. If the process has several sources, pass the same object to all of them.
         """
-        self._claimer, self._store = claimer, claimer.store
+        self._claimer = claimer
+        self._store = claimer.store
         self._gate = claimer.gate
         self._database = claimer.store.database
-        self._skipping, self._turns = skipping, turns
+        self._skipping = skipping
+        self._turns = turns
         if turns:
             claimer.starts_at_once = False
         self.name = f"the database {self._database.alias!r}"
@@ -220,9 +222,21 @@ class DatabaseSource(Source):
             if claim is None:
                 return []
             self._settles_with_effect = self._store.can_settle_with_effect
-            interrupted = [each for each in claim.deliveries if each.was_interrupted]
-            overdue = self._store.overdue(interrupted) if interrupted else ()
+            interrupted = [delivery for delivery in claim.deliveries if delivery.was_interrupted]
+            overdue: set[int] = set()
+            if interrupted:
+                overdue = self._store.overdue(interrupted)
         self._database.prepare_inbox(is_on=True)
+        claimed = self._accept(claim)
+        for delivery in interrupted:
+            _log_take_over(claim.consumer.name, delivery)
+        for leased in claimed:
+            if leased.delivery.is_stopped:
+                self._end_stopped(leased)
+        return _as_incoming(claim.consumer.name, claimed, overdue)
+
+    def _accept(self, claim: Claim) -> list[LeasedDelivery]:
+        """Make this the worker's current claim, start renewing its lease, and return its deliveries."""
         leased: list[LeasedDelivery] = []
         for delivery in claim.deliveries:
             state = _State.STARTED if delivery.is_started else _State.CLAIMED
@@ -230,40 +244,18 @@ class DatabaseSource(Source):
                 LeasedDelivery(delivery, self._store, claim.services, claim.limiter, state)
             )
         with self._lock:
-            self._claim, self._leased = claim, dict.fromkeys(leased)
+            self._claim = claim
+            self._leased = dict.fromkeys(leased)
         self._has_worked = True
         self._keep_lease(claim)
         with suppress(DatabaseError):  # The handler's own statements report the outage.
             self._claimer.observer.claimed(claim)
-        for delivery in interrupted:
-            _log_take_over(claim.consumer.name, delivery)
-        for each in leased:
-            if each.delivery.is_stopped:
-                self._end_stopped(each)
-        keys = [each.ordering_key for each in claim.deliveries if each.ordering_key is not None]
-        has_successors = len(set(keys)) < len(keys)
-        items = []
-        for each in leased:
-            item = Incoming(
-                message=each.delivery.message,
-                handle=each,
-                lease=each,
-                queue=claim.consumer.name,
-                consumer=claim.consumer.name,
-                failures=each.delivery.failures,
-                crashed=each.delivery.was_interrupted,
-                retries_durably=True,
-            )
-            if each.delivery.id in overdue:
-                item.cause = Cause.TIMED_OUT.value
-            if has_successors:
-                item.ordering_key = each.delivery.ordering_key
-            items.append(item)
-        return items
+        return leased
 
     def _end_stopped(self, leased: LeasedDelivery) -> None:
         """Discard a claimed delivery whose earlier attempt an operator has asked to stop."""
-        delivery, is_stored = leased.delivery, False
+        delivery = leased.delivery
+        is_stored = False
         with suppress(DatabaseError):  # It is then released, and the next claim tries again.
             is_stored = self._store.end(
                 delivery, DeliveryStatus.DISCARDED, delivery.failures, STOPPED, Cause.STOPPED
@@ -278,9 +270,11 @@ class DatabaseSource(Source):
         """
         if item.message is None:
             raise MalformedMessage("message", "is no longer in the outbox")
-        message = item.handle.decoded = item.message.identified()
-        if self._claim and (prepare := self._claim.consumer.prepare):
-            item.handle.delivery.prepared = prepare(message)
+        message = item.message.identified()
+        item.handle.decoded = message
+        claim = self._claim
+        if claim and claim.consumer.prepare:
+            item.handle.delivery.prepared = claim.consumer.prepare(message)
         return message
 
     def is_lost(self, item: Incoming) -> bool:
@@ -303,11 +297,12 @@ class DatabaseSource(Source):
         already marked. If a delivery cannot be started, for example because it was cancelled,
         ``is_lost()`` returns True for it afterwards.
         """
-        leased: list[LeasedDelivery] = [each.handle for each in items]
+        batch: list[LeasedDelivery] = [item.handle for item in items]
+        has_crashed = items[0].crashed
         self._thread = threading.get_ident()
         if self._turns:
             self._turns.end()
-        if items[0].crashed and not self._has_crash_retry_lock:
+        if has_crashed and not self._has_crash_retry_lock:
             self._has_crash_retry_lock = self._claimer.crash_retry_lock.acquire(timeout=self._lease)
         now = monotonic()
         with self._lock:
@@ -315,33 +310,37 @@ class DatabaseSource(Source):
             # More urgent deliveries or other consumers may be waiting. So if the claim has taken
             # too long, release its deliveries that have not started.
             if claim and claim.began < self._called_at and now > claim.began + LONGEST_HOLD:
-                self._lose([each for each in self._leased if each.state is _State.CLAIMED])
-            new = [each for each in leased if each.state in (_State.CLAIMED, _State.STARTING)]
-            for each in new:
-                each.state = _State.STARTING
+                self._lose_unstarted()
+            new = [leased for leased in batch if leased.state in (_State.CLAIMED, _State.STARTING)]
+            for leased in new:
+                leased.state = _State.STARTING
         is_counted = True
-        remaining = [each for each in leased if each.state is not _State.LOST]
+        remaining = [leased for leased in batch if leased.state is not _State.LOST]
         if self._turns and claim and remaining:
             # A crash in the last attempt counts only if no other handler could have caused it.
             policy = retry_policy(claim.consumer, remaining[0].delivery.message)
             is_last = items[0].failures + 1 >= policy.max_attempts
-            is_counted = not is_last or items[0].crashed
+            is_counted = not is_last or has_crashed
             self._called_at = now  # The lease is extended during the wait.
-            self._turns.begin(claim.consumer.name, alone=is_last and items[0].crashed)
+            self._turns.begin(claim.consumer.name, alone=is_last and has_crashed)
             now = monotonic()
         if new:
-            with self._errors_as_outages():
-                deliveries = [each.delivery for each in new]
-                started = self._store.start(
-                    deliveries, is_counted=is_counted and len(remaining) == 1
-                )
-            with self._lock:
-                self._lose([each for each in new if each.delivery not in started])
-        leased[0].limiter.wait()
-        self._called_at, self._is_session_used = now, True
-        for each in leased:
-            if each.state is not _State.LOST:
-                each.state, each.delivery.may_have_run = _State.RUNNING, True
+            self._mark_started(new, is_counted=is_counted and len(remaining) == 1)
+        batch[0].limiter.wait()
+        self._called_at = now
+        self._is_session_used = True
+        for leased in batch:
+            if leased.state is not _State.LOST:
+                leased.state = _State.RUNNING
+                leased.delivery.may_have_run = True
+
+    def _mark_started(self, batch: Sequence[LeasedDelivery], *, is_counted: bool) -> None:
+        """Commit the start of the deliveries, and give up those that could not be started."""
+        with self._errors_as_outages():
+            deliveries = [leased.delivery for leased in batch]
+            started = self._store.start(deliveries, is_counted=is_counted)
+        with self._lock:
+            self._lose([leased for leased in batch if leased.delivery not in started])
 
     def record_duration(self, seconds: float, messages: int) -> None:
         """Record how long the handler took.
@@ -363,20 +362,23 @@ class DatabaseSource(Source):
         """
         if using != self._database.alias:
             return True
-        leased: list[LeasedDelivery] = [each.handle for each in items]
+        batch: list[LeasedDelivery] = [item.handle for item in items]
         connection = self._database.connection
-        result, leased[0].result = leased[0].result, None
+        result = batch[0].result
+        batch[0].result = None
         # A nested transaction is that of a test, which never commits.
         if not self._settles_with_effect or compat.in_nested_block(connection):
             if result:
-                self._store.execute(result, leased[0].delivery)
+                self._store.execute(result, batch[0].delivery)
             return True
+        following = None
         # An on_commit callback of the handler could kill the process, and the next delivery would be blamed.
-        following = self._take_following() if compat.commit_callbacks(connection) <= 1 else None
+        if compat.commit_callbacks(connection) <= 1:
+            following = self._take_following()
         next_delivery = following.delivery if following else None
         try:
             has_lease, is_started = self._store.finish(
-                [each.delivery for each in leased], next_delivery, result=result
+                [leased.delivery for leased in batch], next_delivery, result=result
             )
         except DatabaseError as error:
             if is_void_plan(error):
@@ -384,10 +386,10 @@ class DatabaseSource(Source):
             raise
         if has_lease:
             started = following if is_started else None
-            connection.on_commit(partial(self._note_commit, leased, started))
-        elif len(leased) == 1:
+            connection.on_commit(partial(self._note_commit, batch, started))
+        elif len(batch) == 1:
             with self._lock:
-                self._lose(leased)
+                self._lose(batch)
         return has_lease
 
     def _take_following(self) -> LeasedDelivery | None:
@@ -400,9 +402,9 @@ class DatabaseSource(Source):
         if claim is None or claim.consumer.batch or monotonic() > claim.began + LONGEST_HOLD:
             return None
         with self._lock:
-            leased = iter(self._leased)
-            next(leased, None)
-            following = next(leased, None)
+            in_order = iter(self._leased)
+            next(in_order, None)  # The first delivery is the one being handled.
+            following = next(in_order, None)
             if following is None or following.state is not _State.CLAIMED:
                 return None
             if following.delivery.was_attempted:
@@ -415,8 +417,8 @@ class DatabaseSource(Source):
             return following
 
     def _note_commit(self, done: Sequence[LeasedDelivery], started: LeasedDelivery | None) -> None:
-        for each in done:
-            each.state = _State.DONE
+        for leased in done:
+            leased.state = _State.DONE
         if started and started.state is _State.STARTING:
             started.state = _State.STARTED
 
@@ -440,7 +442,8 @@ class DatabaseSource(Source):
         delivery = item.handle.delivery
         if failures == delivery.failures:
             delay = self._claimer.postponement(delivery, delay)
-        error, is_unknown = _last_error(item, item.reason), item.cause in UNKNOWN_CAUSES
+        error = _last_error(item, item.reason)
+        is_unknown = item.cause in UNKNOWN_CAUSES
         with self._errors_as_outages():
             is_stored = self._store.retry(
                 delivery, delay, failures, error, item.cause, is_unroutable=is_unknown
@@ -451,45 +454,54 @@ class DatabaseSource(Source):
         """Mark the delivery as dead, or as discarded if an operator has stopped its handler."""
         delivery: ClaimedDelivery = item.handle.delivery
         is_attempt = delivery.may_have_run or not delivery.was_interrupted
-        attempts = delivery.failures + (is_attempt and item.cause not in UNKNOWN_CAUSES)
+        attempts = delivery.failures
+        if is_attempt and item.cause not in UNKNOWN_CAUSES:
+            attempts += 1
         error = _last_error(item, reason)
         status = DeliveryStatus.DISCARDED if item.cause == Cause.STOPPED else DeliveryStatus.DEAD
         end = partial(self._store.end, delivery, status, attempts, error, item.cause)
 
         def end_and_react(destination_id: int) -> bool:
             with self._database.transaction():
-                if is_ended := end():
+                is_ended = end()
+                if is_ended:
                     self._store.add_reaction(delivery, destination_id, item.cause)
                 return is_ended
 
         with self._errors_as_outages():
-            if reaction := self._reaction_to(item):
+            reaction = self._reaction_to(item)
+            if reaction:
                 self._claimer.finder.forget()  # It does not know the reaction's lane.
-            is_stored = (
-                self._database.retrying(partial(end_and_react, reaction)) if reaction else end()
-            )
+                is_stored = self._database.retrying(partial(end_and_react, reaction))
+            else:
+                is_stored = end()
         self._settled(item.handle, is_stored=is_stored, blocks=delivery.blocks_when_dead)
 
     def _reaction_to(self, item: Incoming) -> int | None:
         """Return the id of the destination that runs ``on_give_up`` for this dead letter, if there is one."""
-        consumer, message = self._claimer.consumers[item.queue], item.message
+        consumer = self._claimer.consumers[item.queue]
+        message = item.message
         if not consumer.on_give_up or message is None or item.cause in _WITHOUT_REACTION:
             return None
         if not consumer.accepts(message) or not new_attempt(consumer, message).has_reaction:
             return None
-        name, alias = consumer.name + REACTION_SUFFIX, self._database.alias
+        name = consumer.name + REACTION_SUFFIX
+        alias = self._database.alias
         return store_destinations(DestinationKind.CONSUMER, {name: ()}, using=alias)[0].id
 
     def release(self, items: Sequence[Incoming]) -> None:
         """Give the deliveries back without counting an attempt, or using a probe or a limit."""
         with self._lock:
-            self._lose([each.handle for each in items])
+            self._lose([item.handle for item in items])
         with self._errors_as_outages():
             self._release_lost()
-            if claim := self._claim:
-                claim.services.give_back([each.handle.delivery for each in items])
-                if not (self._leased or any(each.may_have_run for each in claim.deliveries)):
-                    claim.limiter.give_back()
+            claim = self._claim
+            if claim is None:
+                return
+            claim.services.give_back([item.handle.delivery for item in items])
+            may_have_run = any(delivery.may_have_run for delivery in claim.deliveries)
+            if not self._leased and not may_have_run:
+                claim.limiter.give_back()
 
     def forsake(self, item: Incoming) -> None:
         """Let the lease of a started delivery run out, as it would after a crash."""
@@ -504,7 +516,8 @@ class DatabaseSource(Source):
         self._end_turns()
         self._database.prepare_inbox(is_on=False)
         with self._reviewing:  # A release in the background must end before the process does.
-            claim, self._claim = self._claim, None
+            claim = self._claim
+            self._claim = None
         self._lose(list(self._leased))
         if self._has_worked and claim:
             self._claimer.finish(claim)
@@ -524,6 +537,11 @@ class DatabaseSource(Source):
     def _settled(
         self, leased: LeasedDelivery, *, is_stored: bool, blocks: bool, has_failed: bool = True
     ) -> None:
+        """Forget a delivery whose attempt has ended, and give up the claimed ones that must now wait.
+
+        ``is_stored`` says whether its result was written, and ``blocks`` whether it still blocks the
+        later deliveries of its aggregate.
+        """
         with self._lock:
             self._leased.pop(leased, None)
             if not is_stored:  # It may have been locked.
@@ -538,32 +556,38 @@ class DatabaseSource(Source):
             return
         if is_down or leased.limiter.is_holding:  # The claim's other deliveries must wait too.
             with self._lock:
-                self._lose([each for each in self._leased if each.state is _State.CLAIMED])
+                self._lose_unstarted()
 
-    def _successors(self, leased: Sequence[LeasedDelivery]) -> list[LeasedDelivery]:
-        first: dict[int | None, int] = {}
-        for each in reversed(leased):
-            first[each.delivery.ordering_key] = each.delivery.id
-        first.pop(None, None)
-        if not first:
+    def _successors(self, earlier: Sequence[LeasedDelivery]) -> list[LeasedDelivery]:
+        """Return the claimed deliveries that come after one of these in the same aggregate."""
+        first_ids: dict[int, int] = {}
+        for leased in earlier:
+            if leased.delivery.ordering_key is not None:
+                first_ids.setdefault(leased.delivery.ordering_key, leased.delivery.id)
+        if not first_ids:
             return []
-        return [
-            each
-            for each in self._leased
-            if each.delivery.id > first.get(each.delivery.ordering_key, each.delivery.id)
-        ]
+        successors = []
+        for leased in self._leased:
+            key = leased.delivery.ordering_key
+            if key in first_ids and leased.delivery.id > first_ids[key]:
+                successors.append(leased)
+        return successors
 
-    def _lose(self, leased: Sequence[LeasedDelivery]) -> None:
+    def _lose_unstarted(self) -> None:
+        """Give up the claimed deliveries that have not started. The caller must hold ``_lock``."""
+        self._lose([leased for leased in self._leased if leased.state is _State.CLAIMED])
+
+    def _lose(self, lost: Sequence[LeasedDelivery]) -> None:
         """Give up these deliveries and the later claimed deliveries of the same aggregates.
 
         They are not handled, and ``_release_lost()`` ends their leases later. The caller must hold
         ``_lock``.
         """
-        for each in (*leased, *self._successors(leased)):
-            if each in self._leased and each.state is not _State.DONE:
-                del self._leased[each]
-                each.state = _State.LOST
-                self._gate.give_up([each.delivery])
+        for leased in (*lost, *self._successors(lost)):
+            if leased in self._leased and leased.state is not _State.DONE:
+                del self._leased[leased]
+                leased.state = _State.LOST
+                self._gate.give_up([leased.delivery])
 
     def _release_lost(self) -> bool:
         """End the leases of the deliveries that this worker has given up, so that others can claim
@@ -571,7 +595,8 @@ class DatabaseSource(Source):
 
         If a delivery is locked or a database error occurs, the next call tries again.
         """
-        if has_released := self._gate.release():
+        has_released = self._gate.release()
+        if has_released:
             self._claimer.wake_up()
         return has_released
 
@@ -579,12 +604,14 @@ class DatabaseSource(Source):
         # Another thread could not see the rows of an open transaction, such as that of a test.
         if not self._database.is_in_transaction:
             outbox = OutboxTable(self._database.alias, current_tenant())
-            token, name = claim.deliveries[0].token, claim.consumer.name
+            token = claim.deliveries[0].token
+            name = claim.consumer.name
             own_leases.keep(KeptLease(outbox, token, name, review=self._review, on_stop=self._stop))
 
     def _review(self, lease: KeptLease) -> None:
         with self._reviewing:
-            claim, is_open = self._claim, self._leased or self._gate.has_unreleased
+            claim = self._claim
+            is_open = bool(self._leased) or self._gate.has_unreleased
             if claim and is_open and claim.deliveries[0].token == lease.token:
                 self._review_claim(claim, lease)
             else:
@@ -593,8 +620,8 @@ class DatabaseSource(Source):
     def _review_claim(self, claim: Claim, lease: KeptLease) -> None:
         """Decide which deliveries keep their lease. This runs in the background.
 
-        None does after a handler has run for longer than both ``CONSUMER_TIMEOUT`` and its time
-        limit, unless the supervisor has spared it. If handling the claim takes longer than
+        No lease is renewed after a handler has run for longer than both ``CONSUMER_TIMEOUT`` and its
+        time limit, unless the supervisor has spared it. If handling the claim takes longer than
         ``LONGEST_HOLD``, its deliveries that have not started are released.
         """
         now = monotonic()
@@ -602,15 +629,16 @@ class DatabaseSource(Source):
             if claim is not self._claim:
                 return
             if now > claim.began + LONGEST_HOLD and claim.began < self._called_at:
-                self._lose([each for each in self._leased if each.state is _State.CLAIMED])
-            lease.ids = [each.delivery.id for each in self._leased]
+                self._lose_unstarted()
+            lease.ids = [leased.delivery.id for leased in self._leased]
         call = running_in(self._thread)
         is_in_time = now < max(claim.began, self._called_at) + self._longest_call
         is_overdue = call is not None and call.is_overdue(self._longest_call)
         may_go_on = call is not None and (not is_overdue or process.has(Flag.KEEPS_LEASES))
         lease.is_renewed = is_in_time or may_go_on
         if busy := self.busy_with:
-            self._claimer.observer.held_up(claim, busy[1])
+            _consumer, seconds = busy
+            self._claimer.observer.held_up(claim, seconds)
         if call and is_overdue:
             with querying(lease.outbox):
                 self._watch_overdue(call)
@@ -623,16 +651,17 @@ class DatabaseSource(Source):
         """Interrupt the handler if it is running any of the deliveries with these ids."""
         call = running_in(self._thread)
         with self._lock:
-            running = [each.delivery for each in self._leased if each.state is _State.RUNNING]
+            running = [leased.delivery for leased in self._leased if leased.state is _State.RUNNING]
         if not call or call.is_committed or call.error:
             return
-        messages = [
-            each.message.identified() for each in running if each.id in asked and each.message
-        ]
-        keys = {(tenant_of(each), unscoped(each).id) for each in messages}
+        keys = set()
+        for delivery in running:
+            if delivery.id in asked and delivery.message:
+                message = delivery.message.identified()
+                keys.add((tenant_of(message), unscoped(message).id))
         error = HandlerStopped()
         error.message_ids = frozenset(
-            each.id for each in call.messages if (tenant_of(each), each.id) in keys
+            message.id for message in call.messages if (tenant_of(message), message.id) in keys
         )
         if error.message_ids:
             call.time_out("because an operator stopped it", error)
@@ -640,8 +669,8 @@ class DatabaseSource(Source):
     def _watch_overdue(self, call: Call) -> None:
         """Interrupt a handler whose lease is no longer extended, once another worker has its delivery."""
         with self._lock:
-            running = [each for each in self._leased if each.state is _State.RUNNING]
-        deliveries = [each.delivery for each in running]
+            running = [leased for leased in self._leased if leased.state is _State.RUNNING]
+        deliveries = [leased.delivery for leased in running]
         if not running or call.is_committed:
             return
         if call is not self._overdue:
@@ -682,6 +711,34 @@ class DatabaseSource(Source):
                 self._database.connection.close()
             cause = class_name(error.__cause__ or error)
             raise SourceUnavailable(f"{self.name} is unavailable ({cause})") from error
+
+
+def _as_incoming(
+    consumer: str, claimed: Sequence[LeasedDelivery], overdue: Collection[int]
+) -> list[Incoming]:
+    """Convert the deliveries of a claim for the worker. ``overdue`` has the ids of those that timed out."""
+    all_keys = [leased.delivery.ordering_key for leased in claimed]
+    keys = [key for key in all_keys if key is not None]
+    has_successors = len(set(keys)) < len(keys)
+    items = []
+    for leased in claimed:
+        delivery = leased.delivery
+        item = Incoming(
+            message=delivery.message,
+            handle=leased,
+            lease=leased,
+            queue=consumer,
+            consumer=consumer,
+            failures=delivery.failures,
+            crashed=delivery.was_interrupted,
+            retries_durably=True,
+        )
+        if delivery.id in overdue:
+            item.cause = Cause.TIMED_OUT.value
+        if has_successors:
+            item.ordering_key = delivery.ordering_key
+        items.append(item)
+    return items
 
 
 def _log_take_over(consumer: str, delivery: ClaimedDelivery) -> None:

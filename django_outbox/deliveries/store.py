@@ -69,7 +69,7 @@ class Lane(NamedTuple):
 
     @property
     def key(self) -> LaneKey:
-        """What tells this lane from the others."""
+        """The values that identify this lane."""
         return self.destination_id, self.queue, self.niceness
 
     @property
@@ -219,8 +219,12 @@ class DeliveryStore(Lifecycle):
     """Whether ``survey()`` returns the due times from which loops can go on with ``survey_from()``."""
 
     def subscribers(self, kind: str) -> Callable[[str], Mapping[int, str]]:
-        """Read the destinations of this kind. Return a function that names a topic's, by their ids."""
-        return _subscribers(tuple(map(tuple, self._read_all(self._sql(_PATTERNS), [str(kind)]))))
+        """Read the destinations of this kind, and return a function that finds a topic's subscribers.
+
+        That function takes a topic, and returns the names of the destinations by their ids.
+        """
+        rows = self._read_all(self._sql(_PATTERNS), [str(kind)])
+        return _subscribers(tuple(map(tuple, rows)))
 
     def _read_all(self, sql: str, params: Sequence[Any]) -> Sequence[Sequence[Any]]:
         """Run a query that reads many rows of a small table."""
@@ -236,27 +240,43 @@ class DeliveryStore(Lifecycle):
         """
         with self.database.connection.cursor() as cursor:
             cursor.execute(self._sql(_DESTINATIONS), [kind])
-            destinations = {row[0]: row for row in cursor.fetchall() if row[1] in names}
-            lanes: list[Lane] = []
-            parts = [(self._sql(_FIRST_OF_LANE, after="TRUE"), [each]) for each in destinations]
-            # If one condition covered both the next priority and the next queue, the databases
-            # would read all deliveries of a group to find its end.
-            next_priority = self._sql(_FIRST_OF_LANE, after="queue = %s AND niceness > %s")
-            next_queue = self._sql(_FIRST_OF_LANE, after="queue > %s")
-            queues: set[tuple[int, str]] = set()
-            while parts:
-                rows, parts = _union(cursor, parts), []
-                for destination_id, queue, niceness, due_in, limited in rows:
-                    _, name, waits, _ = destinations[destination_id]
-                    due_in = max(each for each in (due_in, waits, limited) if each is not None)
-                    lanes.append(Lane(destination_id, name, queue, niceness, float(due_in)))
-                    parts.append((next_priority, [destination_id, queue, niceness]))
-                    if (destination_id, queue) not in queues:
-                        queues.add((destination_id, queue))
-                        parts.append((next_queue, [destination_id, queue]))
-        return Survey(
-            sorted(lanes), [each for each, row in destinations.items() if row[3] is not None]
-        )
+            destinations: dict[int, tuple[str, Any]] = {}
+            to_unblock: list[int] = []
+            for destination_id, name, waits, flagged_id in cursor.fetchall():
+                if name in names:
+                    destinations[destination_id] = (name, waits)
+                    if flagged_id is not None:
+                        to_unblock.append(destination_id)
+            lanes = self._find_lanes(cursor, destinations)
+        return Survey(sorted(lanes), to_unblock)
+
+    def _find_lanes(
+        self, cursor: CursorWrapper, destinations: Mapping[int, tuple[str, Any]]
+    ) -> list[Lane]:
+        """Return the lanes of the destinations, by skipping through the index from one lane to the next.
+
+        ``destinations`` maps each id to the destination's name and the seconds until its ``not_before``.
+        """
+        first_lane = self._sql(_FIRST_OF_LANE, after="TRUE")
+        # If one condition covered both the next priority and the next queue, the databases
+        # would read all deliveries of a group to find its end.
+        next_priority = self._sql(_FIRST_OF_LANE, after="queue = %s AND niceness > %s")
+        next_queue = self._sql(_FIRST_OF_LANE, after="queue > %s")
+        lanes: list[Lane] = []
+        seen_queues: set[tuple[int, str]] = set()
+        queries = [(first_lane, [destination_id]) for destination_id in destinations]
+        while queries:
+            rows = _union(cursor, queries)
+            queries = []
+            for destination_id, queue, niceness, due_in, limited in rows:
+                name, waits = destinations[destination_id]
+                due_in = max(seconds for seconds in (due_in, waits, limited) if seconds is not None)
+                lanes.append(Lane(destination_id, name, queue, niceness, float(due_in)))
+                queries.append((next_priority, [destination_id, queue, niceness]))
+                if (destination_id, queue) not in seen_queues:
+                    seen_queues.add((destination_id, queue))
+                    queries.append((next_queue, [destination_id, queue]))
+        return lanes
 
     def pending_in(self, lane: Lane) -> QuerySet[Delivery]:
         """Return the lane's pending deliveries from its ``due_since`` on, in their order."""
@@ -273,12 +293,14 @@ class DeliveryStore(Lifecycle):
         sql = self._sql(
             _UNOFFERED_FRONT, columns="id, available_at, topic", wanted="NOT is_running"
         )
-        found, connection = self._read_lane(sql, lane, until, rows), self.database.connection
+        found = self._read_lane(sql, lane, until, rows)
+        connection = self.database.connection
         return [(pk, as_moment(due_at, connection), topic) for pk, due_at, topic in found]
 
     def offers_in_front(self, lane: Lane, before: datetime) -> list[datetime]:
-        """Return since when the lane's first unclaimed calls have been both due and offered, if before this time.
+        """Return for each of the lane's first unclaimed calls since when it has been both due and offered.
 
+        Calls for which that time is after ``before`` are left out.
         This inspects ``FRONT_CALLS`` calls, including those that are still waiting for an envelope.
         """
         wanted = (
@@ -322,7 +344,7 @@ class DeliveryStore(Lifecycle):
 
     def _read_lane(self, sql: str, lane: Lane, until: datetime, *params: Any) -> list[Any]:
         """Run a query whose first parameters are those of ``_IN_LANE``."""
-        times = self._adapted(_start_of(lane)), self._adapted(until)
+        times = [self._adapted(_start_of(lane)), self._adapted(until)]
         with self._transaction() as cursor:
             cursor.execute(sql, [*lane.key, *times, *params])
             return list(cursor.fetchall())
@@ -338,17 +360,11 @@ class DeliveryStore(Lifecycle):
         """
         rows = Delivery.objects.using(self.database.alias).filter(id__in=ids)
         columns = ("destination_id", "queue", "niceness", "available_at")
-        return [
-            Lane(
-                pk,
-                names[pk],
-                queue,
-                niceness,
-                0.0,
-                as_microseconds(as_moment(due_at, self.database.connection)),
-            )
-            for pk, queue, niceness, due_at in rows.values_list(*columns)
-        ]
+        lanes = []
+        for pk, queue, niceness, due_at in rows.values_list(*columns):
+            due_since = as_microseconds(as_moment(due_at, self.database.connection))
+            lanes.append(Lane(pk, names[pk], queue, niceness, 0.0, due_since))
+        return lanes
 
     def survey_from(
         self, lanes: Sequence[Lane], *, with_leased: bool = False
@@ -361,16 +377,22 @@ class DeliveryStore(Lifecycle):
         A lane is left out if it has a name, and that is not its destination's. It may come from a
         wake-up that was meant for another database.
         """
-        sql = self._sql(_FIRST_FROM, wanted="TRUE" if with_leased else self._sql(FREE))
-        parts = [(sql, [n, *it.key, it.due_since, it.name]) for n, it in enumerate(lanes)]
-        found, now = [], 0
+        wanted = "TRUE" if with_leased else self._sql(FREE)
+        sql = self._sql(_FIRST_FROM, wanted=wanted)
+        queries: list[tuple[str, list[Any]]] = [(self._sql(_CLOCK), [])]
+        for position, lane in enumerate(lanes):
+            queries.append((sql, [position, *lane.key, lane.due_since, lane.name]))
         with self.database.connection.cursor() as cursor:
-            for n, due_in, limited, since in _union(cursor, [(self._sql(_CLOCK), []), *parts]):
-                if n is None:
-                    now = since
-                else:
-                    due_in = float(due_in if limited is None else max(due_in, limited))
-                    found.append(lanes[n]._replace(due_in=due_in, due_since=since))
+            rows = _union(cursor, queries)
+        found = []
+        now = 0
+        for position, due_in, limited, since in rows:
+            if position is None:  # This is the row of _CLOCK.
+                now = since
+                continue
+            if limited is not None:
+                due_in = max(due_in, limited)
+            found.append(lanes[position]._replace(due_in=float(due_in), due_since=since))
         return found, now
 
     def claiming(self) -> AbstractContextManager[object]:
@@ -473,20 +495,25 @@ class DeliveryStore(Lifecycle):
         The additional deliveries keep the status ``blocked``. The caller must handle those of one
         aggregate in order, and release the rest of them if one does not finish.
         """
-        keys = [(lane.destination_id, each.ordering_key) for each in heads[:rows]]
+        keys = [(lane.destination_id, head.ordering_key) for head in heads[:rows]]
         sql = self._sql(_SUCCESSORS, rows=rows // len(keys))
 
         def claim() -> list[ClaimedDelivery]:
             with self._transaction() as cursor:
                 cursor.execute(self._sql(_BLOCKERS), [json.dumps(keys)])
                 blocked = {key for key, dead_id in cursor.fetchall() if dead_id is not None}
-                parts = [(sql, [lane.queue, *key]) for key in keys if key[1] not in blocked]
-                successors = sorted(_union(cursor, parts))
-                free = first_within([row for row in successors if row[3]], size)
-                locked = self._on(cursor, _LOCK_FREE, free).fetchall() if free else []
-                return self._lease(
-                    cursor, _without_gaps(successors, {each for (each,) in locked}), lease
-                )
+                queries = [
+                    (sql, [lane.queue, destination_id, key])
+                    for destination_id, key in keys
+                    if key not in blocked
+                ]
+                successors = sorted(_union(cursor, queries))
+                free = [(pk, row_size) for pk, row_size, _key, is_free in successors if is_free]
+                wanted = first_within(free, size)
+                locked: set[int] = set()
+                if wanted:
+                    locked = {pk for (pk,) in self._on(cursor, _LOCK_FREE, wanted).fetchall()}
+                return self._lease(cursor, _without_gaps(successors, locked), lease)
 
         return self.database.retrying(claim)
 
@@ -509,7 +536,11 @@ def _subscribers(rows: tuple[tuple[Any, ...], ...]) -> Callable[[str], Mapping[i
 
     @lru_cache(maxsize=1024)
     def of_topic(topic: str) -> Mapping[int, str]:
-        return {pk: name for pk, name, own in stored if any(subscribes(it, topic) for it in own)}
+        return {
+            pk: name
+            for pk, name, patterns in stored
+            if any(subscribes(pattern, topic) for pattern in patterns)
+        }
 
     return of_topic
 
@@ -522,29 +553,48 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
     # Two partitions of the outbox can hold the same message id.
     by_id = {row[0]: row for row in rows}
     deliveries = []
-    for row_id, row in sorted(by_id.items()):
+    for _, row in sorted(by_id.items()):
+        (
+            row_id,
+            destination_id,
+            failures,
+            ordering_key,
+            blocks_when_dead,
+            was_interrupted,
+            was_attempted,
+            unroutable_seconds,
+            has_successor,
+            is_started,
+            is_stopped,
+            may_be_held,
+            was_limited,
+            requeues,
+            queue,
+            niceness,
+            *message_columns,
+        ) = row
         unroutable_for = None
-        if row[7] is not None:
-            unroutable_for = timedelta(seconds=float(row[7]))
+        if unroutable_seconds is not None:
+            unroutable_for = timedelta(seconds=float(unroutable_seconds))
         delivery = ClaimedDelivery(
             id=row_id,
             token=token,
-            destination_id=row[1],
-            failures=row[2],
-            ordering_key=row[3],
-            blocks_when_dead=bool(row[4]),
-            was_interrupted=bool(row[5]),
-            was_attempted=bool(row[6]),
+            destination_id=destination_id,
+            failures=failures,
+            ordering_key=ordering_key,
+            blocks_when_dead=bool(blocks_when_dead),
+            was_interrupted=bool(was_interrupted),
+            was_attempted=bool(was_attempted),
             unroutable_for=unroutable_for,
-            has_successor=bool(row[8]),
-            message=delivered_message(row[16:], attempt=row[2] + 1),
-            is_started=bool(row[9]),
-            is_stopped=bool(row[10]),
-            may_be_held=bool(row[11]),
-            was_limited=bool(row[12]),
-            requeues=row[13] or 0,
-            queue=row[14],
-            niceness=row[15],
+            has_successor=bool(has_successor),
+            message=delivered_message(message_columns, attempt=failures + 1),
+            is_started=bool(is_started),
+            is_stopped=bool(is_stopped),
+            may_be_held=bool(may_be_held),
+            was_limited=bool(was_limited),
+            requeues=requeues or 0,
+            queue=queue,
+            niceness=niceness,
         )
         deliveries.append(delivery)
     return deliveries
@@ -555,7 +605,9 @@ def delivered_message(columns: Sequence[Any], *, attempt: int) -> Message | None
     if not columns[0]:
         return None
     shared = len(MESSAGE_COLUMNS)
-    [claimed] = claimed_rows([(0, attempt, 0, None, "", *columns[:shared])])
+    # This has the form of ``CLAIMED_COLUMNS``. Of its first five columns, only the attempt is needed.
+    row = (0, attempt, 0, None, "", *columns[:shared])
+    [claimed] = claimed_rows([row])
     return as_stored(claimed.message, *columns[shared:])
 
 
@@ -563,9 +615,9 @@ def _union(cursor: CursorWrapper, parts: Sequence[tuple[str, list[Any]]]) -> lis
     """Run the SELECT statements in as few round trips as possible, and return all their rows."""
     rows: list[Any] = []
     for start in range(0, len(parts), _UNION_PARTS):
-        some = parts[start : start + _UNION_PARTS]
-        params = [each for _, values in some for each in values]
-        cursor.execute(" UNION ALL ".join(sql for sql, _ in some), params)
+        chunk = parts[start : start + _UNION_PARTS]
+        params = [value for _, values in chunk for value in values]
+        cursor.execute(" UNION ALL ".join(sql for sql, _ in chunk), params)
         rows += cursor.fetchall()
     return rows
 
@@ -576,7 +628,8 @@ def _without_gaps(successors: Sequence[Sequence[Any]], available: set[int]) -> l
     ``successors`` has rows of the ``_SUCCESSORS`` query, sorted by id. A delivery's id must be in
     ``available``, and so must that of every earlier delivery of the same aggregate.
     """
-    ids, stopped = [], set()
+    ids = []
+    stopped = set()
     for row_id, _size, key, _is_free in successors:
         if row_id in available and key not in stopped:
             ids.append(row_id)

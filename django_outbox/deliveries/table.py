@@ -1,6 +1,6 @@
 """Run SQL templates on the table of deliveries, in the dialect of one database.
 
-``vendors`` has the words in which the dialects differ.
+The subclasses in ``vendors`` supply the pieces of SQL that differ between databases.
 """
 
 from __future__ import annotations
@@ -133,6 +133,7 @@ class DeliveryTable(ABC):
             yield cursor
 
     def _sql(self, template: str, **words: object) -> str:
+        """Fill in a SQL template for this database. ``words`` adds or replaces placeholders."""
         if words:
             return template.format(**{**self._words, **words})
         if template not in self._statements:
@@ -164,17 +165,27 @@ class DeliveryTable(ABC):
             "first_by": "id",
             "is_call": f"topic LIKE '{DURABLE_TASKS}.%%'",
             "offer_order": "available_at, id",
-            "offer_index": "",
             "may_unblock": "may_unblock",
-            **dict.fromkeys(("primary", "due_index", "order_index", "unblock_index"), ""),
-            **dict.fromkeys(("for_update", "skip_locked", "no_merge"), ""),
+            # Index hints and locking clauses, which not every database has.
+            "primary": "",
+            "due_index": "",
+            "order_index": "",
+            "unblock_index": "",
+            "offer_index": "",
+            "for_update": "",
+            "skip_locked": "",
+            "no_merge": "",
             **self._dialect(),
         }
-        for status, more in (("blocked", ""), ("pending", ""), ("dead", " AND blocks_when_dead")):
-            condition = self._has_status(status) + more
-            words[f"first_{status}"] = _FIRST.format(condition=condition, **words)
-        is_leased = f"{words['is_blocked']} AND lease_token IS NOT NULL"
-        return words | {"first_leased": _FIRST.format(condition=is_leased, **words)}
+        conditions = {
+            "first_blocked": self._has_status("blocked"),
+            "first_pending": self._has_status("pending"),
+            "first_dead": f"{self._has_status('dead')} AND blocks_when_dead",
+            "first_leased": f"{words['is_blocked']} AND lease_token IS NOT NULL",
+        }
+        for name, condition in conditions.items():
+            words[name] = _FIRST.format(condition=condition, **words)
+        return words
 
     def _has_status(self, status: str) -> str:
         return f"status = '{status}'"

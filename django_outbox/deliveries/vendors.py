@@ -40,6 +40,7 @@ from django_outbox.deliveries.lifecycle import (
     UNBLOCK_ROWS,
     ClaimedDelivery,
     attempt_of,
+    ids_of,
     ordering_keys,
 )
 from django_outbox.deliveries.store import (
@@ -159,7 +160,9 @@ class MySQLStore(DeliveryStore):
         if start:
             cursor.execute(self._sql(sql, rows=rows, skip_locked=""), [*key, start])
             rows = len(cursor.fetchall())
-        return super()._lock_from(cursor, sql, rows, key, start) if rows else []
+        if not rows:
+            return []
+        return super()._lock_from(cursor, sql, rows, key, start)
 
     def _seconds_until(self, column: str) -> str:
         return f"(TIMESTAMPDIFF(MICROSECOND, {MYSQL_NOW}, {column}) / 1e6)"
@@ -268,12 +271,18 @@ SELECT {CLAIMED}, message.* FROM anchor LEFT JOIN LATERAL (
     SELECT {{message_columns}} FROM {{outbox}} AS message WHERE message_id = anchor.message_id LIMIT 1
 ) AS message ON TRUE
 """
-_CLAIM, _CLAIM_BATCH, _CLAIM_AND_START = (
-    f"""{_TO_CLAIM}, anchor AS (
-    UPDATE {{table}} SET {take} WHERE id = ANY(ARRAY(SELECT id FROM taken)) RETURNING *
+
+
+def _claim_with(assignments: str) -> str:
+    """Return the statement that makes these assignments to the due deliveries, and reads them."""
+    return f"""{_TO_CLAIM}, anchor AS (
+    UPDATE {{table}} SET {assignments} WHERE id = ANY(ARRAY(SELECT id FROM taken)) RETURNING *
 ){_READ_CLAIMED}"""
-    for take in (TAKE, TAKE_AND_START, TAKE_AND_COUNT)
-)
+
+
+_CLAIM: Final = _claim_with(TAKE)
+_CLAIM_BATCH: Final = _claim_with(TAKE_AND_START)
+_CLAIM_AND_START: Final = _claim_with(TAKE_AND_COUNT)
 _EARLIER_ATTEMPTS: Final = "anchor.attempts - anchor.is_running::integer"
 _IS_FIRST_AND_NEW: Final = """id IS NOT DISTINCT FROM (
     SELECT min(id) FROM taken HAVING min(id) = min(id) FILTER (WHERE is_new)
@@ -443,14 +452,17 @@ class PostgreSQLStore(DeliveryStore):
 
     def _insert(self, rows: Sequence[NewDelivery]) -> None:
         ids = _array({row.destination_id for row in rows})
-        values = json.dumps([(row[0], row.message_id.hex, *row[2:]) for row in rows])
-        changes, params = [_INSERT], [ids, values, ids]
+        values = json.dumps([(row.destination_id, row.message_id.hex, *row[2:]) for row in rows])
+        changes = [_INSERT]
+        params = [ids, values, ids]
         if keys := ordering_keys(rows):
             changes.append(_PROMOTE)
             params.append(json.dumps(keys))
         then = _ANNOUNCE if self._notifies else "SELECT 1"
-        changes = [f"WITH changed AS ({each} RETURNING {_ANNOUNCED}) {then}" for each in changes]
-        statements = [self._sql(each) for each in (LOCK_DESTINATIONS, *changes)]
+        statements = [self._sql(LOCK_DESTINATIONS)]
+        for change in changes:
+            template = f"WITH changed AS ({change} RETURNING {_ANNOUNCED}) {then}"
+            statements.append(self._sql(template))
         if self.database.is_in_transaction:  # The caller's other statements keep their own plans.
             statements = [_SET_PLANNER, *statements, _RESET_PLANNER]
         self.database.retrying(lambda: self._run(statements, params))
@@ -480,21 +492,28 @@ class PostgreSQLStore(DeliveryStore):
 
     def survey(self, kind: str, names: Collection[str]) -> Survey:
         rows = self._run([self._sql(_SURVEY)], [kind, json.dumps(list(names))])
-        lanes = [Lane(*row) for row in rows if row[2] is not None]
-        return Survey(lanes, [row[0] for row in rows if row[2] is None])
+        survey = Survey(lanes=[], to_unblock=[])
+        for destination_id, name, queue, niceness, due_in, due_since in rows:
+            if queue is None:
+                survey.to_unblock.append(destination_id)
+            else:
+                survey.lanes.append(Lane(destination_id, name, queue, niceness, due_in, due_since))
+        return survey
 
     def survey_from(
         self, lanes: Sequence[Lane], *, with_leased: bool = False
     ) -> tuple[list[Lane], int]:
-        asked = [(*each.key, each.due_since, each.name) for each in lanes]
-        sql = self._sql(_SURVEY_FROM, wanted="TRUE" if with_leased else self._sql(FREE))
+        asked = [(*lane.key, lane.due_since, lane.name) for lane in lanes]
+        wanted = "TRUE" if with_leased else self._sql(FREE)
+        sql = self._sql(_SURVEY_FROM, wanted=wanted)
         rows = self._run([sql], [json.dumps(asked)])
         found = [
             lanes[number - 1]._replace(due_in=due_in, due_since=due_since)
             for due_in, due_since, _, number in rows
             if due_since is not None
         ]
-        return found, rows[0][2]
+        _, _, now, _ = rows[0]
+        return found, now
 
     def claim(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:
         return self._claim(self._sql(_CLAIM), lane, rows, size, lease, _REPEATABLE)
@@ -514,14 +533,20 @@ class PostgreSQLStore(DeliveryStore):
     def claim_call(
         self, message_id: UUID, queue: str, niceness: int, lease: Lease, *, starts: bool
     ) -> tuple[ClaimedDelivery | None, bool]:
-        if starts and (started := self._start_untouched_call(message_id, queue, niceness, lease)):
-            return started
-        key, token = message_id.hex, lease.token.hex
+        if starts:
+            started = self._start_untouched_call(message_id, queue, niceness, lease)
+            if started:
+                return started
+        key = message_id.hex
+        token = lease.token.hex
         params = [key, queue, niceness, token, key, starts, token, lease.seconds, lease.leased_by]
         settings = _SETTINGS if starts else _REPEATABLE
-        for row in self.database.retrying(lambda: self._run(self._claiming_call, params, settings)):
-            return claimed_deliveries([row[:-1]], lease.token)[0], row[-1] != "0"
-        return None, False
+        rows = self.database.retrying(lambda: self._run(self._claiming_call, params, settings))
+        if not rows:
+            return None, False
+        *columns, published = rows[0]
+        [claimed] = claimed_deliveries([columns], lease.token)
+        return claimed, published != "0"
 
     @cached_property
     def _claiming_call(self) -> list[str]:
@@ -531,12 +556,15 @@ class PostgreSQLStore(DeliveryStore):
     def _start_untouched_call(
         self, message_id: UUID, queue: str, niceness: int, lease: Lease
     ) -> tuple[ClaimedDelivery, bool] | None:
-        key, new_lease = message_id.hex, (lease.token.hex, lease.seconds, lease.leased_by)
+        key = message_id.hex
+        new_lease = (lease.token.hex, lease.seconds, lease.leased_by)
         params = [key, queue, niceness, *new_lease, *new_lease, key, key]
         statements = [self._sql(_START_UNTOUCHED_CALL)]
-        for row in self.database.retrying(lambda: self._run(statements, params, _BY_KEY)):
-            return _first_start(row[:-1], lease.token), row[-1]
-        return None
+        rows = self.database.retrying(lambda: self._run(statements, params, _BY_KEY))
+        if not rows:
+            return None
+        *columns, is_published = rows[0]
+        return _first_start(columns, lease.token), is_published
 
     def _claim(
         self, sql: str, lane: Lane, rows: int, size: int, lease: Lease, settings: str
@@ -548,7 +576,7 @@ class PostgreSQLStore(DeliveryStore):
 
     def _mark_started(self, deliveries: Sequence[ClaimedDelivery], attempt: int | None) -> set[int]:
         statement = self._sql(_START_UNLOCKED)
-        params = [attempt, _array([each.id for each in deliveries]), deliveries[0].token.hex]
+        params = [attempt, _array(ids_of(deliveries)), deliveries[0].token.hex]
         rows = self.database.retrying(lambda: self._run([statement], params))
         return {row_id for (row_id,) in rows}
 
@@ -559,14 +587,17 @@ class PostgreSQLStore(DeliveryStore):
         *,
         result: Statement | None = None,
     ) -> tuple[bool, bool]:
-        is_one, token = len(deliveries) == 1, deliveries[0].token.hex
-        ids = deliveries[0].id if is_one else _array([each.id for each in deliveries])
-        params: list[Any] = [attempt_of(deliveries), ids, token, *(result.params if result else ())]
+        is_one = len(deliveries) == 1
+        ids = deliveries[0].id if is_one else _array(ids_of(deliveries))
+        params: list[Any] = [attempt_of(deliveries), ids, deliveries[0].token.hex]
+        stores_result = ""
+        if result:
+            params += result.params
+            stores_result = result.reading("finished AS delivery")
         if then_start:
             params += (then_start.failures + 1, then_start.id, then_start.token.hex)
         else:
             params += (None, None, None)
-        stores_result = result.reading("finished AS delivery") if result else ""
         statements = [self._finishing(is_one, stores_result)]
         connection = self.database.connection
         if compat.in_atomic_block(connection):

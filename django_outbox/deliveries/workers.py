@@ -70,21 +70,22 @@ class Workers:
         return self._run(self.workers, stop, until_empty=True)
 
     def _run(self, workers: Sequence[Worker], stop: StopFlag, *, until_empty: bool) -> int:
-        quota, before = self._quota, self.count
+        quota = self._quota
+        before = self.count
         most = None if quota.messages is None else quota.messages - before
         ended = dict.fromkeys(workers, 0)
         recycling = Recycling(stop, set(workers))
         stuck = StuckHandlers(stop)
 
         def is_spent() -> bool:
-            is_used = quota.is_used(before + sum(each.count for each in workers))
+            is_used = quota.is_used(before + sum(worker.count for worker in workers))
             if is_used and quota.is_replaced_at_once:
                 stop.set(quota.reached)
             return is_used
 
         def work(worker: Worker) -> None:
             first = Until(stop, is_spent) if quota.has_limits else stop
-            stuck.workers[threading.current_thread()] = worker.on_turn, partial(finish, worker)
+            stuck.workers[threading.current_thread()] = (worker.on_turn, partial(finish, worker))
             try:
                 with self._around_thread(worker):
                     ended[worker] = worker.run(first, max_messages=most, until_empty=until_empty)
@@ -97,8 +98,9 @@ class Workers:
             with self._around_thread(worker):
                 worker.finish_for(call)
 
-        with stuck.watching() if self.owns_process else nullcontext():
-            in_parallel([partial(work, each) for each in workers], stop)
+        watching = stuck.watching() if self.owns_process else nullcontext()
+        with watching:
+            in_parallel([partial(work, worker) for worker in workers], stop)
         self.count += sum(ended.values())
         if self.is_spent:
             stop.set(quota.reached)
@@ -130,23 +132,28 @@ class DeliveryWorkers(Workers):
         :param quota: The limits at which the process stops.
         :param on_turn: Called between messages and regularly while idle, by every thread.
         """
-        has_several, consumers = len(consumers) > 1, with_reactions(consumers)
+        has_several = len(consumers) > 1
+        consumers = with_reactions(consumers)
         aliases = [alias] if isinstance(alias, str) else alias
         self._claimers = {
-            it: PollingClaimer(store_for(it), consumers, task_queues) for it in aliases
+            name: PollingClaimer(store_for(name), consumers, task_queues) for name in aliases
         }
         self._alias_of: dict[Worker, str] = {}
         self._spare: list[Worker] = []
-        for each, claimer in self._claimers.items():
+        workers: list[Worker] = []
+        for name, claimer in self._claimers.items():
             turns = Turns() if concurrency > 1 else None
             sources = [DatabaseSource(claimer, turns=turns) for _ in range(concurrency)]
-            self._alias_of |= {Worker(it, consumers, on_turn=on_turn): each for it in sources}
+            for source in sources:
+                worker = Worker(source, consumers, on_turn=on_turn)
+                workers.append(worker)
+                self._alias_of[worker] = name
             if concurrency > 1 and has_several:
                 skipping = partial(_not_for_spare, claimer, sources)
-                source = DatabaseSource(claimer, skipping=skipping, turns=turns)
-                self._spare.append(Worker(source, consumers))
-                self._alias_of[self._spare[-1]] = each
-        super().__init__([it for it in self._alias_of if it not in self._spare], quota)
+                spare = Worker(DatabaseSource(claimer, skipping=skipping, turns=turns), consumers)
+                self._spare.append(spare)
+                self._alias_of[spare] = name
+        super().__init__(workers, quota)
 
     def store_consumers(self) -> None:
         """Save the consumers' names and topic patterns, so that a relay creates deliveries for
@@ -167,16 +174,20 @@ class DeliveryWorkers(Workers):
         with ExitStack() as stack:
             for claimer in self._claimers.values():
                 stack.enter_context(closing(claimer))
-                claimer.is_draining, claimer.gives_grace = False, True
+                claimer.is_draining = False
+                claimer.gives_grace = True
             self._run([*self.workers, *self._spare], stop, until_empty=False)
 
     def run_due(self, stop: StopFlag) -> int:
         """Handle deliveries until none is due or ``stop`` is set. Return how many were attempted."""
         for claimer in self._claimers.values():
-            claimer.is_draining, claimer.gives_grace = True, False
+            claimer.is_draining = True
+            claimer.gives_grace = False
             claimer.pauses.forget()
-        workers = [each for each in self.workers if self._alias_of[each] not in self.failures]
-        return self._run(workers, stop, until_empty=True) if workers else 0
+        workers = [worker for worker in self.workers if self._alias_of[worker] not in self.failures]
+        if not workers:
+            return 0
+        return self._run(workers, stop, until_empty=True)
 
     @contextmanager
     def _around_thread(self, worker: Worker) -> Iterator[None]:
@@ -198,7 +209,13 @@ def _not_for_spare(claimer: PollingClaimer, sources: Sequence[DatabaseSource]) -
     seconds, return the consumers of those handlers. Otherwise return all names, so that the
     extra thread is idle.
     """
-    calls = [each.busy_with for each in sources]
-    if all(call and call[1] > OCCUPIED_AFTER for call in calls):
-        return {call[0] for call in calls if call}
-    return claimer.consumers.keys()
+    stuck = set()
+    for source in sources:
+        busy = source.busy_with
+        if busy is None:
+            return claimer.consumers.keys()
+        consumer, seconds = busy
+        if seconds <= OCCUPIED_AFTER:
+            return claimer.consumers.keys()
+        stuck.add(consumer)
+    return stuck

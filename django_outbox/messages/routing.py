@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import cached_property, lru_cache
@@ -106,6 +106,17 @@ def pattern_regex(pattern: str) -> str:
 def matches(pattern: str, topic: str) -> bool:
     """Return whether the topic matches the pattern."""
     return _compiled(pattern).match(topic) is not None
+
+
+def task_for(tasks: Mapping[str, str], topic: str) -> str | None:
+    """Return the name of the task that handles the topic, or None if there is none.
+
+    ``tasks`` maps topic patterns to task names. The first matching pattern is used.
+    """
+    for pattern, task in tasks.items():
+        if matches(pattern, topic):
+            return task
+    return None
 
 
 @lru_cache(maxsize=4096)

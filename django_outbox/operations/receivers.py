@@ -70,7 +70,7 @@ def _called_task(alias: str, topic: str) -> Consumer | None:
     tasks = outbox_settings().publishers[alias].options.get("TASKS")
     if not isinstance(tasks, Mapping):
         return None
-    from django_outbox.brokers.celery.events.format import task_for
+    from django_outbox.messages.routing import task_for
 
     name = task_for(tasks, topic)
     return task_consumers().get(name) if name else None

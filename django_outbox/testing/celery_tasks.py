@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from django_outbox.brokers.celery.events.format import task_for
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.policy import Failed, Failure, Result
 from django_outbox.consumers.registry import Consumer, consumers_for
@@ -16,7 +15,7 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
-from django_outbox.messages.routing import DJANGO_TASKS
+from django_outbox.messages.routing import DJANGO_TASKS, task_for
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.publishers.registry import publisher_class
 

@@ -36,7 +36,7 @@ def note_for(reason: str) -> str:
     text = " ".join(reason.split())[:REASON_LENGTH]
     if f"{NOTE}{text}".lower().startswith((CANCELLED, REPLACED)):
         text = f'"{text}"'  # No release may take a note for a mark.
-    return text and f"{NOTE}{text}"
+    return f"{NOTE}{text}" if text else ""
 
 
 def without_notes(error: str) -> str:
@@ -46,8 +46,8 @@ def without_notes(error: str) -> str:
 
 def remove_notes(rows: QuerySet[Any]) -> None:
     """Remove the notes from at most one chunk of messages or deliveries, which are about to run again."""
-    ids = defaultdict[str, list[int]](list)
+    ids_by_error: dict[str, list[int]] = defaultdict(list)
     for pk, error in rows.filter(last_error__contains=NOTE).values_list("pk", "last_error"):
-        ids[without_notes(error)].append(pk)
-    for error, alike in ids.items():
-        rows.filter(pk__in=alike).update(last_error=error)
+        ids_by_error[without_notes(error)].append(pk)
+    for error, ids in ids_by_error.items():
+        rows.filter(pk__in=ids).update(last_error=error)

@@ -100,7 +100,7 @@ class _RevokeMark(Expression):
 
 
 def _starts_with(column: str, *starts: str) -> Fact:
-    where = Q(*((f"{column}__startswith", each) for each in starts), _connector=Q.OR)
+    where = Q(*((f"{column}__startswith", start) for start in starts), _connector=Q.OR)
     return Fact(where, lambda work: getattr(work.row, column).startswith(starts))
 
 
@@ -109,13 +109,13 @@ def _has(column: str, value: object) -> Fact:
 
 
 def _all(*facts: Fact) -> Fact:
-    where = Q(*(each.where for each in facts))
-    return Fact(where, lambda work: all(each.holds(work) for each in facts))
+    where = Q(*(fact.where for fact in facts))
+    return Fact(where, lambda work: all(fact.holds(work) for fact in facts))
 
 
 def _any(*facts: Fact) -> Fact:
-    where = Q(*(each.where for each in facts), _connector=Q.OR)
-    return Fact(where, lambda work: any(each.holds(work) for each in facts))
+    where = Q(*(fact.where for fact in facts), _connector=Q.OR)
+    return Fact(where, lambda work: any(fact.holds(work) for fact in facts))
 
 
 IS_CALL: Final = _starts_with("topic", f"{DJANGO_TASKS}.", f"{DURABLE_TASKS}.")
@@ -184,7 +184,8 @@ _STAGES: Final[dict[Table, dict[tuple[str, ...], dict[Stage, Fact]]]] = {
 
 def stage_of(work: Work) -> Stage:
     """Return the stage of a message or a delivery. For a durable call, this reads the payload."""
-    [facts] = (it for statuses, it in _STAGES[work.table].items() if work.row.status in statuses)
+    by_status = _STAGES[work.table]
+    [facts] = [facts for statuses, facts in by_status.items() if work.row.status in statuses]
     return next(stage for stage, fact in facts.items() if fact.holds(work))
 
 
@@ -196,7 +197,8 @@ def in_stage(table: Table, *stages: Stage) -> Q:
         rest: Q | None = None  # None matches no row, and an empty Q matches all.
         for stage, fact in reversed(facts.items()):
             if stage not in stages:
-                rest = None if rest is None else ~fact.where & rest
+                if rest is not None:
+                    rest = ~fact.where & rest
             elif rest is None:
                 rest = fact.where
             elif rest:
@@ -204,7 +206,7 @@ def in_stage(table: Table, *stages: Stage) -> Q:
         if rest is not None:
             # SQLite uses a partial index only for "=". But with OR and outdated statistics,
             # PostgreSQL would read the index of the whole backlog once for each id of a chunk.
-            has_status = Q(status__in=statuses) if statuses[1:] else Q(status=statuses[0])
+            has_status = Q(status__in=statuses) if len(statuses) > 1 else Q(status=statuses[0])
             found |= has_status & rest
     return found or Q(pk=None)  # In a subquery, an empty IN would make Django skip the whole query.
 

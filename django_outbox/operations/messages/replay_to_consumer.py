@@ -17,7 +17,6 @@ from uuid import UUID
 
 from django.db.models import Q
 
-from django_outbox.brokers.celery.events.format import task_for
 from django_outbox.conf import has_durable_inbox, has_receive_setting, outbox_settings
 from django_outbox.consumers.inbox import forget, remembered
 from django_outbox.consumers.registry import (
@@ -48,6 +47,7 @@ from django_outbox.messages.routing import (
     TASK_CONSUMERS,
     Kind,
     subscribes,
+    task_for,
 )
 from django_outbox.models import Delivery, DestinationKind, OutboxMessageQuerySet
 from django_outbox.operations.audit_trail import FORCED, note_changes

@@ -28,8 +28,8 @@ FAULTS = {
     "crash-counts-as-a-publish-attempt": Fault("relay", "attempts -= uncounted", "uncounted = 0"),
     "sender-starts-nothing": Fault(
         "sender",
-        "started = self._store.start(deliveries, is_counted=is_counted)",
-        "started = self._store.start(deliveries) if is_counted else deliveries",
+        "self._store.start(deliveries, is_counted=is_counted)\n        if len(started)",
+        "self._store.start(deliveries) if is_counted else deliveries\n        if len(started)",
     ),
     # Settling and fencing.
     "messages-are-settled-without-the-token": Fault(
@@ -71,7 +71,7 @@ FAULTS = {
         "default=Value(DeliveryStatus.PENDING.value)",
     ),
     "requeued-deliveries-wait-for-later-ones": Fault(
-        "worker", "if pk > first[to, key]}", "if False}"
+        "worker", "if pk > first_ids[key]}", "if False}"
     ),
     "running-deliveries-make-way": Fault(
         "worker",
@@ -90,7 +90,7 @@ FAULTS = {
         "relay", "row.topic in paused or row.id in locked", "row.id in locked"
     ),
     "deliveries-ignore-topic-pauses": Fault(
-        "worker", "(each.message and each.message.topic in topics)", "False"
+        "worker", "delivery.message and delivery.message.topic in topics", "False"
     ),
     "consumer-pauses-are-ignored": Fault("worker", "- skip - paused.consumers", "- skip"),
     "paused-messages-are-overtaken": Fault("relay", "head and row.waits_for(head)", "False"),
@@ -103,7 +103,7 @@ FAULTS = {
         "relay", 'withdraw(database, waiting, f"{REPLACED}{message.message_id}")', "pass"
     ),
     "unique-forgets-its-message": Fault("relay", "stored.message_id = message.message_id", "pass"),
-    "claims-ignore-a-stop": Fault("worker", "if each.delivery.is_stopped:", "if False:"),
+    "claims-ignore-a-stop": Fault("worker", "if leased.delivery.is_stopped:", "if False:"),
     # Locks and deadlines of tasks.
     "dead-tasks-keep-their-lock": Fault(
         "worker", "not (message.topic.startswith(_TASKS) or ", "not ("
@@ -113,7 +113,7 @@ FAULTS = {
     "inbox-lets-duplicates-through": Fault(
         "worker",
         "        return set()\n\n    def prepare_inbox",
-        "        return {values[0]}\n\n    def prepare_inbox",
+        "        return {message_id}\n\n    def prepare_inbox",
     ),
     # Operators.
     "messages-in-flight-are-discardable": Fault(
@@ -170,7 +170,7 @@ FAULTS = {
     ),
     # Outages and reactions.
     "every-claim-is-a-probe": Fault(
-        "worker", "own[1:] if is_due and not yields else own", "own[1:]"
+        "worker", "others if is_due and not yields else claimed", "others"
     ),
     "outages-never-count": Fault("worker", "previous <= outage.cleared and", "False and"),
     "deliveries-stay-held-back": Fault(

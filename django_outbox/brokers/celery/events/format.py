@@ -27,7 +27,6 @@ from django_outbox.messages.cloudevents import (
     split_headers,
     structured_text,
 )
-from django_outbox.messages.routing import matches
 
 #: The placeholders that Celery logs, stores and displays instead of the real arguments.
 ARGS_REPR: Final = "(<CloudEvent>,)"
@@ -105,14 +104,6 @@ class TaskMessage:
     correlation_id: str
     content_type: str = JSON_CONTENT_TYPE
     content_encoding: str = CONTENT_ENCODING
-
-
-def task_for(tasks: Mapping[str, str], topic: str) -> str | None:
-    """Return the name of the task that handles the topic, or None if there is none.
-
-    ``tasks`` maps topic patterns to task names. The first matching pattern is used.
-    """
-    return next((task for pattern, task in tasks.items() if matches(pattern, topic)), None)
 
 
 def to_celery(message: Message, task: str) -> TaskMessage:

@@ -23,7 +23,7 @@ from celery.app.utils import find_app
 from kombu import Exchange, Queue
 
 from django_outbox.brokers.celery.connection import connection_options
-from django_outbox.brokers.celery.events.format import task_for, to_celery
+from django_outbox.brokers.celery.events.format import to_celery
 from django_outbox.brokers.celery.kombu_sender import KombuTaskSender
 from django_outbox.brokers.celery.outgoing import TaskCall, TaskRoute, encoded
 from django_outbox.brokers.rabbitmq.frames import Outgoing, utf8
@@ -53,6 +53,7 @@ from django_outbox.conf import (
 from django_outbox.exceptions import UnsendableMessage
 from django_outbox.messages import Message
 from django_outbox.messages.amqp import PERSISTENT
+from django_outbox.messages.routing import task_for
 from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
 from django_outbox.publishers.registry import publisher_class
 
