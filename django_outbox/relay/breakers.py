@@ -41,7 +41,8 @@ class Probe:
         self.answer: str | None = None
         """None while the probe runs. Then an empty string if the broker is up, or else the error.
         """
-        self._publisher, self._track = publisher, Track(f"probe {alias}", self, is_urgent=True)
+        self._publisher = publisher
+        self._track = Track(f"probe {alias}", self, is_urgent=True)
         agenda.plan(self._run, track=self._track)
 
     def wait(self, seconds: float = inf) -> None:
@@ -84,9 +85,10 @@ class Breakers:
         breaker = self._breakers[alias]
         if any(receipt.outcome is Outcome.CONFIRMED for receipt in receipts):
             breaker.worked()
-        down = next((r for r in receipts if r.outcome is Outcome.BROKER_DOWN), None)
-        if down is not None:
-            self._open(alias, down.reason, began)
+        for receipt in receipts:
+            if receipt.outcome is Outcome.BROKER_DOWN:
+                self._open(alias, receipt.reason, began)
+                break
 
     def seconds_to_probe(self) -> float:
         """Return the seconds until ``probe()`` should be called to test a broker or collect a result.
@@ -110,8 +112,7 @@ class Breakers:
             self._probes[alias] = Probe(alias, self._publishers[alias])
 
     def probe(self, *, wait: bool = False) -> None:
-        """Test the brokers that are down, if it is time, and close the circuit breakers of those
-        that are back.
+        """Test the brokers that are down if it is time, and close the breaker of each that is back.
 
         Pass ``wait=True`` to wait for the results if this method will not be called again soon.
         """

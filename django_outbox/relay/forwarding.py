@@ -62,16 +62,16 @@ class Forwarder:
         limits: Limits,
         leased_by: str,
     ) -> None:
-        self._database, self._limits, self._leased_by = database, limits, leased_by
+        self._database = database
+        self._limits = limits
+        self._leased_by = leased_by
         self._routes = settings.routes.matching(limits.topics)
         self._publishers = publishers
         self._poll = settings.poll_interval[0].total_seconds()
         self._batch_size = BatchSize(limits.rows, limits.lease.total_seconds())
         self._aliases: set[str] | None = None
         self._held: dict[UUID, dict[int, ClaimedDelivery]] = {}
-        """The deliveries that are being published, by their batch's lease token and then by
-        delivery id.
-        """
+        """The deliveries that are being published, by lease token and then by delivery id."""
         self._lane_of: dict[UUID, Lane] = {}
         self._alone = Counter[str]()
         """For each publisher, how many of its next claims must take only one delivery.
@@ -96,10 +96,13 @@ class Forwarder:
 
     def expect(self, target: str | None) -> None:
         """Note that messages were given to a route's ``target``, which may have created deliveries."""
-        if self._aliases:
-            routes = [each for each in self._routes.routes if each.other_publishers]
-            names = {name for each in routes if each.target == target for name in each.publishers}
-            self._lane_finder.expect(names & self._aliases)
+        if not self._aliases:
+            return
+        names: set[str] = set()
+        for route in self._routes.routes:
+            if route.other_publishers and route.target == target:
+                names.update(route.publishers)
+        self._lane_finder.expect(names & self._aliases)
 
     def seconds_to_look(self) -> float:
         """Return how many seconds an idle relay may sleep until the next known delivery is due.
@@ -120,11 +123,13 @@ class Forwarder:
         The caller must send each batch before it asks for the next.
         """
         self.has_parked = False
-        if not (aliases := self.aliases()) or monotonic() < self._looks_at:
+        aliases = self.aliases()
+        if not aliases or monotonic() < self._looks_at:
             return
         self._looks_at = monotonic() + self._poll
         topic_pauses = self.pauses.current().topic_pauses
-        if is_moving := self._gate.catch_up():
+        is_moving = self._gate.catch_up()
+        if is_moving:
             self.look_again()
         if self.is_exact or is_moving or topic_pauses != self._topic_pauses:
             self._topic_pauses = topic_pauses
@@ -137,7 +142,10 @@ class Forwarder:
         self._due_at = monotonic() + min([latest, *(lane.due_in for lane in lanes)])
         served = set[str]()
         for lane in lanes:
-            if lane.due_in <= 0 and lane.name not in served and (batch := self._claim_lane(lane)):
+            if lane.due_in > 0 or lane.name in served:
+                continue
+            batch = self._claim_lane(lane)
+            if batch:
                 served.add(lane.name)
                 self.look_again()
                 yield lane.name, batch
@@ -188,15 +196,14 @@ class Forwarder:
         return LaneFinder(self._store, self._serves, 0.0, kind=DestinationKind.PUBLISHER)
 
     def _lanes(self, aliases: Collection[str]) -> list[Lane]:
-        """Return the groups of pending deliveries for these publishers, the most urgent group
-        first.
+        """Return the groups of pending deliveries for these publishers, the most urgent first.
 
         A group, or ``Lane``, has the deliveries with the same publisher, task queue and priority.
         """
         if not aliases:
             return []
         # Asking for all of them avoids a full survey whenever one becomes available again.
-        lanes = [each for each in self._lane_finder.lanes(self.aliases()) if each.name in aliases]
+        lanes = [lane for lane in self._lane_finder.lanes(self.aliases()) if lane.name in aliases]
         return sorted(lanes, key=lambda lane: (lane.niceness, lane.due_in))
 
     def _serves(self, lane: Lane) -> bool:
@@ -214,59 +221,73 @@ class Forwarder:
 
         Return them as a batch, or return None if there is nothing to send.
         """
-        store, gate, alias = self._store, self._gate, lane.name
-        while not (self._alone[alias] and any(e.name == alias for e in self._lane_of.values())):
-            began, lease = monotonic(), Lease.new(self._limits.lease, self._leased_by)
+        store = self._store
+        gate = self._gate
+        alias = lane.name
+        while not self._waits_for_single_delivery(alias):
+            began = monotonic()
+            lease = Lease.new(self._limits.lease, self._leased_by)
             is_alone = self._alone[alias] > 0
-            rows = 1 if is_alone else self._batch_size.rows(self._publishers.keys() - {alias})
+            rows = 1
+            if not is_alone:
+                rows = self._batch_size.rows(self._publishers.keys() - {alias})
             claimed = store.claim(lane, rows, self._limits.bytes, lease)
-            if not is_alone and any(each.was_interrupted for each in claimed):
+            if not is_alone and any(delivery.was_interrupted for delivery in claimed):
                 # A relay died with these. Sending them one by one shows which, if any, was the cause.
                 gate.release(claimed)
                 self._alone[alias] = len(claimed)
                 continue
-            self._alone[alias] -= is_alone
+            if is_alone:
+                self._alone[alias] -= 1
             claimed += self._successors(lane, claimed, rows, lease)
             claimed = gate.admit(lane, claimed)
             if gate.has_parked:
                 self.has_parked = True
                 self.look_again()
-            gone = [each for each in claimed if each.message is None]
+            gone = [delivery for delivery in claimed if delivery.message is None]
             if not gone:
                 return self._start(lane, claimed, began)
-            for each in gone:
-                store.end(each, DeliveryStatus.DEAD, each.failures, _MESSAGE_GONE)
+            for delivery in gone:
+                store.end(delivery, DeliveryStatus.DEAD, delivery.failures, _MESSAGE_GONE)
             gate.release(claimed)  # The rest may have to wait for these dead deliveries.
             self._lane_finder.forget()
         return None
 
+    def _waits_for_single_delivery(self, alias: str) -> bool:
+        """Return whether the publisher's deliveries are sent one by one, and one is in flight."""
+        if not self._alone[alias]:
+            return False
+        return any(lane.name == alias for lane in self._lane_of.values())
+
     def _successors(
         self, lane: Lane, claimed: Sequence[ClaimedDelivery], rows: int, lease: Lease
     ) -> list[ClaimedDelivery]:
-        heads = [each for each in claimed if each.has_successor]
-        room = self._limits.bytes - sum(len(each.message.body) for each in claimed if each.message)
+        heads = [delivery for delivery in claimed if delivery.has_successor]
+        room = self._limits.bytes - sum(
+            len(delivery.message.body) for delivery in claimed if delivery.message
+        )
         if not heads or len(claimed) >= rows or room <= 0:
             return []
         return self._store.claim_successors(lane, heads, rows - len(claimed), room, lease)
 
     def _start(self, lane: Lane, claimed: list[ClaimedDelivery], began: float) -> Batch | None:
-        if not (claimed := self._gate.start(claimed)):
+        started = self._gate.start(claimed)
+        if not started:
             return None
-        rows = tuple(
-            # Claimed.charged expects an extra attempt on an unroutable row.
-            Claimed(
-                each.id,
-                each.failures + 1 + (each.unroutable_for is not None),
-                len(each.message.body),
-                each.message,
-                each.unroutable_for,
-            )
-            for each in claimed
-            if each.message is not None
-        )
-        self._held[claimed[0].token] = {each.id: each for each in claimed}
-        self._lane_of[claimed[0].token] = lane
-        return Batch(claimed[0].token, rows, self._limits.lease, began)
+        rows = []
+        for delivery in started:
+            message = delivery.message
+            if message is None:
+                continue
+            attempts = delivery.failures + 1
+            if delivery.unroutable_for is not None:
+                attempts += 1  # Claimed.charged expects an extra attempt on an unroutable row.
+            size = len(message.body)
+            rows.append(Claimed(delivery.id, attempts, size, message, delivery.unroutable_for))
+        token = started[0].token
+        self._held[token] = {delivery.id: delivery for delivery in started}
+        self._lane_of[token] = lane
+        return Batch(token, tuple(rows), self._limits.lease, began)
 
     def prolong(self, batch: Batch, waiting: Set[int]) -> Batch:
         """Extend the lease of a batch of deliveries, and release those whose ids are in ``waiting``.
@@ -274,8 +295,9 @@ class Forwarder:
         Return the batch without the released deliveries, or the unchanged batch if the database is
         down.
         """
-        held, now = self._held[batch.token], monotonic()
-        kept = tuple(each for each in batch.claimed if each.row_id not in waiting)
+        held = self._held[batch.token]
+        now = monotonic()
+        kept = tuple(row for row in batch.claimed if row.row_id not in waiting)
         with suppress(DatabaseError), temporary_connection(self._database.alias):
             self._store.extend(list(held.values()), batch.lease.total_seconds())
             self._gate.release(held[row_id] for row_id in waiting)
@@ -294,17 +316,17 @@ class Forwarder:
         sleep between tries. It returns False to stop trying.
         """
         batch = part.batch
-        held, lane = self._held.pop(batch.token), self._lane_of.pop(batch.token)
+        held = self._held.pop(batch.token)
+        lane = self._lane_of.pop(batch.token)
         alias = lane.name
-        ordered = [each.id for each in held.values() if each.ordering_key is not None]
+        ordered = [delivery.id for delivery in held.values() if delivery.ordering_key is not None]
         self._lane_finder.look_again(lane, min(ordered, default=None))
         self._batch_size.record(alias, part.receipts.values(), batch.started, monotonic())
-        named = {
-            row_id: replace(each, reason=f"publisher {alias!r}: {each.reason}")
-            if isinstance(each, Retry | Dead)
-            else each
-            for row_id, each in decided.items()
-        }
+        with_alias = dict(decided)
+        for row_id, outcome in decided.items():
+            if isinstance(outcome, Retry | Dead):
+                reason = f"publisher {alias!r}: {outcome.reason}"
+                with_alias[row_id] = replace(outcome, reason=reason)
 
         def write() -> set[int]:
             with self._database.transaction():
@@ -315,18 +337,21 @@ class Forwarder:
         lost = write_through_outage(
             self._database, batch, lambda: self._database.retrying(write), pause
         )
-        return report(batch, named, lost, is_forwarded=True)
+        return report(batch, with_alias, lost, is_forwarded=True)
 
     def _write(self, outcomes: Sequence[tuple[ClaimedDelivery, Settlement]]) -> None:
         store = self._store
-        done, released = [], []
+        done = []
+        released = []
         for delivery, settlement in outcomes:
             match settlement:
                 case Published():
                     done.append(delivery)
                 case Retry():
                     is_free = settlement.refund or settlement.keeps_position
-                    attempts = delivery.failures + (settlement.is_charged and not is_free)
+                    attempts = delivery.failures
+                    if settlement.is_charged and not is_free:
+                        attempts += 1
                     store.retry(
                         delivery,
                         settlement.delay,
@@ -336,7 +361,9 @@ class Forwarder:
                         is_unroutable=not settlement.is_charged,
                     )
                 case Dead():
-                    attempts = delivery.failures + (settlement.cause != "abandoned")
+                    attempts = delivery.failures
+                    if settlement.cause != Cause.ABANDONED.value:
+                        attempts += 1
                     store.end(
                         delivery,
                         DeliveryStatus.DEAD,

@@ -61,7 +61,8 @@ class PauseGate:
         self.watch = watch or PauseWatch(database.alias)
         self._is_fresh = True
         self._swept_for = Paused()
-        self._due, self._parked = _Sweep(), _Sweep()
+        self._due = _Sweep()
+        self._parked = _Sweep()
         self._inspected: tuple[int, ...] = ()
         self.has_more = False
         """Whether the relay should claim again at once, even if the last claim returned nothing.
@@ -84,7 +85,8 @@ class PauseGate:
         The scans that hide and restore paused messages then start from the beginning too.
         """
         self.watch.forget()
-        self._is_fresh, self._swept_for = True, Paused()
+        self._is_fresh = True
+        self._swept_for = Paused()
 
     def claim(self, limits: Limits, leased_by: str) -> Batch | None:
         """Claim a batch of due messages, except paused messages and later ones of their aggregates.
@@ -102,7 +104,9 @@ class PauseGate:
             batch = self._database.claim(guarded, leased_by)
             if batch is not None or not self.watch.current().topic_pauses:
                 return batch
-        limits = replace(limits, due_since=None)
+        return self._claim_during_pause(replace(limits, due_since=None), leased_by)
+
+    def _claim_during_pause(self, limits: Limits, leased_by: str) -> Batch | None:
         paused, free = self._database.retrying(lambda: self._inspect(limits))
         self.watch.record(paused)
         batch = None
@@ -110,7 +114,8 @@ class PauseGate:
             only = replace(limits, known_pauses=paused.topic_pauses, only=free)
             batch = self._database.claim(only, leased_by)
             # Another relay may have taken these rows. If they are offered again, they are locked instead.
-            self.has_more |= batch is None and free != self._inspected
+            if batch is None and free != self._inspected:
+                self.has_more = True
         self._inspected = free
         return batch
 
@@ -124,7 +129,9 @@ class PauseGate:
         with database.transaction_between_claims() as cursor, locked_pauses(database) as paused:
             database.walk_indexes(cursor)
             if paused != self._swept_for:
-                self._swept_for, self._due, self._parked = paused, _Sweep(), _Sweep()
+                self._swept_for = paused
+                self._due = _Sweep()
+                self._parked = _Sweep()
             if monotonic() >= self._parked.next_at:
                 self._restore(paused)
             if monotonic() >= self._due.next_at:
@@ -150,7 +157,8 @@ class PauseGate:
         self._schedule(self._due, at_once=has_moved and len(rows) == CHUNK)
 
     def _restore(self, paused: Paused) -> None:
-        database, sweep = self._database, self._parked
+        database = self._database
+        sweep = self._parked
         if paused.ended and uses_sql(database.connection):
             moved = store_for(database.alias).restore(paused.topics)
             if moved.rows:
@@ -172,11 +180,15 @@ class PauseGate:
         )
         if paused.ended and not has_more_to_restore:
             delete_pauses(database.alias, paused.ended)
-        sweep.has_moved = sweep.has_skipped = False
+        sweep.has_moved = False
+        sweep.has_skipped = False
 
     def _schedule(self, sweep: _Sweep, *, at_once: bool) -> None:
-        sweep.next_at = 0.0 if at_once else monotonic() + INTERVAL
-        self.has_more |= at_once
+        if at_once:
+            sweep.next_at = 0.0
+            self.has_more = True
+        else:
+            sweep.next_at = monotonic() + INTERVAL
 
     def _next_rows(self, sweep: _Sweep, *, parked: bool) -> list[Row]:
         """Return the next chunk of due messages or, if ``parked`` is true, of paused messages.
@@ -188,15 +200,18 @@ class PauseGate:
         if sweep.after is not None:
             # The margins make an equal time match in SQLite, whose texts for it can differ in trailing zeros.
             due, pk = sweep.after
-            low, high = (
-                as_parameter(due + each, self._database.connection)
-                for each in (-_MICROSECOND, _MICROSECOND)
-            )
+            low = as_parameter(due - _MICROSECOND, self._database.connection)
+            high = as_parameter(due + _MICROSECOND, self._database.connection)
             messages = messages.filter(
                 Q(available_at__gt=high) | Q(id__gt=pk), available_at__gt=low
             )
         rows = rows_of(messages.order_by("available_at", "id")[:CHUNK])
-        sweep.after = (rows[-1].due + SHIFT * parked, rows[-1].id) if len(rows) == CHUNK else None
+        if len(rows) == CHUNK:
+            last = rows[-1]
+            stored_due = last.due + SHIFT if parked else last.due
+            sweep.after = (stored_due, last.id)
+        else:
+            sweep.after = None
         return rows
 
 

@@ -90,7 +90,8 @@ class Heartbeat:
         """
         if monotonic() < self._next and outages == self._outages and not stopped:
             return
-        self._next, self._outages = monotonic() + HEARTBEAT_INTERVAL, dict(outages)
+        self._next = monotonic() + HEARTBEAT_INTERVAL
+        self._outages = dict(outages)
         if self._database.is_in_transaction:
             return
         jobs = jobs_for(self._database.alias)
@@ -166,9 +167,9 @@ class TaskHeartbeat(Heartbeat):
 
 
 class WakeUpHeartbeat(TaskHeartbeat):
-    """Adds the counts of the runs that commits have woken to the row of the relay task.
+    """Reports a run that a commit has woken, by adding its counts to the row of the relay task.
 
-    It leaves the row's time alone, so that busy producers do not hide that the ticks have stopped.
+    It does not update ``seen_at``, so that busy producers do not hide that the ticks have stopped.
     """
 
     def beat(self, totals: Totals, outages: Mapping[str, Outage], *, stopped: bool = False) -> None:
@@ -207,7 +208,7 @@ class Condition:
         if not self.database_answers:
             return "Waiting for the database."
         if self.brokers_down:
-            names = ", ".join(f"the {server_of(each)} of {each!r}" for each in self.brokers_down)
+            names = ", ".join(f"the {server_of(alias)} of {alias!r}" for alias in self.brokers_down)
             return f"Waiting for {names}."
         return "Running."
 
@@ -220,17 +221,22 @@ class JointCondition:
     """Tells one watcher the worst condition among the relays of a process, one call at a time."""
 
     def __init__(self, watcher: Watcher) -> None:
-        self._watcher, self._lock = watcher, threading.Lock()
+        self._watcher = watcher
+        self._lock = threading.Lock()
         self._conditions: dict[str, Condition] = {}
 
     def report(self, alias: str, condition: Condition) -> None:
         """Take the condition of the relay of this database, and call the watcher."""
         with self._lock:
             self._conditions[alias] = condition
-            known = self._conditions.values()
-            down = tuple(dict.fromkeys(name for each in known for name in each.brokers_down))
-            answers = all(each.database_answers for each in known)
-            self._watcher(Condition(answers, down, any(each.is_stopping for each in known)))
+            conditions = self._conditions.values()
+            aliases = [name for known in conditions for name in known.brokers_down]
+            worst = Condition(
+                database_answers=all(known.database_answers for known in conditions),
+                brokers_down=tuple(dict.fromkeys(aliases)),
+                is_stopping=any(known.is_stopping for known in conditions),
+            )
+            self._watcher(worst)
 
 
 class _MarkerFile:
@@ -303,9 +309,7 @@ class BrokerProbes:
         return len(self.answers) == len(self._publishers) and not any(self.answers.values())
 
     def __call__(self, condition: Condition) -> None:
-        """Store the results of finished broker tests in ``answers``, and start new tests when they
-        are due.
-        """
+        """Store the results of finished broker tests in ``answers``, and start the tests that are due."""
         for alias, probe in list(self._probes.items()):
             if probe.answer is not None:
                 self.answers[alias] = probe.answer
@@ -316,9 +320,8 @@ class BrokerProbes:
             self._probes.pop(alias, None)
         if monotonic() >= self._next_probe and not condition.is_stopping:
             self._next_probe = monotonic() + PROBE_INTERVAL
-            for alias in (
-                self._publishers.keys() - self._probes.keys() - set(condition.brokers_down)
-            ):
+            untested = self._publishers.keys() - self._probes.keys() - set(condition.brokers_down)
+            for alias in untested:
                 self._probes[alias] = Probe(alias, self._publishers[alias])
 
     def close(self) -> None:
@@ -382,7 +385,9 @@ class ServiceManager:
 
     def __call__(self, condition: Condition) -> None:
         """Send any change in the relay's condition to systemd, and reset the watchdog timer."""
-        lines = ["READY=1"] if self._last_sent is None else []
+        lines = []
+        if self._last_sent is None:
+            lines.append("READY=1")
         if condition != self._last_sent:
             if condition.is_stopping:
                 lines.append("STOPPING=1")
@@ -412,4 +417,6 @@ def _watchdog_seconds(environment: Mapping[str, str]) -> float:
     microseconds = environment.get("WATCHDOG_USEC", "")
     is_ours = environment.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
     is_number = microseconds.isascii() and microseconds.isdigit()
-    return int(microseconds) / 1_000_000 if is_ours and is_number else 0.0
+    if not is_ours or not is_number:
+        return 0.0
+    return int(microseconds) / 1_000_000

@@ -1,4 +1,4 @@
-"""Warn when a relay sends away an event that a consumer of this project may have been meant for."""
+"""Warn when ``SEND_TO`` sends an event only to other services, although a consumer here handles it."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ class MissedTopics:
         self._reported: set[str] = set()
 
     def report(self, batch: Batch) -> None:
-        """Look for such consumers among those of the batch's topics."""
+        """Warn about each consumer that handles one of the batch's topics, but will not get it."""
         if not self._is_on:
             return
-        for topic in {each.message.topic for each in batch.claimed}:
-            names = {each.name for each in consumers_that_miss(topic)}
+        for topic in {row.message.topic for row in batch.claimed}:
+            names = {consumer.name for consumer in consumers_that_miss(topic)}
             for name in sorted(names - self._reported):
                 logger.warning(
                     "The consumer %r handles %r, but does not get this project's own events of that"

@@ -34,7 +34,7 @@ def publish_on_commit() -> None:
 
 def _on_enqueued(messages: Sequence[OutboxMessage], **kwargs: Any) -> None:
     # Skip messages that Debezium publishes, which are never pending.
-    first = next((each for each in messages if each.status == Status.PENDING), None)
+    first = next((message for message in messages if message.status == Status.PENDING), None)
     if first is not None and settings.DEBUG and outbox_settings().publish_on_commit:
         alias = first._state.db or ""
         # robust=True, because the transaction has committed even if publishing its events fails.
@@ -74,7 +74,8 @@ def publish_committed(alias: str, ids: tuple[int, int]) -> None:
         own = replace(outbox_settings(), routes=routes)
         relay = RelayWithMail(database_for(alias), own, runs_schedules=False)
         runners = [RelayRunner(relay), *registered_runners(alias)]
-        if consumers := [each for each in routed_consumers() if not each.is_durable]:
+        consumers = [consumer for consumer in routed_consumers() if not consumer.is_durable]
+        if consumers:
             workers = DeliveryWorkers(alias, consumers)
             workers.store_consumers()
             runners.append(workers)

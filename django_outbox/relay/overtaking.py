@@ -30,11 +30,9 @@ def overtaking(database: Database, limits: Limits, ids: Collection[int]) -> Limi
         status=Status.PENDING,
         aggregate_type=OuterRef("aggregate_type"),
     ).values("id")
-    fresh, busy, same = (
-        earlier.filter(attempts=0),
-        earlier.filter(attempts__gt=0),
-        OuterRef("aggregate_id"),
-    )
+    fresh = earlier.filter(attempts=0)
+    busy = earlier.filter(attempts__gt=0)
+    same = OuterRef("aggregate_id")
     if database.dialect.indexes_busy_aggregates:
         # Each half has its own index. With a range, no other index has the requested order.
         fresh = fresh.filter(aggregate_id__range=(same, same)).order_by(
@@ -42,19 +40,19 @@ def overtaking(database: Database, limits: Limits, ids: Collection[int]) -> Limi
         )
         busy = busy.filter(aggregate_id__range=(same, same)).order_by("aggregate_id", "id")
     else:
-        fresh, busy = fresh.filter(aggregate_id=same), busy.filter(aggregate_id=same)
+        fresh = fresh.filter(aggregate_id=same)
+        busy = busy.filter(aggregate_id=same)
     found = rows.filter(id__in=ids).annotate(
         earlier=Coalesce(Subquery(fresh[:1]), Subquery(busy[:1]))
     )
     columns = ("id", "status", "available_at", "aggregate_type", "aggregate_id", "earlier")
     with database.transaction() as cursor:
         database.walk_indexes(cursor)
-        pending = [
-            it for it in found.values_list(*columns, named=True) if it.status == Status.PENDING
-        ]
-    waiting = {(each.aggregate_type, each.aggregate_id) for each in pending if each.earlier}
-    free = [each for each in pending if (each.aggregate_type, each.aggregate_id) not in waiting]
+        loaded = list(found.values_list(*columns, named=True))
+    pending = [row for row in loaded if row.status == Status.PENDING]
+    waiting = {(row.aggregate_type, row.aggregate_id) for row in pending if row.earlier}
+    free = [row for row in pending if (row.aggregate_type, row.aggregate_id) not in waiting]
     if not free:
         return None
-    since = as_moment(min(each.available_at for each in free), database.connection)
-    return replace(limits, only=tuple(each.id for each in free), due_since=since)
+    since = as_moment(min(row.available_at for row in free), database.connection)
+    return replace(limits, only=tuple(row.id for row in free), due_since=since)

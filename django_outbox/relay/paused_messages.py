@@ -56,7 +56,9 @@ def rows_of(messages: QuerySet[Any]) -> list[Row]:
     rows = []
     for stored, pk, topic, kind, identifier, attempts, requeued in found:
         parked = is_parked_time(stored)
-        due = as_moment(stored, connection) - SHIFT * parked
+        due = as_moment(stored, connection)
+        if parked:
+            due -= SHIFT
         requeued_at = requeued and as_moment(requeued, connection)
         rows.append(Row(due, pk, topic, (kind, identifier), attempts > 0, parked, requeued_at))
     return rows
@@ -74,16 +76,18 @@ def held_back(
     unordered = outbox_settings().routes.topics_by_ordering(Ordering.NONE)
     held = {row.id for row in rows if row.topic in paused or row.id in locked}
     ordered = [row for row in rows if row.aggregate[1] and row.topic not in unordered]
-    one_each = {row.aggregate: row.id for row in ordered if row.id not in held}
-    if not one_each:
+    one_id_per_aggregate = {row.aggregate: row.id for row in ordered if row.id not in held}
+    if not one_id_per_aggregate:
         return held
     # The first row that is held back in each aggregate, among the attempted rows and among the others.
     first: dict[tuple[tuple[str, str], bool], Row] = {}
-    if ids := database_for(alias).first_parked(list(one_each.values()), unordered):
+    ids = database_for(alias).first_parked(list(one_id_per_aggregate.values()), unordered)
+    if ids:
         others = OutboxMessage.objects.using(alias).filter(id__in=ids - {row.id for row in rows})
         first = {(row.aggregate, row.was_tried): row for row in rows_of(others)}
     tried = sorted((row for row in ordered if row.was_tried), key=lambda row: row.id)
-    for row in (*tried, *sorted(row for row in ordered if not row.was_tried)):
+    untried = sorted(row for row in ordered if not row.was_tried)
+    for row in tried + untried:
         heads = (first.get((row.aggregate, was_tried)) for was_tried in (True, False))
         if any(head and row.waits_for(head) for head in heads):
             held.add(row.id)
@@ -97,8 +101,10 @@ def park(database: Database, ids: Collection[int]) -> int:
 
     A transaction must be open.
     """
+    if not ids:
+        return 0
     messages = OutboxMessage.objects.using(database.alias)
-    return lifecycle.park(lock_matching(messages, ids, is_movable(parks=True))) if ids else 0
+    return lifecycle.park(lock_matching(messages, ids, is_movable(parks=True)))
 
 
 def restore(database: Database, rows: Sequence[Row], paused: TopicSelection) -> tuple[int, bool]:
@@ -108,13 +114,16 @@ def restore(database: Database, rows: Sequence[Row], paused: TopicSelection) -> 
     stays parked. So do the later messages of its aggregate, which a claim would only park again.
     """
     free = {row.id for row in rows} - held_back(database.alias, rows, paused)
-    if heads := _not_yet_parked(database.alias, [row for row in rows if row.id in free], paused):
+    free_rows = [row for row in rows if row.id in free]
+    heads = _not_yet_parked(database.alias, free_rows, paused)
+    if heads:
         rows = [*rows, *heads]
         free -= held_back(database.alias, rows, paused)
     if not free:
         return 0, False
     ours = lock_matching(OutboxMessage.objects.using(database.alias), free, is_movable(parks=False))
-    if locked := free - set(ours.values_list("id", flat=True)):
+    locked = free - set(ours.values_list("id", flat=True))
+    if locked:
         ours = ours.exclude(id__in=held_back(database.alias, rows, paused, locked))
     return lifecycle.unpark(ours), bool(locked)
 
@@ -127,8 +136,10 @@ def _not_yet_parked(alias: str, rows: Sequence[Row], paused: TopicSelection) -> 
     aggregates = [row.aggregate for row in rows if row.aggregate[1]]
     if not aggregates or paused.is_nothing:
         return []
-    topics = Q(*(("topic__regex", pattern_regex(it)) for it, _ in paused.rules), _connector=Q.OR)
-    kinds, ids = map(set, zip(*aggregates, strict=True))
+    conditions = [("topic__regex", pattern_regex(pattern)) for pattern, _ in paused.rules]
+    topics = Q(*conditions, _connector=Q.OR)
+    kinds = {kind for kind, _ in aggregates}
+    ids = {identifier for _, identifier in aggregates}
     due = OutboxMessage.objects.using(alias).due()
     due = due.filter(topics, aggregate_type__in=kinds, aggregate_id__in=ids)
     return rows_of(due.order_by("available_at", "id")[:CHUNK])

@@ -90,7 +90,8 @@ class Breaker:
             self._wait(now)
             return None
         open_for = timedelta(seconds=now - self.opened_at)
-        self.opened_at, self.closed_at = None, now
+        self.opened_at = None
+        self.closed_at = now
         return open_for
 
     def worked(self) -> None:
@@ -98,9 +99,8 @@ class Breaker:
         self.probes_since_confirm = 0
 
     def _wait(self, now: float) -> None:
-        ceiling = min(
-            self.cap.total_seconds(), _FIRST_WAIT * 2 ** min(self.probes_since_confirm, 16)
-        )
+        doublings = min(self.probes_since_confirm, 16)
+        ceiling = min(self.cap.total_seconds(), _FIRST_WAIT * 2**doublings)
         # Wait at least half of the limit, to avoid flooding a broker that is recovering.
         self.next_probe = now + self.rng.uniform(ceiling / 2, ceiling)
 
@@ -110,16 +110,20 @@ class Breaker:
 
 #: A claim is slow if it takes longer than SLOW_CLAIM seconds plus _SECONDS_A_ROW for each row that
 #: it returns. That indicates that it had to skip many rows.
-SLOW_CLAIM, _SECONDS_A_ROW = 0.02, 0.0002
+SLOW_CLAIM = 0.02
+_SECONDS_A_ROW = 0.0002
 #: Empty claims also count as slow if _STREAK of them in a row each take this share of SLOW_CLAIM,
 #: not counting the round trip. A single one may just have waited for another relay's claim.
-_STREAK, _STREAK_SHARE = 3, 0.2
+_STREAK = 3
+_STREAK_SHARE = 0.2
 #: After a slow claim, later claims skip the rows that it has already scanned. They do so for the
 #: slow claim's duration times the factor, but for at most the cap in seconds.
-_REREAD_FACTOR, _REREAD_CAP = 50, 5.0
+_REREAD_FACTOR = 50
+_REREAD_CAP = 5.0
 #: A search for the skipped rows renews the cursor for its own duration times this factor, up to the
 #: same cap. If it takes less than this share of SLOW_CLAIM, the cursor is no longer needed.
-_RENEWAL_FACTOR, _QUICK_SHARE = 200, 0.15
+_RENEWAL_FACTOR = 200
+_QUICK_SHARE = 0.15
 #: A claim scans from the first row at least once in this many seconds. Only such a scan tells
 #: PostgreSQL which index entries are obsolete, for example after a backup has ended.
 _LONGEST_CURSOR = 300.0
@@ -155,7 +159,8 @@ class ClaimCursor:
 
         ``earliest`` and ``seconds`` are the results of ``Database.earliest_skipped()``.
         """
-        self.due_since = earliest if seconds > SLOW_CLAIM * _QUICK_SHARE else None
+        is_still_needed = seconds > SLOW_CLAIM * _QUICK_SHARE
+        self.due_since = earliest if is_still_needed else None
         self.ends = now + min(_RENEWAL_FACTOR * seconds, _REREAD_CAP)
 
     def record_claim(self, rows: int, began: float, now: float) -> bool:
@@ -167,10 +172,13 @@ class ClaimCursor:
         seconds = now - began - self._round_trip
         is_slow_and_empty = not rows and seconds > SLOW_CLAIM * _STREAK_SHARE
         if not rows and self.due_since is None:
-            self._streak = self._streak + 1 if is_slow_and_empty else 0
-        return seconds > SLOW_CLAIM + rows * _SECONDS_A_ROW or (
-            is_slow_and_empty and self._streak >= _STREAK
-        )
+            if is_slow_and_empty:
+                self._streak += 1
+            else:
+                self._streak = 0
+        if is_slow_and_empty and self._streak >= _STREAK:
+            return True
+        return seconds > SLOW_CLAIM + rows * _SECONDS_A_ROW
 
     def record_round_trip(self, seconds: float) -> None:
         """Record the duration of a trivial query as the estimated round trip to the database.
@@ -187,7 +195,8 @@ class ClaimCursor:
         monotonic times at which the slow claim started and ended.
         """
         if self.due_since is None:
-            self._began, self.ends = now, now + min(_REREAD_FACTOR * (now - began), _REREAD_CAP)
+            self._began = now
+            self.ends = now + min(_REREAD_FACTOR * (now - began), _REREAD_CAP)
         self.due_since = reached - _LATE_COMMIT
 
     def follow(self, reached: datetime) -> None:
@@ -196,18 +205,19 @@ class ClaimCursor:
             self.due_since = max(self.due_since, reached - _LATE_COMMIT)
 
     def rewind(self, claimed: Sequence[Claimed], decided: Mapping[int, Settlement]) -> None:
-        """Move the start of the next claim's scan back, so that it finds rows that have become
-        claimable.
+        """Move the cursor back, so that the next claim finds the rows that have become claimable.
 
         These are the batch's released rows, and rows that were waiting for one of the batch's
         messages.
         """
-        if (since := self.due_since) is None:
+        since = self.due_since
+        if since is None:
             return
-        for each in claimed:
-            kind, message = type(decided[each.row_id]), each.message
-            if kind is Released or (message.is_ordered and kind is not Retry):
-                since = min(since, message.created_at or since)
+        for row in claimed:
+            outcome = type(decided[row.row_id])
+            unblocks_others = row.message.is_ordered and outcome is not Retry
+            if outcome is Released or unblocks_others:
+                since = min(since, row.message.created_at or since)
         self.due_since = since
 
 
@@ -249,9 +259,10 @@ class BatchSize:
         seconds = max(now - began, 0.001)
         if seconds <= self.lease / 2 and alias not in self._slow:
             return
-        if not receipts or any(each.outcome is Outcome.BROKER_DOWN for each in receipts):
+        if not receipts or any(receipt.outcome is Outcome.BROKER_DOWN for receipt in receipts):
             return
-        self._fit(alias, max(int(len(receipts) * self.lease / 2 / seconds), 1))
+        rows_in_half_a_lease = int(len(receipts) * self.lease / 2 / seconds)
+        self._fit(alias, max(rows_in_half_a_lease, 1))
 
     def _fit(self, alias: str, rows: int) -> None:
         if rows >= self.max_rows:
@@ -278,7 +289,7 @@ class Postponements:
         If the whole batch was postponed, set ``are_repeating`` to whether each of its rows had
         already been postponed, with no other outcome for any message in between.
         """
-        if any(each.outcome is not Outcome.POSTPONED for each in receipts.values()):
+        if any(receipt.outcome is not Outcome.POSTPONED for receipt in receipts.values()):
             self._rows.clear()
         elif receipts:
             self.are_repeating = self._rows.issuperset(receipts)
@@ -309,16 +320,17 @@ def rounds(claimed: Sequence[Claimed], ordering_of: OrderingOf) -> list[list[Cla
     """
     result: list[list[Claimed]] = []
     latest: dict[tuple[str, str], int] = {}
-    for each in claimed:
+    for row in claimed:
         number = 0
-        key = ordering_key(each, ordering_of)
+        key = ordering_key(row, ordering_of)
         if key is not None:
             previous = latest.get(key, -1)
-            is_strict = ordering_of(each.message.topic) is Ordering.STRICT
-            latest[key] = number = previous + 1 if is_strict else max(previous, 0)
+            is_strict = ordering_of(row.message.topic) is Ordering.STRICT
+            number = previous + 1 if is_strict else max(previous, 0)
+            latest[key] = number
         while len(result) <= number:
             result.append([])
-        result[number].append(each)
+        result[number].append(row)
     return result
 
 
@@ -347,33 +359,32 @@ def settlements(
     wait increasingly long.
     """
     by_row_id: dict[int, Settlement] = {}
-    probing = set[str]()
-    for each in claimed:
-        receipt = receipts.get(each.row_id)
-        own_policy = own_policies.get(each.message.id, policy) if own_policies else policy
+    probed_topics: set[str] = set()
+    for row in claimed:
+        receipt = receipts.get(row.row_id)
+        own_policy = own_policies.get(row.message.id, policy) if own_policies else policy
         # A task's limit may turn out to be lower once it has run, and then its success still counts.
-        if is_exhausted(each.charged, own_policy) and not (
-            receipt and receipt.outcome is Outcome.CONFIRMED
-        ):
-            by_row_id[each.row_id] = exhausted(each.attempts)
+        is_confirmed = receipt is not None and receipt.outcome is Outcome.CONFIRMED
+        decided: Settlement
+        if not is_confirmed and is_exhausted(row.charged, own_policy):
+            decided = exhausted(row.attempts)
         elif receipt is None:
-            by_row_id[each.row_id] = Released()
+            decided = Released()
         elif receipt.outcome is Outcome.POSTPONED:
-            by_row_id[each.row_id] = _postponed(
-                each, receipt, policy, unroutable.probe_interval, rng
-            )
+            decided = _postponed(row, receipt, policy, unroutable.probe_interval, rng)
         elif receipt.is_unroutable and receipt.outcome is Outcome.REJECTED:
-            topic = each.message.topic
-            cap = policy.cap if topic in probing else min(unroutable.probe_interval, policy.cap)
-            waited = each.unroutable_for or timedelta(0)
+            cap = policy.cap
+            if row.message.topic not in probed_topics:
+                cap = min(unroutable.probe_interval, cap)
+            waited = row.unroutable_for or timedelta(0)
             decided = _unroutable(receipt, waited, policy.base, cap, unroutable.timeout, rng)
             if isinstance(decided, Retry):
-                probing.add(topic)
-            by_row_id[each.row_id] = decided
+                probed_topics.add(row.message.topic)
         else:
-            by_row_id[each.row_id] = settlement(receipt, each.charged, own_policy, rng)
-        if each.uncounted or each.is_suspect:
-            by_row_id[each.row_id] = _allow_for_uncounted(each, by_row_id[each.row_id])
+            decided = settlement(receipt, row.charged, own_policy, rng)
+        if row.uncounted or row.is_suspect:
+            decided = _allow_for_uncounted(row, decided)
+        by_row_id[row.row_id] = decided
     return by_row_id
 
 
@@ -410,7 +421,9 @@ def settlement(
         case Outcome.REJECTED | Outcome.FAILED if attempts >= policy.max_attempts:
             return Dead(receipt.reason, receipt.kind, last_cause=receipt.cause)
         case Outcome.REJECTED | Outcome.FAILED:
-            delay = retry_delay(attempts, policy, rng) if receipt.delay is None else receipt.delay
+            delay = receipt.delay
+            if delay is None:
+                delay = retry_delay(attempts, policy, rng)
             return Retry(delay, receipt.reason, receipt.kind, last_cause=receipt.cause)
         case _ as never:
             assert_never(never)
@@ -428,7 +441,9 @@ def _postponed(
     if receipt.delay is not None:
         delay = max(receipt.delay, policy.base)
     else:
-        age = datetime.now(UTC) - message.created_at if message.created_at else policy.base
+        age = policy.base
+        if message.created_at:
+            age = datetime.now(UTC) - message.created_at
         delay = min(max(age, policy.base), policy.cap, longest) * rng.uniform(0.5, 1)
     # A message that some queues may have received stays attempted. It then cannot be cancelled, and
     # the status shows it as retrying instead of scheduled.

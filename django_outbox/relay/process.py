@@ -33,9 +33,11 @@ _LONG_SLEEP = 1.0
 _LONG_WORK = 0.05
 #: This many wake-ups within this many seconds switch the relay to polling. A commit that notifies
 #: holds a server-wide lock until it is on disk, so busy producers would wait for each other.
-_BUSY_WAKEUPS, _BUSY_WITHIN = 10, 0.3
+_BUSY_WAKEUPS = 10
+_BUSY_WITHIN = 0.3
 #: How many seconds the relay then polls for, and the seconds between those polls.
-_BUSY_TIME, _BUSY_INTERVAL = 1.0, 0.01
+_BUSY_TIME = 1.0
+_BUSY_INTERVAL = 0.01
 #: Slow commits never reach that rate, because the lock limits it. So the relay also polls if commits
 #: are queueing for the lock: for ``_BUSY_TIME`` for each of them, and twice as long as before if
 #: they queue again at once, but for at most this many seconds.
@@ -58,7 +60,9 @@ class Wakeup:
         rng: random.Random = _random,
         clock: Callable[[], float] = monotonic,
     ) -> None:
-        self._shortest, self._longest = (each.total_seconds() for each in poll_interval)
+        shortest, longest = poll_interval
+        self._shortest = shortest.total_seconds()
+        self._longest = longest.total_seconds()
         self._listener = listener
         self._rng = rng
         self._clock = clock
@@ -66,12 +70,14 @@ class Wakeup:
         self._has_skipped_sleep = False
         self._woke_at = clock()
         self._wakeups: deque[float] = deque(maxlen=_BUSY_WAKEUPS)
-        self._busy_until = self._busy_time = 0.0
+        self._busy_until = 0.0
+        self._busy_time = 0.0
         self._worked_at = clock()
 
     def had_work(self) -> None:
         """Record that the relay found work, which resets the poll interval to its shortest value."""
-        self._interval, self._worked_at = self._shortest, self._clock()
+        self._interval = self._shortest
+        self._worked_at = self._clock()
         self._has_skipped_sleep = False
         if self._listener is not None and self._clock() > self._woke_at + _LONG_WORK:
             self._listener.cancel()
@@ -95,19 +101,24 @@ class Wakeup:
         row is scheduled. It is called after the listener has requested notifications, so that no
         new row can be missed.
 
-        Return whether a claim is worthwhile. It is not if the relay was listening and has heard of
-        nothing, because the query of the next sleep finds what nobody announces.
+        Return whether a claim is worthwhile. It is not if the relay was listening and got no
+        notification. A row that becomes due without one is found by the query of the next sleep.
         """
-        if self._listener is not None and (queued := self._listener.queued_commits()):
-            self._note_queue(queued)
+        if self._listener is not None:
+            queued = self._listener.queued_commits()
+            if queued:
+                self._note_queue(queued)
         idle = self._clock() - self._worked_at
         if self._clock() < self._busy_until:
             stop.wait(min(max(idle / 4, _BUSY_INTERVAL), self._shortest, at_most))
             return True
         interval = self.next_wait()
         is_announced = self._listener is not None and self._listener.prepare()
-        wait = routine = listening_interval(self._longest, idle) if is_announced else interval
-        due = seconds_until_due() if is_announced or wait > _LONG_SLEEP else None
+        usual_wait = listening_interval(self._longest, idle) if is_announced else interval
+        wait = usual_wait
+        due = None
+        if is_announced or wait > _LONG_SLEEP:
+            due = seconds_until_due()
         if due is not None and due <= 0:
             if not self._has_skipped_sleep:
                 self._has_skipped_sleep = True
@@ -117,7 +128,8 @@ class Wakeup:
             wait = interval
         else:
             self._has_skipped_sleep = False
-            wait = min(wait, inf if due is None else due)
+            if due is not None:
+                wait = min(wait, due)
         wait = min(wait, at_most)
         if self._listener is None:
             stop.wait(wait)
@@ -126,7 +138,7 @@ class Wakeup:
         self._woke_at = self._clock()
         if is_woken:
             self._note_wakeup(self._woke_at)
-        return is_woken or not is_announced or self._has_skipped_sleep or wait < routine
+        return is_woken or not is_announced or self._has_skipped_sleep or wait < usual_wait
 
     def _note_wakeup(self, now: float) -> None:
         """Record a wake-up, and switch to polling for a while if wake-ups are very frequent."""
@@ -136,8 +148,11 @@ class Wakeup:
 
     def _note_queue(self, commits: int) -> None:
         """Switch to polling, because this many commits are waiting to notify."""
-        is_again = self._clock() < self._busy_until + _BUSY_TIME
-        self._poll_for(max(commits * _BUSY_TIME, 2 * self._busy_time * is_again))
+        seconds = commits * _BUSY_TIME
+        has_just_polled = self._clock() < self._busy_until + _BUSY_TIME
+        if has_just_polled:
+            seconds = max(seconds, 2 * self._busy_time)
+        self._poll_for(seconds)
 
     def _poll_for(self, seconds: float) -> None:
         self._wakeups.clear()

@@ -16,12 +16,13 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from math import inf
 from queue import Empty, SimpleQueue
 from time import monotonic
 from typing import TypeAlias
+from uuid import UUID
 
 from django.db import InterfaceError
 
@@ -44,7 +45,7 @@ from django_outbox.publishers.base import (
 from django_outbox.relay.policy import is_exhausted, ordering_key, rounds
 from django_outbox.runtime.stop import StopFlag
 from django_outbox.runtime.ticker import Ticker
-from django_outbox.tenants import refusals
+from django_outbox.tenants import TenantRefused, refusals
 
 NO_ROUTE = "no pattern of OUTBOX['ROUTES'] matches the topic"
 #: A function that renews a batch's lease and releases the given waiting rows. It returns the rest
@@ -61,6 +62,10 @@ DEPTH = 3
 #: The maximum number of messages per call of a publisher that runs in the relay's own thread. Such
 #: a publisher may be slow, and the lease and stop requests are checked only between calls.
 INLINE_ROUND = 10
+#: An aggregate's type and id, and the topic of its messages that must wait for a failed one.
+_Blocked: TypeAlias = tuple[tuple[str, str], str]
+#: Stands for the topic if the whole aggregate must wait.
+_ALL_TOPICS = ""
 
 
 @dataclass(eq=False, slots=True)
@@ -102,15 +107,19 @@ class InFlightBatches:
         beat: Callable[[], object] = lambda: None,
         session: Callable[[], object] = lambda: None,
     ) -> None:
-        self._routes, self._retry = settings.routes, settings.retry
+        self._routes = settings.routes
+        self._retry = settings.retry
         self._publishers = publishers
         self._stop = stop
-        self._prolong, self._beat, self._session = prolong, beat, session
+        self._prolong = prolong
+        self._beat = beat
+        self._session = session
         self._longest_call = settings.consumers.consumer_timeout.total_seconds()
         self._call_ends = inf
         """The monotonic time by which the publisher that runs in this thread must return."""
         self._in_flight: list[InFlightBatch] = []
         self._inline: list[InFlightBatch] = []
+        """The batches in flight that wait for ``publish_inline()``."""
         self._unsent: list[InFlightBatch] = []
         self._finished: SimpleQueue[InFlightBatch] = SimpleQueue()
         self._handed_over: SimpleQueue[InFlightBatch | None] = SimpleQueue()
@@ -122,7 +131,7 @@ class InFlightBatches:
     @property
     def publishers(self) -> Counter[str]:
         """Return the number of batches in flight for each publisher."""
-        return Counter(each.publisher for each in self._in_flight if each.publisher is not None)
+        return Counter(part.publisher for part in self._in_flight if part.publisher is not None)
 
     @property
     def full_publishers(self) -> set[str]:
@@ -151,45 +160,44 @@ class InFlightBatches:
 
         A message of a deleted tenant, or one in another tenant's outbox, is rejected here.
         """
-        parts: dict[str | None, list[Claimed]] = {}
-        refused = refusals(each.message for each in batch.claimed)
-        for each in batch.claimed:
-            alias = publisher
-            if not alias and (route := self._routes.route_for(each.message.topic)):
-                alias = route.target
-            parts.setdefault(alias, []).append(each)
-        for alias, claimed in parts.items():
-            part = InFlightBatch(
-                alias, replace(batch, claimed=tuple(claimed)), is_forwarded=publisher is not None
-            )
+        refused = refusals(row.message for row in batch.claimed)
+        for alias, claimed in self._by_publisher(batch, publisher).items():
+            own_batch = replace(batch, claimed=tuple(claimed))
+            part = InFlightBatch(alias, own_batch, is_forwarded=publisher is not None)
             self._in_flight.append(part)
             if refused:
-                for each in claimed:
-                    if refusal := refused.get(each.message.id):
-                        part.receipts[each.row_id] = Receipt(
-                            each.message.id,
-                            Outcome.REJECTED,
-                            str(refusal),
-                            refusal.cause,
-                            is_permanent=True,
-                        )
-            if alias is None or not is_concurrent(self._publishers[alias]):
-                # Releasing a suspect row could take back the only attempt that keeps it ahead of
-                # the later rows of its aggregate.
-                part.waiting.update(
-                    each.row_id
-                    for each in claimed
-                    if not (each.is_suspect or self.is_exhausted(each, alias))
-                    and each.row_id not in part.receipts
-                )
-                self._inline.append(part)
+                _reject_refused(part, refused)
+            if alias is not None and is_concurrent(self._publishers[alias]):
+                self._hand_over(part)
+            else:
+                self._keep_for_this_thread(part)
+
+    def _by_publisher(self, batch: Batch, publisher: str | None) -> dict[str | None, list[Claimed]]:
+        if publisher and batch.claimed:
+            return {publisher: list(batch.claimed)}
+        rows_by_alias: dict[str | None, list[Claimed]] = {}
+        for row in batch.claimed:
+            route = self._routes.route_for(row.message.topic)
+            alias = route.target if route else None
+            rows_by_alias.setdefault(alias, []).append(row)
+        return rows_by_alias
+
+    def _hand_over(self, part: InFlightBatch) -> None:
+        self._handed_over.put(part)
+        if self._threads < len(self._in_flight):
+            self._threads += 1
+            thread = threading.Thread(target=self._work, name="outbox publishing", daemon=True)
+            start_detached(thread)
+
+    def _keep_for_this_thread(self, part: InFlightBatch) -> None:
+        for row in part.batch.claimed:
+            # Releasing a suspect row could take back the only attempt that keeps it ahead of the
+            # later rows of its aggregate.
+            if row.is_suspect or self.is_exhausted(row, part.publisher):
                 continue
-            self._handed_over.put(part)
-            if self._threads < len(self._in_flight):
-                self._threads += 1
-                start_detached(
-                    threading.Thread(target=self._work, name="outbox publishing", daemon=True)
-                )
+            if row.row_id not in part.receipts:
+                part.waiting.add(row.row_id)
+        self._inline.append(part)
 
     @contextmanager
     def holding_unsent(self, batch: Batch) -> Iterator[InFlightBatch]:
@@ -199,7 +207,7 @@ class InFlightBatches:
         to other relays. Yield an ``InFlightBatch`` whose ``batch`` has the rows that are still
         leased.
         """
-        unsent = InFlightBatch(None, batch, waiting={each.row_id for each in batch.claimed})
+        unsent = InFlightBatch(None, batch, waiting={row.row_id for row in batch.claimed})
         self._unsent.append(unsent)
         try:
             yield unsent
@@ -208,15 +216,14 @@ class InFlightBatches:
 
     @property
     def must_settle_first(self) -> bool:
-        """Return whether the relay should finish the other batches before it calls
-        ``publish_inline()``.
+        """Return whether the relay should settle the other batches before ``publish_inline()``.
 
         That method blocks the relay's thread, so the outcomes of the other batches could not be
         recorded in the meantime.
         """
         # Creating deliveries is quick, and must not wait for a broker that hangs.
         is_quick = all(
-            creates_deliveries(self._publishers.get(each.publisher or "")) for each in self._inline
+            creates_deliveries(self._publishers.get(part.publisher or "")) for part in self._inline
         )
         return not is_quick and len(self._inline) < len(self._in_flight)
 
@@ -226,17 +233,21 @@ class InFlightBatches:
         Their publisher must run in the relay's own thread. Messages without a route are not sent,
         and get a receipt that says that they are unroutable.
         """
-        inline, self._inline = self._inline, []
-        # Creating deliveries runs no handler. If it takes long, the relay hangs, and another relay
-        # must be able to take over.
-        runs_handlers = not all(
-            each.publisher is None or creates_deliveries(self._publishers[each.publisher])
-            for each in inline
-        )
-        with self._prolonging_leases(inline[0].batch) if runs_handlers else nullcontext():
+        inline = self._inline
+        self._inline = []
+        with ExitStack() as stack:
+            # Creating deliveries runs no handler. If it takes long, the relay hangs, and another
+            # relay must be able to take over.
+            if any(self._runs_handlers(part) for part in inline):
+                stack.enter_context(self._prolonging_leases(inline[0].batch))
             for part in inline:
                 self._publish(part)
                 part.session = self._session()
+
+    def _runs_handlers(self, part: InFlightBatch) -> bool:
+        if part.publisher is None:
+            return False
+        return not creates_deliveries(self._publishers[part.publisher])
 
     def confirm_deliveries(self, part: InFlightBatch) -> None:
         """Create the batch's deliveries again if the relay has reconnected since it created them.
@@ -247,21 +258,23 @@ class InFlightBatches:
         :raises InterfaceError: If they could not be created, so that the caller tries again.
         """
         publisher = self._publishers.get(part.publisher or "")
-        is_same = part.session is not None and part.session is self._session()
-        if is_same or publisher is None or not creates_deliveries(publisher):
+        is_same_session = part.session is not None and part.session is self._session()
+        if is_same_session or publisher is None or not creates_deliveries(publisher):
             return
-        confirmed = {pk for pk, each in part.receipts.items() if each.outcome is Outcome.CONFIRMED}
-        messages = [each.message for each in part.batch.claimed if each.row_id in confirmed]
-        if messages and any(
-            each.outcome is not Outcome.CONFIRMED for each in publisher.publish(messages)
-        ):
-            raise InterfaceError("The deliveries could not be created again.")
+        confirmed = {
+            row_id
+            for row_id, receipt in part.receipts.items()
+            if receipt.outcome is Outcome.CONFIRMED
+        }
+        messages = [row.message for row in part.batch.claimed if row.row_id in confirmed]
+        if messages:
+            receipts = publisher.publish(messages)
+            if any(receipt.outcome is not Outcome.CONFIRMED for receipt in receipts):
+                raise InterfaceError("The deliveries could not be created again.")
         part.session = self._session()
 
     def next_finished(self, wait: float) -> InFlightBatch | None:
-        """Return the next batch that has its receipts, or None if none finishes within ``wait``
-        seconds.
-        """
+        """Return the next batch that has its receipts, or None after ``wait`` seconds."""
         try:
             finished = self._finished.get(timeout=wait)
         except Empty:
@@ -271,8 +284,9 @@ class InFlightBatches:
 
     def abandon(self) -> list[InFlightBatch]:
         """Stop waiting, and return the batches in flight with the receipts that they have so far."""
-        abandoned, self._in_flight = self._in_flight, []
-        return [replace(each, receipts=dict(each.receipts)) for each in abandoned]
+        abandoned = self._in_flight
+        self._in_flight = []
+        return [replace(part, receipts=dict(part.receipts)) for part in abandoned]
 
     def close(self) -> None:
         """Tell each worker thread to end as soon as its publisher returns."""
@@ -286,15 +300,15 @@ class InFlightBatches:
     def _publish(self, part: InFlightBatch) -> None:
         """Publish one part of a batch and store its receipts. Publisher exceptions become receipts."""
         claimed = [
-            each
-            for each in part.batch.claimed
-            if each.row_id not in part.receipts and not self.is_exhausted(each, part.publisher)
+            row
+            for row in part.batch.claimed
+            if row.row_id not in part.receipts and not self.is_exhausted(row, part.publisher)
         ]
         try:
             if part.publisher is None:
-                for each in claimed:
-                    part.receipts[each.row_id] = Receipt(
-                        each.message.id,
+                for row in claimed:
+                    part.receipts[row.row_id] = Receipt(
+                        row.message.id,
                         Outcome.REJECTED,
                         NO_ROUTE,
                         Cause.NO_ROUTE,
@@ -306,53 +320,64 @@ class InFlightBatches:
         except BaseException as error:
             if is_interrupt(error) and threading.current_thread() is threading.main_thread():
                 raise
-            rest = [each for each in claimed if each.row_id not in part.receipts]
-            outages = unexpected_error(str(part.publisher), error, [each.message for each in rest])
-            part.receipts.update(zip((each.row_id for each in rest), outages, strict=True))
+            rest = [row for row in claimed if row.row_id not in part.receipts]
+            outages = unexpected_error(str(part.publisher), error, [row.message for row in rest])
+            part.receipts.update(zip((row.row_id for row in rest), outages, strict=True))
         finally:
             self._finished.put(part)
 
     def _publish_in_rounds(
         self, alias: str, part: InFlightBatch, claimed: Sequence[Claimed]
     ) -> None:
+        """Call the publisher for one sub-batch after another, for as long as sending is allowed."""
         publisher = self._publishers[alias]
         is_inline = not is_concurrent(publisher)
-        is_atomic = creates_deliveries(publisher)
-        size = INLINE_ROUND if is_inline and not is_atomic else len(claimed)
         half_time = part.batch.half_time
-        blocked: set[tuple[tuple[str, str], str]] = set()
-        """Blocked (aggregate, topic) pairs; an empty topic blocks the whole aggregate."""
-        groups: Sequence[Sequence[Claimed]] = [claimed]
-        if not (is_atomic and claimed):
-            groups = rounds(claimed, self._ordering_of)
-        for group in groups:
-            for start in range(0, len(group), size):
-                sub_batch = group[start : start + size]
-                if is_inline:
-                    # Do this before checking the time, because rows that are still waiting after
-                    # half of the lease are released.
-                    part.waiting.difference_update([each.row_id for each in sub_batch])
-                    if is_atomic:
-                        self._call_ends = half_time
-                    else:
-                        self._call_ends = monotonic() + self._longest_call * len(sub_batch)
-                is_stopping = self._stop is not None and self._stop.is_set
-                if is_stopping or monotonic() > half_time:
-                    return
-                sendable = [each for each in sub_batch if not self._is_blocked(each, blocked)]
-                receipts = self._publish_round(alias, sendable) if sendable else {}
-                part.receipts.update(receipts)
-                if any(each.outcome is Outcome.BROKER_DOWN for each in receipts.values()):
-                    return
-                for each in sendable:
-                    receipt = receipts[each.row_id]
-                    if receipt.outcome is Outcome.CONFIRMED:
-                        continue
-                    if key := ordering_key(each, self._ordering_of):
-                        if receipt.is_unroutable and not part.is_forwarded:
-                            blocked.add((key, each.message.topic))
-                        else:
-                            blocked.add((key, ""))
+        blocked: set[_Blocked] = set()
+        for sub_batch in self._sub_batches(publisher, claimed):
+            if is_inline:
+                # Do this before checking the time, because rows that are still waiting after half
+                # of the lease are released.
+                part.waiting.difference_update([row.row_id for row in sub_batch])
+                if creates_deliveries(publisher):
+                    self._call_ends = half_time
+                else:
+                    self._call_ends = monotonic() + self._longest_call * len(sub_batch)
+            is_stopping = self._stop is not None and self._stop.is_set
+            if is_stopping or monotonic() > half_time:
+                return
+            sendable = [row for row in sub_batch if not self._is_blocked(row, blocked)]
+            if not sendable:
+                continue
+            receipts = self._publish_round(alias, sendable)
+            part.receipts.update(receipts)
+            if any(receipt.outcome is Outcome.BROKER_DOWN for receipt in receipts.values()):
+                return
+            for row in sendable:
+                receipt = receipts[row.row_id]
+                if receipt.outcome is Outcome.CONFIRMED:
+                    continue
+                aggregate = ordering_key(row, self._ordering_of)
+                if aggregate is None:
+                    continue
+                if receipt.is_unroutable and not part.is_forwarded:
+                    blocked.add((aggregate, row.message.topic))
+                else:
+                    blocked.add((aggregate, _ALL_TOPICS))
+
+    def _sub_batches(
+        self, publisher: Publisher, claimed: Sequence[Claimed]
+    ) -> Iterator[Sequence[Claimed]]:
+        """Yield the rows for each call of the publisher."""
+        if not claimed:
+            return
+        if creates_deliveries(publisher):
+            yield claimed  # Such a publisher keeps the order itself.
+            return
+        size = len(claimed) if is_concurrent(publisher) else INLINE_ROUND
+        for rows in rounds(claimed, self._ordering_of):
+            for start in range(0, len(rows), size):
+                yield rows[start : start + size]
 
     @contextmanager
     def _prolonging_leases(self, batch: Batch) -> Iterator[None]:
@@ -373,11 +398,8 @@ class InFlightBatches:
             nonlocal due
             if monotonic() >= due:
                 due = monotonic() + batch.lease.total_seconds() / 3
-                parts = (*self._in_flight, *self._unsent) if monotonic() < self._call_ends else ()
-                for part in parts:
-                    kept = self._prolong(part.batch, set(part.waiting))
-                    part.released += len(part.batch) - len(kept)
-                    part.batch = kept
+                if monotonic() < self._call_ends:
+                    self._prolong_all()
             return until_due()
 
         def beat() -> None:
@@ -388,22 +410,43 @@ class InFlightBatches:
         with Ticker("outbox lease", prolong, until_due()), Ticker("outbox heartbeat", beat, beats):
             yield
 
-    def _is_blocked(self, claimed: Claimed, blocked: Set[tuple[tuple[str, str], str]]) -> bool:
-        key = ordering_key(claimed, self._ordering_of) if blocked else None
-        return key is not None and ((key, "") in blocked or (key, claimed.message.topic) in blocked)
+    def _prolong_all(self) -> None:
+        for part in (*self._in_flight, *self._unsent):
+            kept = self._prolong(part.batch, set(part.waiting))
+            part.released += len(part.batch) - len(kept)
+            part.batch = kept
+
+    def _is_blocked(self, claimed: Claimed, blocked: Set[_Blocked]) -> bool:
+        if not blocked:
+            return False
+        aggregate = ordering_key(claimed, self._ordering_of)
+        if aggregate is None:
+            return False
+        return (aggregate, _ALL_TOPICS) in blocked or (aggregate, claimed.message.topic) in blocked
 
     def _publish_round(self, alias: str, claimed: Sequence[Claimed]) -> dict[int, Receipt]:
         """Call the publisher once, and return a receipt for each row by row id."""
-        round_ = Publishing(alias, [each.message for each in claimed])
-        with publishing(round_):
-            round_.receipts = self._publishers[alias].publish(round_.messages)
-        by_message = {receipt.message_id: receipt for receipt in round_.receipts}
-        return {
-            each.row_id: by_message.get(each.message.id)
-            or Receipt(each.message.id, Outcome.FAILED, "the publisher returned no receipt")
-            for each in claimed
-        }
+        call = Publishing(alias, [row.message for row in claimed])
+        with publishing(call):
+            call.receipts = self._publishers[alias].publish(call.messages)
+        by_message_id = {receipt.message_id: receipt for receipt in call.receipts}
+        by_row_id = {}
+        for row in claimed:
+            message_id = row.message.id
+            receipt = by_message_id.get(message_id)
+            if receipt is None:
+                receipt = Receipt(message_id, Outcome.FAILED, "the publisher returned no receipt")
+            by_row_id[row.row_id] = receipt
+        return by_row_id
 
     def _ordering_of(self, topic: str) -> Ordering:
         route = self._routes.route_for(topic)
         return route.ordering if route else Ordering.STRICT
+
+
+def _reject_refused(part: InFlightBatch, refused: Mapping[UUID, TenantRefused]) -> None:
+    for row in part.batch.claimed:
+        if refusal := refused.get(row.message.id):
+            part.receipts[row.row_id] = Receipt(
+                row.message.id, Outcome.REJECTED, str(refusal), refusal.cause, is_permanent=True
+            )

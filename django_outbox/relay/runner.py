@@ -10,9 +10,7 @@ from django_outbox.runtime.stop import StopFlag
 
 @dataclass(frozen=True, slots=True)
 class RelayRunner:
-    """Wraps a relay as a ``Runner``, so that ``outbox_consume --relay`` can run it next to
-    consumers.
-    """
+    """Wraps a relay as a ``Runner``, so that ``outbox_consume --relay`` can run it beside consumers."""
 
     relay: Relay
 

@@ -75,9 +75,9 @@ class RelayWithMail(Relay):
     @property
     def is_any_broker_down(self) -> bool:
         """Return whether a broker or a mail server is down."""
-        return super().is_any_broker_down or any(
-            each.is_any_broker_down for each in self._mail_relays
-        )
+        if super().is_any_broker_down:
+            return True
+        return any(relay.is_any_broker_down for relay in self._mail_relays)
 
     def drain(self, max_seconds: float | None = None, stop: StopFlag | None = None) -> Totals:
         """Publish the due events and then send the due mail, all in this thread. Return the total counts.
@@ -87,14 +87,18 @@ class RelayWithMail(Relay):
         """
         if not self._mail_relays:
             return super().drain(max_seconds, stop)
-        began, totals = monotonic(), Totals()
-        drains = [super().drain, *(each.drain for each in self._mail_relays)]
-        for position, drain in enumerate(drains):
-            left = None if max_seconds is None else began + max_seconds - monotonic()
-            drained = drain(None if left is None else left / (len(drains) - position), stop)
+        began = monotonic()
+
+        def share_of_time(relays_left: int) -> float | None:
+            if max_seconds is None:
+                return None
+            return (began + max_seconds - monotonic()) / relays_left
+
+        totals = super().drain(share_of_time(len(self._mail_relays) + 1), stop)
+        for position, relay in enumerate(self._mail_relays):
+            drained = relay.drain(share_of_time(len(self._mail_relays) - position), stop)
             totals.add(drained)
-            if position:
-                self.totals.add(drained)
+            self.totals.add(drained)
         return totals
 
     def run(self, stop: StopFlag) -> None:
@@ -109,8 +113,8 @@ class RelayWithMail(Relay):
                 stop.fail("an error while sending e-mail")
 
         threads = [
-            start_thread(partial(send_mail, each), "outbox mail", stop.wait)
-            for each in self._mail_relays
+            start_thread(partial(send_mail, relay), "outbox mail", stop.wait)
+            for relay in self._mail_relays
         ]
         try:
             super().run(stop)

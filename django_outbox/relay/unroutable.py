@@ -24,9 +24,10 @@ logger = get_logger(__name__)
 
 #: The least seconds between two searches for unroutable messages that other relays have tried.
 _SEARCH_INTERVAL = 10.0
-#: Seconds between two calls of ``make_due`` that do any work, and the maximum seconds that one call
-#: spends on one topic.
-_MAKE_DUE_INTERVAL, _MAKE_DUE_SECONDS = 5.0, 1.0
+#: Seconds between two calls of ``make_due`` that do any work.
+_MAKE_DUE_INTERVAL = 5.0
+#: The maximum seconds that one call of ``make_due`` spends on one topic.
+_MAKE_DUE_SECONDS = 1.0
 #: The number of rows that ``make_due`` updates in one transaction.
 _MADE_DUE_AT_ONCE = 2000
 
@@ -42,7 +43,9 @@ class UnroutableMessages:
         self._longest_backoff = longest_backoff.total_seconds()
         self._spacing = SurveySpacing()
         self._routable_again: set[str] = set()
-        self._expected_until = self._search_at = self._make_due_at = 0.0
+        self._expected_until = 0.0
+        self._search_at = 0.0
+        self._make_due_at = 0.0
 
     @property
     def are_expected(self) -> bool:
@@ -54,15 +57,15 @@ class UnroutableMessages:
 
     def record(self, claimed: Sequence[Claimed], decided: Mapping[int, Settlement]) -> None:
         """Record which messages of a settled batch were unroutable, and which became routable."""
-        if any(isinstance(each, Retry) and not each.is_charged for each in decided.values()):
+        if any(
+            isinstance(outcome, Retry) and not outcome.is_charged for outcome in decided.values()
+        ):
             # The message is retried within the longest backoff, and the relay that retries it
             # renews this.
             self._expected_until = monotonic() + self._longest_backoff
-        self._routable_again.update(
-            each.message.topic
-            for each in claimed
-            if each.unroutable_for is not None and isinstance(decided[each.row_id], Published)
-        )
+        for row in claimed:
+            if row.unroutable_for is not None and isinstance(decided[row.row_id], Published):
+                self._routable_again.add(row.message.topic)
 
     def search(self) -> bool:
         """Query the outbox for pending unroutable messages, and return whether there are any.
@@ -111,10 +114,12 @@ class UnroutableMessages:
             with self._database.transaction_between_claims():
                 return lifecycle.make_due(waiting.filter(id__in=ids))
 
-        count, ends = 0, monotonic() + _MAKE_DUE_SECONDS
-        while monotonic() < ends and (
-            ids := list(waiting.values_list("id", flat=True)[:_MADE_DUE_AT_ONCE])
-        ):
+        count = 0
+        ends = monotonic() + _MAKE_DUE_SECONDS
+        while monotonic() < ends:
+            ids = list(waiting.values_list("id", flat=True)[:_MADE_DUE_AT_ONCE])
+            if not ids:
+                break
             count += self._database.retrying(partial(update, ids))
         if count:
             logger.warning(

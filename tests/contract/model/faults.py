@@ -82,7 +82,7 @@ FAULTS = {
         "worker", "IS NULL THEN 'pending' ELSE 'blocked'", "IS NULL THEN 'pending' ELSE 'pending'"
     ),
     "batch-goes-on-after-a-failure": Fault(
-        "relay", "if not self._is_blocked(each, blocked)", "if True"
+        "relay", "if not self._is_blocked(row, blocked)", "if True"
     ),
     "dead-deliveries-do-not-block": Fault("worker", "dead_id IS NULL OR dead_id > next_id", "TRUE"),
     # Pauses.
