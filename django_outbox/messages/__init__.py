@@ -205,7 +205,9 @@ def event_identity(source: str, event_id: str) -> UUID:
 
 def original_id(message: Message, source: str) -> UUID:
     """Return the id that a received message has in the outbox of ``source``, or else its own id."""
-    return (_uuid_of(message.event_id) if message.source == source else None) or message.id
+    if message.source != source:
+        return message.id
+    return _uuid_of(message.event_id) or message.id
 
 
 def _uuid_of(text: str) -> UUID | None:

@@ -136,7 +136,7 @@ def to_amqp(message: Message) -> AmqpProperties:
     }
     if message.headers:
         custom_headers = {
-            n: value for n, value in message.headers.items() if not n.startswith("ce-")
+            name: value for name, value in message.headers.items() if not name.startswith("ce-")
         }
         headers = custom_headers | headers
     if message.is_ordered:
@@ -159,8 +159,12 @@ def safe_from_celery(message: Message) -> Message:
     names, and acknowledge a message that kombu fails to decompress or decode. ``from_amqp`` restores
     the headers.
     """
-    is_misread = '"__type__"' in message.body or not _READ_BY_CELERY.isdisjoint(message.headers)
-    if not is_misread and not ('"task"' in message.body and _has_task_key(message.body)):
+    is_misread = (
+        '"__type__"' in message.body
+        or not _READ_BY_CELERY.isdisjoint(message.headers)
+        or ('"task"' in message.body and _has_task_key(message.body))
+    )
+    if not is_misread:
         return message
     headers = {_moved(name): value for name, value in message.headers.items()}
     return replace(message, headers={**headers, "task": NO_TASK, "id": str(message.id)})
@@ -279,10 +283,13 @@ def received_headers(others: Mapping[str, object]) -> dict[str, HeaderValue]:
             value = header_value(received)
             problem = None if isinstance(value, float) else value_problem(value)
             if (problem or _name_problem(name)) is None:
-                custom_headers[name], sizes[name] = value, _header_size(name, value)
+                size = _header_size(name, value)
+                custom_headers[name] = value
+                sizes[name] = size
     while sum(sizes.values()) > HEADERS_BYTES:
         largest = max(sizes, key=sizes.__getitem__)
-        del custom_headers[largest], sizes[largest]
+        del custom_headers[largest]
+        del sizes[largest]
     return custom_headers
 
 

@@ -209,7 +209,8 @@ def parts_by_size(sizes: Iterable[Sequence[int]], max_bytes: int) -> Iterator[li
     for row_id, size, *_ in sizes:
         if part and total + size > max_bytes:
             yield part
-            part, total = [], 0
+            part = []
+            total = 0
         part.append(row_id)
         total += size
     if part:

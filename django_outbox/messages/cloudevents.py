@@ -135,7 +135,8 @@ def own_attributes(message: Message) -> dict[str, str]:
     if message.created_at is not None:
         attributes["time"] = _rfc3339(message.created_at)
     if message.aggregate_id:
-        attributes["subject"] = attributes["partitionkey"] = message.aggregate_id
+        attributes["subject"] = message.aggregate_id
+        attributes["partitionkey"] = message.aggregate_id
     if message.sequence is not None:
         attributes["sequence"] = sequence_text(message.sequence)
     if message.correlation_id:
@@ -186,7 +187,8 @@ def message_from(
         # message.
         if trace and isinstance(trace, str) and trace.isprintable():
             all_headers.setdefault(name, trace)
-    source, event_id = texts.get("source", ""), texts.get("id", "")
+    source = texts.get("source", "")
+    event_id = texts.get("id", "")
     if not event_id:
         raise MalformedMessage("id", "is missing")
     message_id = event_identity(source, event_id)
@@ -271,7 +273,8 @@ def split_headers(
             if attribute is None:
                 others[name] = value
             elif attribute not in attributes or rank < ranks.get(attribute, 0):
-                attributes[attribute], ranks[attribute] = value, rank
+                attributes[attribute] = value
+                ranks[attribute] = rank
     if PACKED_HEADERS in attributes:
         others = _unpacked(attributes.pop(PACKED_HEADERS)) | others
     return attributes, others
@@ -349,7 +352,10 @@ def parse_structured(
     except (ValueError, RecursionError) as error:
         raise MalformedMessage("body", json_fault(error)) from None
     event = {name: value for name, (value, _) in fields.items()}
-    data = _data(event) if event.get("data") is None else fields["data"][1]
+    if event.get("data") is None:
+        data = _data(event)
+    else:
+        _, data = fields["data"]
     return _from_event(event, data, headers, attempt)
 
 
@@ -408,7 +414,9 @@ def media_type(content_type: str) -> str:
 
 def _attribute(name: str) -> tuple[int, str | None]:
     # Kafka and Celery allow names of any length, and the cache would keep them.
-    return _cached_attribute(name) if len(name) <= _LONGEST_CACHED_NAME else _read_attribute(name)
+    if len(name) > _LONGEST_CACHED_NAME:
+        return _read_attribute(name)
+    return _cached_attribute(name)
 
 
 def _read_attribute(name: str) -> tuple[int, str | None]:
@@ -424,7 +432,8 @@ _cached_attribute = lru_cache(maxsize=1024)(_read_attribute)
 
 
 def _data(event: Mapping[str, Any]) -> str:
-    data, encoded = event.get("data"), event.get("data_base64")
+    data = event.get("data")
+    encoded = event.get("data_base64")
     if data is not None or encoded is None:  # null is treated as missing
         return payload_text("data", data)
     try:
@@ -472,8 +481,10 @@ def _plain_text(value: object) -> str:
         return value
     if isinstance(value, bool):
         return "true" if value else "false"
-    if isinstance(value, (int, Decimal)):
-        return str(int(value)) if isinstance(value, int) else str(value)
+    if isinstance(value, int):
+        return str(int(value))
+    if isinstance(value, Decimal):
+        return str(value)
     if isinstance(value, float) and math.isfinite(value):
         # Go and JavaScript clients send integers as floats.
         return str(int(value)) if value.is_integer() and abs(value) < 2**53 else repr(value)

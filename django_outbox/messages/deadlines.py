@@ -25,7 +25,8 @@ def expires_before(waiting: Any, enqueued_at: datetime, new: Any, now: datetime)
 
     ``waiting`` and ``new`` are their payloads, and ``enqueued_at`` belongs to the waiting task.
     """
-    if (deadline := deadline_of(waiting, enqueued_at)) is None:
+    deadline = deadline_of(waiting, enqueued_at)
+    if deadline is None:
         return False
     limit = deadline_of(new, now)
     return limit is None or deadline < limit or deadline <= _due_at(waiting, enqueued_at)
@@ -33,5 +34,6 @@ def expires_before(waiting: Any, enqueued_at: datetime, new: Any, now: datetime)
 
 def _due_at(payload: Any, enqueued_at: datetime) -> datetime:
     run_after = payload.get("run_after")
-    due = datetime.fromisoformat(run_after).astimezone(UTC) if run_after else enqueued_at
-    return max(due, enqueued_at)
+    if not run_after:
+        return enqueued_at
+    return max(datetime.fromisoformat(run_after).astimezone(UTC), enqueued_at)

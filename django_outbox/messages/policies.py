@@ -155,9 +155,11 @@ def retry_delay(attempts: int, policy: RetryPolicy, rng: random.Random = _random
     at ``policy.base`` and doubles with each attempt, up to ``policy.cap``.
     """
     if policy.delays:
-        listed = policy.delays[min(max(attempts, 1), len(policy.delays)) - 1]
+        position = min(max(attempts, 1), len(policy.delays)) - 1
+        listed = policy.delays[position]
         return listed * rng.uniform(1, 1 + SCHEDULE_JITTER)
-    base, cap = policy.base.total_seconds(), policy.cap.total_seconds()
+    base = policy.base.total_seconds()
+    cap = policy.cap.total_seconds()
     exponent = min(max(attempts, 1) - 1, 30)
     return timedelta(seconds=rng.uniform(0, min(cap, base * 2**exponent)))
 
@@ -165,7 +167,8 @@ def retry_delay(attempts: int, policy: RetryPolicy, rng: random.Random = _random
 def listening_interval(longest: float, idle: float) -> float:
     """Return the seconds between two polls of a process that is notified of new messages.
 
-    It polls only for what nobody announces, such as an expired lease. ``longest`` is the longer
+    It polls only for rows that become due without a notification, such as those whose lease has expired.
+    ``longest`` is the longer
     value of ``POLL_INTERVAL``. The result grows to four times that, the longer the process is idle.
     """
     return min(max(longest, idle), 4 * longest)

@@ -1,4 +1,8 @@
-"""Merge ``SEND_TO``, in which every matching queue counts, into routes, of which only the first does."""
+"""Convert the ``SEND_TO`` setting to routes.
+
+An event goes to every queue of ``SEND_TO`` that has a matching pattern, but it uses only the first
+matching route. Topics that several queues want therefore need routes of their own.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +13,19 @@ from django_outbox.messages.routing import Route, covers, intersection
 
 
 def queues_by_pattern(send_to: Mapping[str, Collection[str]]) -> dict[str, list[str]]:
-    """Return patterns in such an order that a topic's first match has all the queues that name it."""
+    """Return the queues for each pattern, ordered so that a topic's first match has all its queues."""
     patterns: list[str] = []
-    for own in send_to.values():
-        shared = [part for it in own for other in patterns for part in intersection(it, other)]
-        patterns = list(dict.fromkeys([*patterns, *own, *shared]))
-    queues = {it: [name for name, own in send_to.items() if covers(own, it)] for it in patterns}
-    return dict(sorted(queues.items(), key=lambda entry: -len(entry[1])))
+    for queue_patterns in send_to.values():
+        shared = []
+        for pattern in queue_patterns:
+            for earlier in patterns:
+                shared += intersection(pattern, earlier)
+        patterns = list(dict.fromkeys([*patterns, *queue_patterns, *shared]))
+    queues = {}
+    for pattern in patterns:
+        queues[pattern] = [name for name, wanted in send_to.items() if covers(wanted, pattern)]
+    most_queues_first = sorted(queues, key=lambda pattern: -len(queues[pattern]))
+    return {pattern: queues[pattern] for pattern in most_queues_first}
 
 
 def with_queues(
@@ -30,7 +40,7 @@ def with_queues(
     merged: list[Route] = []
 
     def is_routed(pattern: str) -> bool:
-        return covers([each.pattern for each in merged], pattern)
+        return covers([route.pattern for route in merged], pattern)
 
     def add(route: Route, pattern: str, aliases: Iterable[str]) -> None:
         first, *others = dict.fromkeys(aliases)
@@ -59,11 +69,11 @@ def ordered_in(routes: Sequence[Route], queues: Collection[str]) -> list[Route]:
     A relay publishes each target by itself. So an event for two queues could overtake an earlier event of
     its aggregate that goes to only one of them.
     """
-    mixed = {
-        queue
-        for queue in queues
-        if len({each.publishers for each in routes if queue in each.publishers}) > 1
-    }
-    shared = [each for each in routes if mixed.intersection(each.publishers)]
-    target = " + ".join(dict.fromkeys(alias for each in shared for alias in each.publishers))
-    return [replace(each, shared_target=target) if each in shared else each for each in routes]
+    mixed = set()
+    for queue in queues:
+        combinations = {route.publishers for route in routes if queue in route.publishers}
+        if len(combinations) > 1:
+            mixed.add(queue)
+    shared = [route for route in routes if mixed.intersection(route.publishers)]
+    target = " + ".join(dict.fromkeys(alias for route in shared for alias in route.publishers))
+    return [replace(route, shared_target=target) if route in shared else route for route in routes]

@@ -24,7 +24,7 @@ class ReceivedMessage(Message):
 
     def identified(self) -> Message:
         """Return the message as it has arrived from the broker."""
-        values = {each.name: getattr(self, each.name) for each in fields(Message)}
+        values = {field.name: getattr(self, field.name) for field in fields(Message)}
         values["id"] = event_identity(self.source, self.event_id)
         return Message(**values)
 
@@ -38,7 +38,7 @@ def as_stored(
     """
     if event_id is None:
         return message
-    values: dict[str, Any] = {each.name: getattr(message, each.name) for each in fields(Message)}
+    values: dict[str, Any] = {field.name: getattr(message, field.name) for field in fields(Message)}
     values["event_id"] = event_id
     values["source"] = source
     values["created_at"] = datetime.fromisoformat(event_time) if event_time else None

@@ -7,7 +7,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import cached_property, lru_cache
-from itertools import pairwise
 from typing import Any
 
 # Topic patterns work as in AMQP topic exchanges (AMQP 0-9-1, section 3.1.3.3).
@@ -30,7 +29,9 @@ CELERY_TASKS = "celery-task"
 DURABLE_TASKS = "durable-task"
 #: The names of the consumers that run Django tasks and durable Celery tasks. Their deliveries have a
 #: queue and a priority.
-TASK_CONSUMER, DURABLE_CONSUMER = TASK_CONSUMERS = "django-tasks", "celery-tasks"
+TASK_CONSUMER = "django-tasks"
+DURABLE_CONSUMER = "celery-tasks"
+TASK_CONSUMERS = (TASK_CONSUMER, DURABLE_CONSUMER)
 #: The first word of the topics of e-mail.
 MAIL = "django-mail"
 #: The first word of the topics of incoming webhooks.
@@ -78,11 +79,11 @@ def pattern_regex(pattern: str) -> str:
     Raise ``ValueError`` if the pattern is empty, has an empty word, or has a wildcard inside a
     word.
     """
-    words = [
-        word
-        for previous, word in pairwise(["", *pattern.split(".")])
-        if not word == previous == "#"  # '#.#' is equivalent to '#'.
-    ]
+    words: list[str] = []
+    for word in pattern.split("."):
+        if word == "#" and words[-1:] == ["#"]:
+            continue  # '#.#' is equivalent to '#'.
+        words.append(word)
     for word in words:
         if not word or (len(word) > 1 and ("*" in word or "#" in word)):
             raise ValueError(
@@ -94,11 +95,12 @@ def pattern_regex(pattern: str) -> str:
         if word == "#":
             regex += rf"({_WORD}(\.{_WORD})*)?" if position == 0 else rf"(\.{_WORD})*"
             continue
-        separator = "" if position == 0 else r"\."
         if position == 1 and words[0] == "#":
             # If a leading '#' matches zero words, the dot after it must not be required.
-            regex, separator = rf"({_WORD}\.)*", ""
-        regex += separator + (_WORD if word == "*" else re.escape(word))
+            regex = rf"({_WORD}\.)*"
+        elif position > 0:
+            regex += r"\."
+        regex += _WORD if word == "*" else re.escape(word)
     return f"^{regex}$"
 
 
@@ -122,7 +124,7 @@ def task_for(tasks: Mapping[str, str], topic: str) -> str | None:
 @lru_cache(maxsize=4096)
 def matches_any(patterns: tuple[str, ...], topic: str) -> bool:
     """Return whether the topic matches one of the patterns."""
-    return any(matches(each, topic) for each in patterns)
+    return any(matches(pattern, topic) for pattern in patterns)
 
 
 @lru_cache(maxsize=16_384)  # The re module keeps only 512, and a project may have more consumers.
@@ -146,9 +148,10 @@ def may_subscribe(pattern: str, topics: str) -> bool:
     ``pattern`` must start with the same first word, so ``#`` alone is not allowed. For all other
     topics, the result is True. This function does not check whether the pattern matches.
     """
-    return not topics.startswith(_NOT_FOR_WILDCARDS) or pattern.startswith(
-        topics[: topics.index(".") + 1]
-    )
+    if not topics.startswith(_NOT_FOR_WILDCARDS):
+        return True
+    first_word = topics.partition(".")[0]
+    return pattern.startswith(f"{first_word}.")
 
 
 def overlap(pattern: str, other: str) -> bool:
@@ -169,10 +172,12 @@ def _overlap(words: Sequence[str], others: Sequence[str]) -> bool:
 
 def intersection(pattern: str, other: str) -> list[str]:
     """Return patterns that together match exactly the topics that match both patterns."""
-    shared = {".".join(each) for each in _shared(pattern.split("."), other.split(".")) if each}
-    parts = sorted(shared, key=lambda each: (len(each), each))
+    shared = _shared(pattern.split("."), other.split("."))
+    parts = [".".join(words) for words in shared if words]
+    parts.sort(key=lambda part: (len(part), part))
+    # Remove the redundant patterns, starting with the longest.
     for part in parts[::-1]:
-        if covers([each for each in parts if each != part], part):
+        if covers([kept for kept in parts if kept != part], part):
             parts.remove(part)
     return parts
 
@@ -181,12 +186,17 @@ def _shared(words: Sequence[str], others: Sequence[str]) -> set[tuple[str, ...]]
     if "#" in words[:1] and "#" in others[:1]:
         return {("#", *rest) for rest in _shared(words[1:], others) | _shared(words, others[1:])}
     if "#" in words[:1]:
-        longer = {(others[0], *rest) for rest in _shared(words, others[1:])} if others else set()
-        return longer | _shared(words[1:], others)
+        # The '#' matches either no more words, or also the next word of the other pattern.
+        found = _shared(words[1:], others)
+        if others:
+            found |= {(others[0], *rest) for rest in _shared(words, others[1:])}
+        return found
     if "#" in others[:1]:
         return _shared(others, words)
+    if not words and not others:
+        return {()}
     if not words or not others:
-        return set() if words or others else {()}
+        return set()
     word = others[0] if words[0] == "*" else words[0]
     if others[0] not in (word, "*"):
         return set()
@@ -195,14 +205,17 @@ def _shared(words: Sequence[str], others: Sequence[str]) -> set[tuple[str, ...]]
 
 def covers(patterns: Collection[str], other: str) -> bool:
     """Return whether every topic that matches ``other`` also matches one of the ``patterns``."""
-    # Topics that have been read equally far differ only in what is left of the patterns.
-    states = {_Rests(frozenset(tuple(each.split(".")) for each in patterns), is_at_start=True)}
+    # Read all topics of ``other`` word by word. A state has the unmatched rest of each pattern.
+    whole_patterns = frozenset(tuple(pattern.split(".")) for pattern in patterns)
+    states = {_Rests(whole_patterns, is_at_start=True)}
     for word in other.split("."):
         if word != "#":
-            states = {each.after(word) for each in states}
-        while word == "#" and (new := {each.after(word) for each in states} - states):
-            states |= new
-    return all(each.is_at_start or each.is_match for each in states)
+            states = {state.after(word) for state in states}
+            continue
+        # '#' stands for any number of words, so read further words until no new state appears.
+        while new_states := {state.after(word) for state in states} - states:
+            states |= new_states
+    return all(state.is_at_start or state.is_match for state in states)
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,7 +298,7 @@ class Ordering(StrEnum):
 class OnDead(StrEnum):
     """Whether a dead message blocks the later messages of its aggregate."""
 
-    PASS = "pass"  # noqa: S105 - a word of ours, no password
+    PASS = "pass"  # noqa: S105 - This is not a password.
     BLOCK = "block"
 
 
@@ -423,19 +436,22 @@ class Routes:
         The result may include routes that no selected topic uses, because the selection's
         exclusions and the precedence of earlier routes are ignored.
         """
-        patterns = ["#"] if topics.default else [each for each, chosen in topics.rules if chosen]
-        return Routes(
-            tuple(
-                route
-                for route in self.routes
-                if any(overlap(route.pattern, each) for each in patterns)
-            )
-        )
+        if topics.default:
+            patterns = ["#"]
+        else:
+            patterns = [pattern for pattern, selected in topics.rules if selected]
+        found = [
+            route
+            for route in self.routes
+            if any(overlap(route.pattern, pattern) for pattern in patterns)
+        ]
+        return Routes(tuple(found))
 
     def _select(self, chosen: Sequence[bool]) -> TopicSelection:
         if not any(chosen):
             return TopicSelection(default=False)
-        rules = tuple((r.pattern, c) for r, c in zip(self.routes, chosen, strict=True))
+        patterns = [route.pattern for route in self.routes]
+        rules = tuple(zip(patterns, chosen, strict=True))
         return TopicSelection(rules, default=False)
 
 
@@ -452,4 +468,6 @@ def niceness_of(call: Any) -> int:
     Among due tasks, the lowest value runs first.
     """
     priority = call.get("priority") if isinstance(call, dict) else None
-    return -priority if isinstance(priority, int) and abs(priority) <= 100 else 0
+    if isinstance(priority, int) and abs(priority) <= 100:
+        return -priority
+    return 0

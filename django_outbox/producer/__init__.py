@@ -40,7 +40,7 @@ from django_outbox.producer.validation import Aggregate, topic_of
 __all__ = ["Event", "enqueue", "enqueue_many"]
 
 #: The fields of an event, in the order in which ``Draft`` takes them.
-_FIELDS = attrgetter(*(each.name for each in fields(Event)))
+_FIELDS = attrgetter(*(field.name for field in fields(Event)))
 
 
 @overload
@@ -240,7 +240,8 @@ def enqueue_many(
         needs_savepoint = len(first_batches) > 1 or has_given_ids
         kept: list[OutboxMessage] = []
         count = 0
-        with database.savepoint() if needs_savepoint else nullcontext():
+        savepoint = database.savepoint() if needs_savepoint else nullcontext()
+        with savepoint:
             for batch in chain(first_batches, batches):
                 written = store_many(database, batch, on_conflict)
                 count += len(written)
@@ -292,10 +293,13 @@ def _batches(events: Iterable[Event], alias: str) -> Iterator[list[Prepared]]:
         except RefusedMessage as refused:
             refused.position = position
             raise
-        size += prepared[0].size
+        row, _ = prepared
+        size += row.size
         if batch and (len(batch) == ROWS_PER_STATEMENT or size > BYTES_PER_STATEMENT):
             yield encrypt_again(batch, without_key, alias)
-            batch, without_key, size = [], {}, prepared[0].size
+            batch = []
+            without_key = {}
+            size = row.size
         if draft.subject is not None:
             without_key[len(batch)] = draft
         batch.append(prepared)

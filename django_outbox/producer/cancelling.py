@@ -22,6 +22,7 @@ import json
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -71,13 +72,13 @@ class _Found(NamedTuple):
 
     message: OutboxMessage
     parts: list[Work]
-    """Its deliveries if it was only handed over to them, and otherwise the message itself."""
+    """Its deliveries if publishing it has only created deliveries, and otherwise the message itself."""
 
     def allows(self, verb: Verb) -> bool:
-        return all(allows(verb, each) for each in self.parts)
+        return all(allows(verb, part) for part in self.parts)
 
     def has(self, stage: Stage) -> bool:
-        return stage in map(stage_of, self.parts)
+        return any(stage_of(part) == stage for part in self.parts)
 
     @property
     def needs_withdrawing(self) -> bool:
@@ -134,7 +135,8 @@ def in_transaction(work: Callable[[Database], Cancellation]) -> Cancellation:
     database = database_to_change()
     if not uses_sql(database.connection):
         raise NotSupportedError(_NOT_ON_MONGODB)
-    with nullcontext() if database.is_in_transaction else database.atomic():
+    transaction = nullcontext() if database.is_in_transaction else database.atomic()
+    with transaction:
         if not database.connection.features.has_select_for_update:
             # SQLite locks the database at a transaction's first write, even if no row changes.
             _keys(database).filter(pk="").update(used_at=F("used_at"))
@@ -218,24 +220,30 @@ def write_with_key(
     outcome, waiting = _decide(database, stored, key)
     if waiting is not None and outcome is KeyOutcome.DROPPED:
         waiting = _messages(database).select_for_update().get(pk=waiting.pk)
+        if expires_first is None:
+            expires_first = partial(_task_expires_first, row=row, stored=stored)
         if _is_of_other_tenant(waiting):
-            outcome, waiting = KeyOutcome.NEW, None
-        elif expires_first(waiting) if expires_first else _task_expires_first(waiting, row, stored):
-            outcome, row = KeyOutcome.REPLACED, _due_no_later(database, row, stored, waiting)
+            outcome = KeyOutcome.NEW
+            waiting = None
+        elif expires_first(waiting):
+            outcome = KeyOutcome.REPLACED
+            row = _due_no_later(database, row, stored, waiting)
         elif misses_a_subscriber(waiting, database.alias):
             # That subscriber would otherwise get neither message.
-            outcome, waiting = KeyOutcome.TOO_LATE, None
-    message = waiting
-    if message is None or outcome is not KeyOutcome.DROPPED:
-        if outcome is not KeyOutcome.REPLACED:
-            stored.waiting_since = stored.used_at
-        message = write(_due_within_max_wait(database, row, stored, key))
-        if message is None:
-            return None
-        if waiting is not None:
-            withdraw(database, waiting, f"{REPLACED}{message.message_id}")
-        stored.message_id = message.message_id
-        stored.save(using=database.alias, update_fields=["message_id", "waiting_since"])
+            outcome = KeyOutcome.TOO_LATE
+            waiting = None
+        else:
+            waiting.key_outcome = KeyOutcome.DROPPED
+            return waiting
+    if outcome is not KeyOutcome.REPLACED:
+        stored.waiting_since = stored.used_at
+    message = write(_due_within_max_wait(database, row, stored, key))
+    if message is None:
+        return None
+    if waiting is not None:
+        withdraw(database, waiting, f"{REPLACED}{message.message_id}")
+    stored.message_id = message.message_id
+    stored.save(using=database.alias, update_fields=["message_id", "waiting_since"])
     message.key_outcome = outcome
     return message
 
@@ -244,7 +252,8 @@ def _task_expires_first(waiting: OutboxMessage, row: NewMessage, stored: Message
     """Return whether ``waiting`` is a Django task whose deadline is earlier than that of ``row``."""
     if not waiting.topic.startswith(f"{DJANGO_TASKS}."):
         return False
-    enqueued_at, now = as_utc(waiting.created_at), as_utc(stored.used_at)
+    enqueued_at = as_utc(waiting.created_at)
+    now = as_utc(stored.used_at)
     return expires_before(waiting.payload, enqueued_at, json.loads(row.payload), now)
 
 
@@ -292,16 +301,20 @@ def _decide(
     if isinstance(key, Unique) and found.allows(Verb.UNIQUE):
         return KeyOutcome.DROPPED, found.message
     outcome = KeyOutcome.REPLACED if found.has(Stage.UNTRIED) else KeyOutcome.NEW
-    return outcome, found.message if found.needs_withdrawing else None
+    if found.needs_withdrawing:
+        return outcome, found.message
+    return outcome, None
 
 
 def _remaining_wait(database: Database, stored: MessageKey, key: Key) -> timedelta | None:
     """Return how much of the ``max_wait`` of a ``Replace`` or ``Unique`` is left, or None if unset."""
     if key.max_wait is None:
         return None
-    most = key.max_wait if isinstance(key.max_wait, timedelta) else timedelta(seconds=key.max_wait)
+    max_wait = key.max_wait
+    if not isinstance(max_wait, timedelta):
+        max_wait = timedelta(seconds=max_wait)
     since = as_moment(stored.waiting_since, database.connection)
-    return since + most - as_moment(stored.used_at, database.connection)
+    return since + max_wait - as_moment(stored.used_at, database.connection)
 
 
 def _is_overdue(database: Database, stored: MessageKey, key: Key) -> bool:
@@ -356,7 +369,11 @@ def _digests(name: str) -> list[str]:
 def _find_key(database: Database, digests: list[str]) -> MessageKey | None:
     """Lock and return the first ``MessageKey`` row that exists for these hashes, or return None."""
     locked = _keys(database).select_for_update()
-    return next((stored for digest in digests for stored in locked.filter(pk=digest)), None)
+    for digest in digests:
+        found = list(locked.filter(pk=digest))
+        if found:
+            return found[0]
+    return None
 
 
 def _lock_key(database: Database, name: str) -> MessageKey:
@@ -375,9 +392,12 @@ def _lock_key(database: Database, name: str) -> MessageKey:
         unique_fields=["digest"] if names_target else None,
     )
     stored = _keys(database).select_for_update().get(pk=digest)
-    if stored.message_id is None and (previous := _find_key(database, older)):
-        stored.message_id, stored.waiting_since = previous.message_id, previous.waiting_since
-        stored.save(using=database.alias, update_fields=["message_id", "waiting_since"])
+    if stored.message_id is None:
+        previous = _find_key(database, older)
+        if previous is not None:
+            stored.message_id = previous.message_id
+            stored.waiting_since = previous.waiting_since
+            stored.save(using=database.alias, update_fields=["message_id", "waiting_since"])
     return stored
 
 
@@ -415,15 +435,18 @@ def _is_ordered_by_relays(message: OutboxMessage) -> bool:
 
 
 def _read(rows: QuerySet[OutboxMessage], *, lock: bool) -> _Found | None:
-    message = next(iter(rows.select_for_update() if lock else rows), None)
+    messages = rows.select_for_update() if lock else rows
+    message = next(iter(messages), None)
     if message is None:
         return None
     if message.published_at and message.attempts == 1 and HAS_NO_ERROR.holds(Work(message)):
         own = Delivery.objects.using(rows.db).filter(message_id=message.message_id)
         deliveries = list(own.select_for_update() if lock else own)
         # A later delivery comes from a replay of a message that was sent in some other way.
-        if deliveries and all(each.created_at <= message.published_at for each in deliveries):
-            return _Found(message, [Work(message, each) for each in deliveries])
+        if deliveries and all(
+            delivery.created_at <= message.published_at for delivery in deliveries
+        ):
+            return _Found(message, [Work(message, delivery) for delivery in deliveries])
     return _Found(message, [Work(message)])
 
 

@@ -29,7 +29,7 @@ from django_outbox.exceptions import (
     NoRoute,
 )
 from django_outbox.messages import HeaderValue
-from django_outbox.messages.routing import DJANGO_TASKS, EVENT_KINDS, Kind, niceness_of
+from django_outbox.messages.routing import DJANGO_TASKS, EVENT_KINDS, Kind, Routes, niceness_of
 from django_outbox.models import OutboxMessage
 from django_outbox.observers import carried_headers, is_observed
 from django_outbox.producer.storing import Prepared, instance_of
@@ -66,8 +66,10 @@ try:
 except ImportError:
     from uuid_utils.compat import uuid7 as uuid7
 
-_AT_ONCE = None, timedelta(0)
-_EVENT, _DEBEZIUM = Kind.EVENT.value, Kind.DEBEZIUM.value
+#: The ``available_at`` and ``delay`` of an event that is due at once.
+_AT_ONCE = (None, timedelta(0))
+_EVENT = Kind.EVENT.value
+_DEBEZIUM = Kind.DEBEZIUM.value
 _TASKS = f"{DJANGO_TASKS}."
 _PUBLISHED_AT_ONCE = (
     "Debezium publishes this topic immediately, so it cannot be delayed. Remove this argument, or set"
@@ -103,49 +105,61 @@ class Draft:
         """Check the arguments of ``enqueue`` other than the payload. ``alias`` is the outbox's database."""
         __traceback_hide__ = True
         settings = outbox_settings()
-        self.alias, self.topic, self.limit = alias, topic, settings.max_message_bytes
-        self.given = self.payload = payload
+        self.alias = alias
+        self.topic = topic
+        self.limit = settings.max_message_bytes
+        self.given = payload
+        """The payload as the caller has passed it."""
+        self.payload = payload
+        """The payload after the latest step."""
+
         route = settings.routes.route_for(topic)
         if route is None or route.kind not in EVENT_KINDS:
-            patterns = [each.pattern for each in settings.routes.of_kind(*EVENT_KINDS).routes]
-            raise NoRoute(
-                topic,
-                "topic",
-                "no pattern of OUTBOX['ROUTES'] matches it, so no publisher would ever send it. Add a route,"
-                f" or use a topic that matches one of {patterns}.",
-            )
+            raise _no_route(topic, settings.routes)
         self.kind = _DEBEZIUM if route.kind is Kind.DEBEZIUM else _EVENT
         self.schema_version = schema_version_of(topic, schema_version)
         if type(payload) is not dict:
             check_class(topic, schema_version, type(payload))
+
         self.is_fresh = message_id is None
         self.message_id = uuid7() if message_id is None else message_id_of(topic, message_id)
         self.aggregate_type, self.aggregate_id = aggregate_of(topic, aggregate)
-        if (tenant := enqueuing_tenant()) is not None:
-            headers = {**headers_of(topic, headers)[0], TENANT_HEADER: tenant}
+        tenant = enqueuing_tenant()
+        if tenant is not None:
+            own_headers, _ = headers_of(topic, headers)
+            headers = {**own_headers, TENANT_HEADER: tenant}
             if message_id is not None:
                 # Tenants that share the outbox may choose the same id.
                 self.message_id = own_id(self.message_id, sharing_tenant(OutboxMessage))
             if self.aggregate_id:
                 self.aggregate_type = stored_aggregate_type(topic, self.aggregate_type)
         self.sequence = None if sequence is None else sequence_of(topic, sequence)
+
         self.due: tuple[datetime | None, timedelta] = _AT_ONCE
         if available_at is not None or delay is not None:
             if route.kind is Kind.DEBEZIUM:
                 field = "delay" if available_at is None else "available_at"
                 raise InvalidSchedule(topic, field, _PUBLISHED_AT_ONCE)
             self.due = due_of(topic, available_at, delay)
+
         if is_observed():
             headers = carried_headers(topic, self.message_id, headers)
-        self.headers, self.headers_text = headers_of(topic, headers) if headers else ({}, "{}")
+        self.headers: dict[str, HeaderValue] = {}
+        self.headers_text = "{}"
+        if headers:
+            self.headers, self.headers_text = headers_of(topic, headers)
         handling = current_context()
-        self.correlation_id, self.causation_id = handling.correlation_id, handling.causation_id
+        self.correlation_id = handling.correlation_id
+        self.causation_id = handling.causation_id
         if correlation_id:
             self.correlation_id = identifier_of(topic, "correlation_id", correlation_id)
         if causation_id:
             self.causation_id = identifier_of(topic, "causation_id", causation_id)
+
         self.event_type = event_type_of(topic, schema_version)
-        self.text = self.encrypted_text = self.index_tag = ""
+        self.text = ""
+        self.encrypted_text = ""
+        self.index_tag = ""
         self.tree: Any = None
         """A copy of the payload that is decoded from ``text``, which is in plaintext. Its dates are
         strings, and encrypting it leaves the caller's data alone.
@@ -171,7 +185,8 @@ class Draft:
         A field that another service has encrypted for a different event is refused too.
         """
         __traceback_hide__ = True
-        event_type, has_encrypted = self.event_type, _ENCRYPTED_FIELD in self.text
+        event_type = self.event_type
+        has_encrypted = _ENCRYPTED_FIELD in self.text
         if event_type is None and not has_encrypted:
             return
         if event_type is not None and event_type.subject is not None:
@@ -180,7 +195,8 @@ class Draft:
             if any(find_erased_fields(self.payload)):
                 reason = "the payload has a value of an erased person."
                 raise SubjectErased(reason, place=self.topic)
-        self.tree, is_copy = json.loads(self.text), self.payload is not self.given
+        self.tree = json.loads(self.text)
+        is_copy = self.payload is not self.given
         if has_encrypted:
             check_encrypted_fields(self.topic, self.message_id, self.tree, is_copy=is_copy)
         if event_type is not None:
@@ -196,9 +212,9 @@ class Draft:
         """
         __traceback_hide__ = True
         event_type = self.event_type
-        if event_type is None or not (
-            event_type.has_personal or event_type.index_by or event_type.subject
-        ):
+        if event_type is None:
+            return
+        if not (event_type.has_personal or event_type.index_by or event_type.subject):
             return
         from django_outbox.event_types.sealing import encrypt_payload
 
@@ -207,7 +223,8 @@ class Draft:
         )
         if event_type.has_personal:
             # The plaintext is already validated. Encryption adds one level, and MAX_DEPTH leaves room for it.
-            self.payload, self.encrypted_text = self.tree, write_json(self.tree)
+            self.payload = self.tree
+            self.encrypted_text = write_json(self.tree)
 
     def finish(self) -> Prepared:
         """Check the final size, and return the row to insert and its ``OutboxMessage``."""
@@ -240,6 +257,16 @@ class Draft:
         return row, instance_of(row, self.payload, self.headers, self.alias)
 
 
+def _no_route(topic: str, routes: Routes) -> NoRoute:
+    patterns = [route.pattern for route in routes.of_kind(*EVENT_KINDS).routes]
+    return NoRoute(
+        topic,
+        "topic",
+        "no pattern of OUTBOX['ROUTES'] matches it, so no publisher would ever send it. Add a route,"
+        f" or use a topic that matches one of {patterns}.",
+    )
+
+
 def encrypt_again(batch: list[Prepared], drafts: Mapping[int, Draft], alias: str) -> list[Prepared]:
     """Encrypt the events of a batch that have a random key with their real keys, and return the batch.
 
@@ -250,12 +277,16 @@ def encrypt_again(batch: list[Prepared], drafts: Mapping[int, Draft], alias: str
         return batch
     from django_outbox.event_types.sealing import encrypt_fields, keys_for
 
-    wanted = [(each.subject, each.topic) for each in drafts.values() if each.subject is not None]
+    wanted = [
+        (draft.subject, draft.topic) for draft in drafts.values() if draft.subject is not None
+    ]
     for (position, draft), key in zip(drafts.items(), keys_for(wanted, alias), strict=True):
         row, message = batch[position]
-        message.payload, event_type = json.loads(draft.text), cast("EventType", draft.event_type)
+        message.payload = json.loads(draft.text)
+        event_type = cast("EventType", draft.event_type)
         encrypt_fields(event_type, message.payload, row.message_id, alias, key)
-        batch[position] = row._replace(payload=write_json(message.payload)), message
+        encrypted_row = row._replace(payload=write_json(message.payload))
+        batch[position] = (encrypted_row, message)
     return batch
 
 

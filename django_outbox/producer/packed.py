@@ -75,7 +75,9 @@ def write_document(
     text = json.dumps(payload)
     refuse_unstorable(database, topic, text)
     tenant = enqueuing_tenant()
-    given: dict[str, HeaderValue] = {} if tenant is None else {TENANT_HEADER: tenant}
+    given: dict[str, HeaderValue] = {}
+    if tenant is not None:
+        given[TENANT_HEADER] = tenant
     headers, headers_text = headers_of(topic, carried_headers(topic, identity, given))
     if own_headers:
         headers |= own_headers
@@ -123,7 +125,10 @@ def read_document(message: Message) -> Any:
 def refuse_unstorable(database: Database, topic: str, text: str) -> None:
     """Raise ``MessageTooLarge`` for a payload that would make the server drop the connection."""
     __traceback_hide__ = True
-    if len(text) <= ALWAYS_FITS or not (measured := size_limit(database.connection, text)):
+    if len(text) <= ALWAYS_FITS:
+        return
+    measured = size_limit(database.connection, text)
+    if not measured:
         return
     size, limit, setting = measured
     if size > limit - _OVERHEAD:

@@ -1,4 +1,4 @@
-"""Choose the outbox for a message, and notice if that is beside the business transaction."""
+"""Choose the outbox for a message, and notice if the business transaction is in another database."""
 
 from __future__ import annotations
 
@@ -71,12 +71,14 @@ def database_to_write() -> Database:
         ``database_to_change()``.
     """
     choice = chosen.get()
-    if choice and choice.is_named and (owner := other_owner(choice.alias)) is not None:
-        raise WrongDatabase(
-            f"The outbox in the database {choice.alias!r} belongs to the tenant {owner!r}, which is"
-            f" not active. Activate {owner!r} around the call, so that the message is handled in"
-            " that tenant."
-        )
+    if choice and choice.is_named:
+        owner = other_owner(choice.alias)
+        if owner is not None:
+            raise WrongDatabase(
+                f"The outbox in the database {choice.alias!r} belongs to the tenant {owner!r}, which is"
+                f" not active. Activate {owner!r} around the call, so that the message is handled in"
+                " that tenant."
+            )
     return database_to_change()
 
 
@@ -124,7 +126,7 @@ def _has_transaction(connection: BaseDatabaseWrapper) -> bool:
 
 
 def _is_ending(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether this is only a request's transaction, whose other databases have begun to commit."""
+    """Return whether this is only an ``ATOMIC_REQUESTS`` transaction, and another database has committed."""
     is_of_request = connection.settings_dict["ATOMIC_REQUESTS"]
     return is_of_request and compat.blocks_outside_tests(connection) == 1 and runs_commit_hooks()
 
@@ -146,7 +148,8 @@ def _is_replica(alias: str) -> bool:
     if alias in outbox_settings().databases:
         return False
     with suppress(DatabaseError):
-        return bool(connections[alias].settings_dict["TEST"].get("MIRROR")) or _is_standby(alias)
+        is_test_mirror = bool(connections[alias].settings_dict["TEST"].get("MIRROR"))
+        return is_test_mirror or _is_standby(alias)
     return False
 
 
@@ -173,7 +176,8 @@ def _report(alias: str, other: str, what: str) -> None:
     advice += f" If this is intended, use using_outbox({alias!r})."
     if listed:
         raise WrongDatabase(f"{problem} {advice}")
-    if (place := _caller()) not in _warned:
+    place = _caller()
+    if place not in _warned:
         _warned.add(place)
         extra = {"event": "write_beside_transaction", "database": other}
         logger.warning("%s:%d: %s %s", *place, problem, advice, extra=extra)
@@ -181,6 +185,7 @@ def _report(alias: str, other: str, what: str) -> None:
 
 def _caller() -> tuple[str, int]:
     for frame, line in traceback.walk_stack(None):
-        if str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES:
+        module = str(frame.f_globals.get("__name__"))
+        if module.partition(".")[0] not in _LIBRARIES:
             return frame.f_code.co_filename, line
     return "unknown", 0

@@ -31,5 +31,5 @@ def refuse_unstorable(message: Message) -> None:
     require_json(message)
     if problem := storage_problem(message.body):
         raise MalformedMessage("data", f"cannot be stored: {problem}")
-    if any(isinstance(each, float) and not isfinite(each) for each in message.headers.values()):
+    if any(isinstance(value, float) and not isfinite(value) for value in message.headers.values()):
         raise MalformedMessage("a header", "is NaN or Infinity, which cannot be stored")

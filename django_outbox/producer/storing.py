@@ -24,7 +24,8 @@ OnConflict = Literal["raise", "ignore"]
 Prepared: TypeAlias = tuple[NewMessage, OutboxMessage]
 """A message that is ready to be stored: the row to insert, and the instance that the caller receives."""
 
-_PENDING, _PUBLISHED = Status.PENDING.value, Status.PUBLISHED.value
+_PENDING = Status.PENDING.value
+_PUBLISHED = Status.PUBLISHED.value
 _DEBEZIUM = Kind.DEBEZIUM.value
 
 
@@ -80,8 +81,10 @@ def instance_of(
     message.lease_expires_at = None
     message.leased_by = ""
     message.published_at = None
-    message.last_error = message.last_cause = ""
-    message.requeued_at = message.replayed_at = None
+    message.last_error = ""
+    message.last_cause = ""
+    message.requeued_at = None
+    message.replayed_at = None
     message.discarded_at = None
     message.unroutable_since = None
     message.index_tag = row.index_tag
@@ -130,11 +133,13 @@ def store(
     row, instance = prepared
 
     def write(row: NewMessage) -> OutboxMessage | None:
-        return instance if store_many(database, [(row, instance)], on_conflict) else None
+        written = store_many(database, [(row, instance)], on_conflict)
+        return instance if written else None
 
-    message = (
-        write(row) if key is None else write_with_key(database, row, key, write, expires_first)
-    )
+    if key is None:
+        message = write(row)
+    else:
+        message = write_with_key(database, row, key, write, expires_first)
     if message is instance:
         send_enqueued(database, [instance])
     return message
@@ -175,7 +180,8 @@ def _refuse_received_ids(database: Database, duplicates: Sequence[NewMessage]) -
     topics = {row.message_id: row.topic for row in duplicates}
     received = OutboxMessage.objects.using(database.alias).filter(kind=Kind.RECEIVED)
     taken = received.filter(message_id__in=topics).order_by().values_list("message_id", flat=True)
-    for message_id in taken[:1]:
+    message_id = next(iter(taken[:1]), None)
+    if message_id is not None:
         raise DuplicateMessageId(topics[message_id], message_id, is_received=True)
 
 

@@ -104,7 +104,7 @@ def topic_of_class(kind: type[Any]) -> str:
 
     Raise ``UnknownTopic`` if there is none, and ``InvalidTopic`` if there are several.
     """
-    topics = sorted({each.topic for each in event_types_of(kind)})
+    topics = sorted({event_type.topic for event_type in event_types_of(kind)})
     if len(topics) == 1:
         return topics[0]
     if topics:
@@ -126,7 +126,10 @@ def topic_of_class(kind: type[Any]) -> str:
 
 def default_version(topic: str, kind: type[Any]) -> int:
     """Return the schema version for which this class is registered under the topic, or else 1."""
-    return next((each.version for each in event_types_of(kind) if each.topic == topic), 1)
+    for event_type in event_types_of(kind):
+        if event_type.topic == topic:
+            return event_type.version
+    return 1
 
 
 def check_class(topic: str, version: int, kind: type[Any]) -> None:
@@ -136,18 +139,18 @@ def check_class(topic: str, version: int, kind: type[Any]) -> None:
     version. A class that is not registered as an event type at all is accepted.
     """
     event_types = event_types_of(kind)
-    if not event_types or any(
-        each.topic == topic and each.version == version for each in event_types
-    ):
+    if not event_types:
         return
-    for each in event_types:
-        if each.topic == topic:
-            raise InvalidSchemaVersion(
-                topic,
-                "schema_version",
-                f"is {version}, but {kind.__name__} is version {each.version}. Leave schema_version out,"
-                f" or pass an instance of the class of version {version}.",
-            )
+    versions = [event_type.version for event_type in event_types if event_type.topic == topic]
+    if version in versions:
+        return
+    if versions:
+        raise InvalidSchemaVersion(
+            topic,
+            "schema_version",
+            f"is {version}, but {kind.__name__} is version {versions[0]}. Leave schema_version out,"
+            f" or pass an instance of the class of version {version}.",
+        )
     raise InvalidTopic(
         topic,
         "topic",
@@ -207,8 +210,10 @@ def aggregate_of(topic: str, aggregate: Aggregate) -> tuple[str, str]:
             topic, "aggregate type", f"may have at most {AGGREGATE_TYPE_LENGTH} characters."
         )
     id_text = identifier_of(topic, "aggregate id", aggregate_id)
+    if type_text and id_text:
+        return type_text, id_text
     # A handler may forward another service's event, which can have an id without a type, or neither.
-    if (not type_text or not id_text) and (type_text or not _is_in_handler()):
+    if type_text or not _is_in_handler():
         raise InvalidIdentifier(
             topic,
             "aggregate",
@@ -259,8 +264,9 @@ def identifier_of(topic: str, field: str, value: str | int | UUID) -> str:
         )
     if len(text) <= SHORT_STRING_BYTES and text.isascii() and text.isprintable():
         return text
-    has_control = _CONTROL.search(text, 0, SHORT_STRING_BYTES)
-    problem = "must not contain control characters." if has_control else _too_long(text)
+    if _CONTROL.search(text, 0, SHORT_STRING_BYTES):
+        raise InvalidIdentifier(topic, field, "must not contain control characters.")
+    problem = _too_long(text)
     if problem is not None:
         raise InvalidIdentifier(topic, field, problem)
     return text
@@ -411,7 +417,8 @@ def event_type_of(topic: str, schema_version: int) -> EventType | None:
     event_type = find_event_type(topic, schema_version)
     if event_type is not None:
         return event_type
-    if (newest := latest_version(topic)) is not None:
+    newest = latest_version(topic)
+    if newest is not None:
         # Without an event type for this version, personal fields would be sent in plaintext.
         raise InvalidSchemaVersion(
             topic,
@@ -420,7 +427,8 @@ def event_type_of(topic: str, schema_version: int) -> EventType | None:
             f" schema_version={newest}), or register this version as well.",
         )
     if outbox_settings().require_event_types and not topic.startswith(f"{DJANGO_TASKS}."):
-        close = difflib.get_close_matches(topic, {each.topic for each in all_event_types()}, n=1)
+        topics = {registered.topic for registered in all_event_types()}
+        close = difflib.get_close_matches(topic, topics, n=1)
         guess = f" Did you mean {close[0]!r}?" if close else ""
         raise UnknownTopic(
             topic,
@@ -438,7 +446,8 @@ def check_annotations(event_type: EventType, kind: type[Any], tree: Any) -> None
     is the payload, decoded from its JSON text.
     """
     __traceback_hide__ = True
-    if path := unprotected_field(kind, tree, event_type.sensitive_fields.protect):
+    path = unprotected_field(kind, tree, event_type.sensitive_fields.protect)
+    if path:
         raise InvalidPayload(
             event_type.topic,
             "payload",
@@ -458,7 +467,8 @@ def check_payload(
     ``sequence``. Otherwise raise ``InvalidIdentifier`` or ``InvalidSequence``, respectively.
     """
     __traceback_hide__ = True
-    topic, fields = event_type.topic, event_type.sensitive_fields
+    topic = event_type.topic
+    fields = event_type.sensitive_fields
     problems = [
         f"{field.shown} must not be sent at all" for field in fields.members(tree, Mark.FORBIDDEN)
     ]
@@ -468,14 +478,16 @@ def check_payload(
     # If the payload contains the aggregate id or the sequence, the caller must pass them too.
     # Without an aggregate the event is unordered, and without a sequence consumers cannot tell
     # whether it is outdated.
-    if pointer := event_type.aggregate_id:
+    pointer = event_type.aggregate_id
+    if pointer:
         id_in_payload = member_at(tree, pointer)
         if id_in_payload is None:
             id_in_payload = ""
         if str(id_in_payload) != aggregate_id:
             reason = _differs("aggregate", pointer, is_given=bool(aggregate_id))
             raise InvalidIdentifier(topic, "aggregate id", reason)
-    if (pointer := event_type.sequence) and member_at(tree, pointer) != sequence:
+    pointer = event_type.sequence
+    if pointer and member_at(tree, pointer) != sequence:
         reason = _differs("sequence", pointer, is_given=sequence is not None)
         raise InvalidSequence(topic, "sequence", reason)
 
@@ -585,8 +597,10 @@ def json_text(topic: str, payload: Any, *, is_event: bool = False, limit: int | 
     larger than ``limit`` bytes raises ``MessageTooLarge`` without being serialised.
     """
     __traceback_hide__ = True
+    text = None
     try:
-        text = write_json(payload) if _has_valid_structure(topic, payload, limit) else None
+        if _has_valid_structure(topic, payload, limit):
+            text = write_json(payload)
     except (TypeError, ValueError, RecursionError, OverflowError):
         text = None
     # Raise outside the except block, because the original error may contain the value.
@@ -595,7 +609,8 @@ def json_text(topic: str, payload: Any, *, is_event: bool = False, limit: int | 
     if _may_be_unstorable(text):
         if is_event and _is_in_handler():
             return _ESCAPE.sub(_storable, _SURROGATE.sub(_REPLACEMENT, text))
-        for problem in _problems(json.loads(text)):
+        problem = next(_problems(json.loads(text)), None)
+        if problem is not None:
             raise InvalidPayload(topic, "payload", problem)
     return text
 

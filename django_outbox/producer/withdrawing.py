@@ -14,19 +14,26 @@ from django_outbox.models import Delivery, OutboxMessage, Status
 
 
 def withdraw(database: Database, message: OutboxMessage, mark: str) -> None:
-    """Keep a message from running. The caller has locked it, and has asked ``deliveries/recovery/rules.py``.
+    """Keep a message from running.
 
+    The caller must have locked it, and checked with ``deliveries/recovery/rules.py`` that this is allowed.
     ``mark`` is from ``deliveries/recovery/marks.py``. A cancelled or replaced message ends at once. A revoked
     call that waits becomes due instead, because a worker has to tell Celery and the call's chord.
     """
     __traceback_hide__ = True
+    if mark == REVOKED:
+        _revoke(database, message)
+        return
+    store = store_for(database.alias)
+    if message.status == Status.PUBLISHED:
+        store.cancel(message.message_id, mark, is_ordered=bool(message.aggregate_id))
+    lifecycle.cancel(OutboxMessage.objects.using(database.alias).filter(pk=message.pk), mark)
+
+
+def _revoke(database: Database, message: OutboxMessage) -> None:
+    __traceback_hide__ = True
     store = store_for(database.alias)
     row = OutboxMessage.objects.using(database.alias).filter(pk=message.pk)
-    if mark != REVOKED:
-        if message.status == Status.PUBLISHED:
-            store.cancel(message.message_id, mark, is_ordered=bool(message.aggregate_id))
-        lifecycle.cancel(row, mark)
-        return
     deliveries = Delivery.objects.using(database.alias).filter(message_id=message.message_id)
     requeues = next(iter(deliveries.values_list("requeues", flat=True)), None) or 0
     payload: dict[str, Any] = {**message.payload, REVOKED: requeues + 1}

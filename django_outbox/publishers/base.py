@@ -174,7 +174,9 @@ def own_retry_policies(
     Only a publisher that runs Django tasks has any, because a task can have its own options.
     """
     policy_for = getattr(publisher, "retry_policy_for", None)
-    return {each.id: policy_for(each, default) for each in messages} if policy_for else {}
+    if policy_for is None:
+        return {}
+    return {message.id: policy_for(message, default) for message in messages}
 
 
 # What publishers that need no broker have in common.

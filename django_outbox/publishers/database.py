@@ -28,8 +28,7 @@ __all__ = ["DatabasePublisher"]
 
 
 class DatabasePublisher(ConsumersPublisher):
-    """A publisher that writes one delivery row for each consumer of a message, instead of using a
-    broker.
+    """Writes one delivery row for each consumer of a message, instead of using a broker.
 
     A message counts as published once these rows exist.
 
@@ -48,11 +47,14 @@ class DatabasePublisher(ConsumersPublisher):
         the outcome ``BROKER_DOWN``.
         """
         try:
-            by_topic = self._consumers_by_topic({each.topic for each in messages})
+            by_topic = self._consumers_by_topic({message.topic for message in messages})
             rows = fan_out((message, by_topic[message.topic]) for message in messages)
         except (DatabaseError, ImproperlyConfiguredOutbox) as error:
             return fan_out_failed(error, messages)
-        note_lanes(rows, {pk: name for each in by_topic.values() for pk, name in each.items()})
+        names_by_id: dict[int, str] = {}
+        for consumers in by_topic.values():
+            names_by_id.update(consumers)
+        note_lanes(rows, names_by_id)
         return [self._receipt(message, bool(by_topic[message.topic])) for message in messages]
 
     @classmethod
@@ -61,10 +63,11 @@ class DatabasePublisher(ConsumersPublisher):
         return list(store_for(using).subscribers(DestinationKind.CONSUMER)(message.topic))
 
     def _consumers_by_topic(self, topics: set[str]) -> dict[str, Mapping[int, str]]:
-        store, kind = store_for(fan_out_alias()), DestinationKind.CONSUMER
+        store = store_for(fan_out_alias())
+        kind = DestinationKind.CONSUMER
         consumers_of = store.subscribers(kind)
         if self.alias == DURABLE_TASKS and not all(map(consumers_of, topics)):
-            # A web process may have got the setting before migrate and the workers.
+            # A web process may use durable tasks before migrate or a worker has stored their consumer.
             patterns: dict[str, tuple[str, ...]] = {DURABLE_CONSUMER: (f"{DURABLE_TASKS}.#",)}
             store_destinations(kind, patterns, using=store.database.alias)
             consumers_of = store.subscribers(kind)

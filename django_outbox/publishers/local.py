@@ -36,7 +36,8 @@ SLOW_OUTAGE = 1.0
 #: After two slow failures in a row (see ``SLOW_OUTAGE``), the consumer is not called for that topic
 #: for a while. That time is the failed attempt's duration times the factor, up to the maximum in
 #: seconds.
-_PAUSE_FACTOR, _LONGEST_PAUSE = 5, 300.0
+_PAUSE_FACTOR = 5
+_LONGEST_PAUSE = 300.0
 
 
 class LocalPublisher(ConsumersPublisher):
@@ -94,25 +95,36 @@ class LocalPublisher(ConsumersPublisher):
             return self._unhandled(message, reason)
         # Call every consumer even if one fails. On a retry, those that succeeded skip the message.
         received = message.identified()
-        results = [(consumer.name, self._attempt(consumer, received)) for consumer in consumers]
-        failures = [(name, what) for name, what in results if isinstance(what, Failed)]
+        failures = []
+        for consumer in consumers:
+            result = self._attempt(consumer, received)
+            if isinstance(result, Failed):
+                failures.append((consumer.name, result))
         if not failures:
             return Receipt(message.id, Outcome.CONFIRMED)
-        outcomes = [_outcome(failed.failure) for _, failed in failures]
-        worst = max(outcomes, key=_PRECEDENCE.index)
+        return self._record_failures(message, received, failures)
+
+    def _record_failures(
+        self, message: Message, received: Message, failures: Sequence[tuple[str, Failed]]
+    ) -> Receipt:
+        """Store the failure of each of these consumers, and return one receipt for all of them."""
+        results = [failed for _, failed in failures]
+        worst = max((_outcome(failed.failure) for failed in results), key=_PRECEDENCE.index)
+        worst_results = [failed for failed in results if _outcome(failed.failure) is worst]
+        cause = worst_results[0].cause
         reason = "; ".join(f"consumer {name!r}: {failed.full_reason}" for name, failed in failures)
-        cause = failures[outcomes.index(worst)][1].cause
-        is_permanent = all(failed.is_permanent for _, failed in failures)
+        is_permanent = all(failed.is_permanent for failed in results)
+
         # The consumers share the message's attempts, so their own limits do not apply.
-        most = self.retry_policy_for(message, outbox_settings().retry).max_attempts
-        is_last = is_permanent or (worst is not Outcome.POSTPONED and message.attempt >= most)
+        policy = self.retry_policy_for(message, outbox_settings().retry)
+        is_exhausted = worst is not Outcome.POSTPONED and message.attempt >= policy.max_attempts
         for name, failed in failures:
-            store_failure(name, received, failed, is_last=is_last)
+            store_failure(name, received, failed, is_last=is_permanent or is_exhausted)
+
         if is_permanent:
             return Receipt(message.id, Outcome.REJECTED, reason, cause, is_permanent=True)
-        if all(failed.failure is not Failure.UNAVAILABLE for _, failed in failures):
-            asking = (failed for _, failed in failures if _outcome(failed.failure) is worst)
-            delays = [failed.delay for failed in asking if failed.delay is not None]
+        if all(failed.failure is not Failure.UNAVAILABLE for failed in results):
+            delays = [failed.delay for failed in worst_results if failed.delay is not None]
             return Receipt(message.id, worst, reason, cause, delay=min(delays, default=None))
         if _is_outbox_down():
             return Receipt(message.id, Outcome.BROKER_DOWN, reason)
@@ -124,10 +136,13 @@ class LocalPublisher(ConsumersPublisher):
         If two calls in a row for this consumer and topic were slow and ended in an outage, further
         calls are skipped for a while, and the last failure is returned instead.
         """
-        key, began = (consumer.name, message.topic), monotonic()
+        key = (consumer.name, message.topic)
+        began = monotonic()
         previous = self._slow_outages.get(key)
-        if previous is not None and began < previous[1]:
-            return previous[0]
+        if previous is not None:
+            failure, skipped_until = previous
+            if began < skipped_until:
+                return failure
         result = own_context().run(result_of, consumer, message)
         end_spoiled_sessions()
         seconds = monotonic() - began
@@ -136,14 +151,13 @@ class LocalPublisher(ConsumersPublisher):
             result = replace(result, is_permanent=not may_be_retried(result, policy))
             if result.cause != Cause.HANDLER_POSTPONED:
                 count_attempt("", consumer.name, message, has_failed=True)
-        elif (
-            result is not Processed.DUPLICATE
-        ):  # A retry also calls the consumers that have succeeded.
+        elif result is not Processed.DUPLICATE:
+            # Duplicates are not counted, because a retry also calls the consumers that have succeeded.
             count_attempt("", consumer.name, message, has_failed=False)
         is_outage = isinstance(result, Failed) and result.failure is Failure.UNAVAILABLE
         if isinstance(result, Failed) and is_outage and seconds >= SLOW_OUTAGE:
             pause = min(_PAUSE_FACTOR * seconds, _LONGEST_PAUSE) if previous else 0.0
-            self._slow_outages[key] = result, monotonic() + pause
+            self._slow_outages[key] = (result, monotonic() + pause)
         else:
             self._slow_outages.pop(key, None)
         return result
@@ -154,7 +168,7 @@ _PRECEDENCE = [Outcome.REJECTED, Outcome.FAILED, Outcome.POSTPONED]
 
 
 def result_of(consumer: Consumer, message: Message) -> Result:
-    """Take the steps of an attempt up to its result. The relay decides what follows from it."""
+    """Call the consumer, and return the result. It is the relay that retries or dead-letters the message."""
     attempt = new_attempt(consumer, message)
     try:
         result: Result = attempt.process()

@@ -91,7 +91,8 @@ def close_publishers() -> None:
     """Close all shared publishers of this process. They are created again when next needed."""
     with _lock:
         while _publishers:
-            _publishers.popitem()[1].close()
+            _, publisher = _publishers.popitem()
+            publisher.close()
 
 
 def publisher_class(backend: str) -> type[Publisher]:
@@ -140,7 +141,7 @@ def configured_brokers() -> list[Broker]:
     broker then raises an error that names the missing setting.
     """
     brokers = all_brokers()
-    return [each for each in brokers if each.is_configured] or brokers[:1]
+    return [broker for broker in brokers if broker.is_configured] or brokers[:1]
 
 
 def broker_of(alias: str) -> Broker | None:
@@ -156,7 +157,9 @@ def broker_of(alias: str) -> Broker | None:
 
 def _broker_class(alias: str) -> str:
     config = outbox_settings().publishers.get(alias)
-    return getattr(publisher_class(config.backend), "outbox_broker", "") if config else ""
+    if config is None:
+        return ""
+    return getattr(publisher_class(config.backend), "outbox_broker", "")
 
 
 def is_own_transport(alias: str) -> bool:
@@ -178,8 +181,10 @@ def own_transports() -> dict[str, HasQueues]:
             continue
         backend = publisher_class(config.backend)
         # Other publishers are not created here, because this also runs in web processes.
-        may_have = any(hasattr(backend, name) for name in ("queue_names", "backlog", "requeue"))
-        if may_have and isinstance(publisher := publisher_for(alias), HasQueues):
+        if not any(hasattr(backend, name) for name in ("queue_names", "backlog", "requeue")):
+            continue
+        publisher = publisher_for(alias)
+        if isinstance(publisher, HasQueues):
             found[alias] = cast("HasQueues", publisher)
     return found
 
@@ -211,14 +216,15 @@ def receiver_for(
         )
     alias = publisher or "default"
     path = _broker_class(alias)
-    connects_itself = isinstance(settings.topology, Mapping) and "URL" in settings.topology
-    if not path and (publisher or not connects_itself) and alias in settings.publishers:
+    topology_has_url = isinstance(settings.topology, Mapping) and "URL" in settings.topology
+    if not path and (publisher or not topology_has_url) and alias in settings.publishers:
         backend = publisher_class(settings.publishers[alias].backend)
         if hasattr(backend, "create_source"):
             own = cast("Receivable", make_publisher(alias))
             return _worker(own.create_source(queues=queues, prefetch=prefetch), consumers, on_turn)
-    if not publisher and (connects_itself or path in ("", _TOPOLOGY_BROKER)):
-        alias, path = "", _TOPOLOGY_BROKER
+    if not publisher and (topology_has_url or path in ("", _TOPOLOGY_BROKER)):
+        alias = ""
+        path = _TOPOLOGY_BROKER
     if not path:
         raise ImproperlyConfiguredOutbox(
             f"Cannot receive messages through the publisher {publisher!r}. Choose a RabbitMQ"

@@ -49,9 +49,13 @@ class SeveralPublishers(InProcessPublisher):
         super().__init__(alias, options)
         self._publishers = options
         self._routes = routes
-        distinct = _distinct(options)
-        self._direct = [each for each in distinct.values() if creates_deliveries(each)]
-        self._forwarded = [name for name, each in distinct.items() if not creates_deliveries(each)]
+        self._direct: list[Publisher] = []
+        self._forwarded: list[str] = []
+        for name, publisher in _distinct(options).items():
+            if creates_deliveries(publisher):
+                self._direct.append(publisher)
+            else:
+                self._forwarded.append(name)
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
         """Create the deliveries of the messages, and return one receipt for each message."""
@@ -59,16 +63,20 @@ class SeveralPublishers(InProcessPublisher):
         for receipt in self._create_forwarded(messages):
             answers[receipt.message_id].append(receipt)
         for publisher in self._direct:
-            own = [each for each in messages if self._gets(publisher, each)]
-            by_id = {each.message_id: each for each in (publisher.publish(own) if own else ())}
+            own = [message for message in messages if self._gets(publisher, message)]
+            if not own:
+                continue
+            by_id = {receipt.message_id: receipt for receipt in publisher.publish(own)}
             for message in own:
                 missing = Receipt(message.id, Outcome.FAILED, "a publisher returned no receipt")
                 answers[message.id].append(by_id.get(message.id, missing))
-        return [_common_receipt(answers[each.id]) for each in messages]
+        return [_common_receipt(answers[message.id]) for message in messages]
 
     def _gets(self, publisher: Publisher, message: Message) -> bool:
         route = self._routes.route_for(message.topic) if self._routes else None
-        return route is None or any(self._publishers[it] is publisher for it in route.publishers)
+        if route is None:
+            return True
+        return any(self._publishers[alias] is publisher for alias in route.publishers)
 
     def _create_forwarded(self, messages: Sequence[Message]) -> list[Receipt]:
         if not self._forwarded:
@@ -77,31 +85,38 @@ class SeveralPublishers(InProcessPublisher):
         try:
             alias = store_for(fan_out_alias()).database.alias
             stored = store_destinations(DestinationKind.PUBLISHER, wanted, using=alias)
-            fan_out(((each, self._ids_for(each, stored)) for each in messages), using=alias)
+            fan_out(
+                ((message, self._ids_for(message, stored)) for message in messages), using=alias
+            )
         except (DatabaseError, ImproperlyConfiguredOutbox) as error:
             return fan_out_failed(error, messages)
         return [Receipt(message.id, Outcome.CONFIRMED) for message in messages]
 
     def _ids_for(self, message: Message, stored: Sequence[Destination]) -> list[int]:
-        return [each.id for each in stored if self._gets(self._publishers[each.name], message)]
+        return [
+            destination.id
+            for destination in stored
+            if self._gets(self._publishers[destination.name], message)
+        ]
 
 
 def combined_publishers(
     routes: Routes, publishers: Mapping[str, Publisher]
 ) -> dict[str, Publisher]:
-    """Return one publisher for each target of these routes that stands for several, by the target's name.
+    """Return one combined publisher for each route with several publishers, by the route's ``target``.
 
     If several aliases refer to the same publisher object, as they do in ``Outbox.drain()``, that
     object gets each message only once. If a target has only one object, it is returned itself.
     """
     combined: dict[str, Publisher] = {}
-    for target in {each.target for each in routes.routes if each.is_fanned_out}:
-        own = Routes(tuple(each for each in routes.routes if each.target == target))
+    targets = {route.target for route in routes.routes if route.is_fanned_out}
+    for target in targets:
+        own = Routes(tuple(route for route in routes.routes if route.target == target))
         members = {alias: publishers[alias] for alias in own.publishers}
         if len(_distinct(members)) == 1:
             combined[target] = members[own.publishers[0]]
         else:
-            is_shared = any(each.shared_target for each in own.routes)
+            is_shared = any(route.shared_target for route in own.routes)
             combined[target] = SeveralPublishers(target, members, routes if is_shared else None)
     return combined
 
@@ -109,7 +124,7 @@ def combined_publishers(
 def _distinct(publishers: Mapping[str, Publisher]) -> dict[str, Publisher]:
     distinct: dict[str, Publisher] = {}
     for alias, publisher in publishers.items():
-        if not any(publisher is each for each in distinct.values()):
+        if not any(publisher is known for known in distinct.values()):
             distinct[alias] = publisher
     return distinct
 
@@ -122,9 +137,11 @@ def _common_receipt(receipts: Sequence[Receipt]) -> Receipt:
     ``BROKER_DOWN`` receipt, or else the first other failure.
     """
     # Most events for a broker have no local consumer, so one publisher that accepts them is enough.
-    wanted = [each for each in receipts if not each.is_unroutable]
+    wanted = [receipt for receipt in receipts if not receipt.is_unroutable]
     if not wanted:
-        return replace(receipts[0], reason="; ".join(each.reason for each in receipts))
-    failed = [each for each in wanted if each.outcome is not Outcome.CONFIRMED]
-    outages = [each for each in failed if each.outcome is Outcome.BROKER_DOWN]
-    return (outages or failed or wanted)[0]
+        return replace(receipts[0], reason="; ".join(receipt.reason for receipt in receipts))
+    failed = [receipt for receipt in wanted if receipt.outcome is not Outcome.CONFIRMED]
+    if not failed:
+        return wanted[0]
+    outages = [receipt for receipt in failed if receipt.outcome is Outcome.BROKER_DOWN]
+    return outages[0] if outages else failed[0]
