@@ -600,6 +600,12 @@ def _parsed(reader: SettingsReader) -> OutboxSettings:
     return parsed if celery.durable is None else with_durable_route(parsed)
 
 
+def without_mail(settings: OutboxSettings) -> OutboxSettings:
+    """Return the settings for a relay that claims every kind of row except e-mail."""
+    others = [kind for kind in Kind if kind is not Kind.MAIL]
+    return replace(settings, routes=settings.routes.of_kind(*others))
+
+
 def with_durable_route(settings: OutboxSettings) -> OutboxSettings:
     """Return the settings with the route and the publisher for the calls of durable tasks.
 

@@ -59,8 +59,8 @@ def relay(max_seconds: float = 50.0) -> dict[str, Any]:
     from django_outbox.conf import celery_app_path
     from django_outbox.consumers.history.recorder import recording
     from django_outbox.operations.monitoring.measuring import measure
+    from django_outbox.relay.creating import create_relay
     from django_outbox.relay.settle import Totals
-    from django_outbox.relay.threads import RelayWithMail
     from django_outbox.runtime.visiting import in_each_listed
 
     global _measured_in
@@ -72,7 +72,7 @@ def relay(max_seconds: float = 50.0) -> dict[str, Any]:
 
     def drain(seconds: float) -> Totals:
         with recording(measure=measure, at_once=earlier != _measured_in):
-            return RelayWithMail(is_task=True).drain(seconds)
+            return create_relay(is_task=True).drain(seconds)
 
     totals = Totals()
     for each in in_each_listed("relay", drain, max_seconds):

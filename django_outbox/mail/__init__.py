@@ -2,8 +2,8 @@
 
 ``backend`` stores a mail in the form that ``content`` defines. A relay passes it to ``publisher``, which sends
 it through the project's real backend (``mailers``), and ``failures``, ``services`` and ``refusals`` decide
-what an answer means. ``recipients`` finds mail by an address. ``apps.py`` registers the system ``checks``, and
-``status`` for the dashboard.
+what an answer means. Each mailer has its own relay (``relays``), and ``recipients`` finds mail by an address.
+``apps.py`` registers the system ``checks``, and ``status`` for the dashboard.
 """
 
 from django_outbox.mail.backend import EmailBackend

@@ -1,8 +1,8 @@
 """The relay, which claims outbox messages, passes them to their publishers and settles them.
 
 Read ``loop`` first, and then its three steps: ``claim``, ``publish`` and ``settle``. Their decisions
-are in ``policy``, and ``breakers`` knows which brokers are down. ``process``, ``reporting`` and
-``health`` run and watch a relay.
+are in ``policy``, and ``breakers`` knows which brokers are down. ``creating``, ``process``,
+``reporting`` and ``health`` create, run and watch a relay.
 
 An ordinary event needs none of the other modules:
 
@@ -11,6 +11,5 @@ An ordinary event needs none of the other modules:
 * ``unroutable`` and ``missed_topics`` handle topics that reach nobody, or not everybody.
 * ``overtaking`` lets the messages of a recent commit go before a backlog.
 * ``jobs`` is the hook for recurring work, such as the schedules.
-* ``threads`` sends e-mail beside the events.
 * ``on_commit`` and ``runner`` run a relay inside another process.
 """

@@ -63,8 +63,8 @@ def publish_committed(alias: str, ids: tuple[int, int]) -> None:
     from django_outbox.deliveries.destinations import routed_consumers
     from django_outbox.deliveries.runners import drain_together, registered_runners
     from django_outbox.deliveries.workers import DeliveryWorkers
+    from django_outbox.relay.creating import create_relay
     from django_outbox.relay.runner import RelayRunner
-    from django_outbox.relay.threads import RelayWithMail
     from django_outbox.runtime.stop import StopFlag
 
     _thread.is_publishing = True
@@ -72,7 +72,7 @@ def publish_committed(alias: str, ids: tuple[int, int]) -> None:
         # A durable task runs in a worker, whose wake-up expects to find the call in the outbox.
         routes = outbox_settings().routes.of_kind(*set(Kind) - {Kind.DURABLE_TASK})
         own = replace(outbox_settings(), routes=routes)
-        relay = RelayWithMail(database_for(alias), own, runs_schedules=False)
+        relay = create_relay(database_for(alias), own, runs_schedules=False)
         runners = [RelayRunner(relay), *registered_runners(alias)]
         consumers = [consumer for consumer in routed_consumers() if not consumer.is_durable]
         if consumers:

@@ -28,7 +28,7 @@ from django_outbox.brokers.celery.wakeups.sender import continue_in_background, 
 from django_outbox.celery_workers.passes.consuming import Budget, RouteWorker, Share
 from django_outbox.celery_workers.passes.publishing import Published, Publishing
 from django_outbox.celery_workers.passes.waking import Waker, hints_for, lanes_in
-from django_outbox.conf import outbox_settings, with_durable_route
+from django_outbox.conf import outbox_settings, with_durable_route, without_mail
 from django_outbox.consumers.history.recorder import Recorder
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases import database_for
@@ -39,7 +39,6 @@ from django_outbox.deliveries.store import Lane
 from django_outbox.relay.health import TaskHeartbeat, WakeUpHeartbeat
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals
-from django_outbox.relay.threads import mail_relays, without_mail
 from django_outbox.runtime.stop import StopFlag
 
 #: If searches need fewer seconds than this between them, every tick makes one.
@@ -216,6 +215,8 @@ class Passes:
     ) -> AbstractContextManager[list[Relay]]:
         def create() -> list[Relay]:
             if job.work is Work.MAIL:
+                from django_outbox.mail.relays import mail_relays
+
                 return mail_relays(self._database, self.settings, is_task=True)
             relay = Relay(
                 self._database,

@@ -22,6 +22,7 @@ from django_outbox.conf import (
     OutboxSettings,
     outbox_settings,
     with_durable_route,
+    without_mail,
 )
 from django_outbox.consumers.history.recorder import Recorder, recording_in
 from django_outbox.databases.features import uses_sql
@@ -38,7 +39,6 @@ from django_outbox.relay.health import TaskHeartbeat, WakeUpHeartbeat
 from django_outbox.relay.jobs import jobs_for
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals
-from django_outbox.relay.threads import without_mail
 from django_outbox.tenants import claiming
 
 #: The seconds for which one job publishes, so that the keeper's other jobs get their turn.

@@ -56,10 +56,10 @@ from django_outbox.management.process import (
 from django_outbox.messages.routing import DURABLE_TASKS
 from django_outbox.observers import untraced
 from django_outbox.publishers.registry import receiver_for
+from django_outbox.relay.creating import create_relay
 from django_outbox.relay.health import LivenessFile
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.runner import RelayRunner
-from django_outbox.relay.threads import RelayWithMail
 from django_outbox.runtime.child import Child
 from django_outbox.runtime.limits import process
 from django_outbox.runtime.recycling import Quota
@@ -238,7 +238,7 @@ class Command(ProcessCommand):
             relays: Mapping[str, Relay] = {}
             others: list[Runner] = []
             if options["relay"]:
-                relays = stack.enter_context(relays_for(aliases, RelayWithMail))
+                relays = stack.enter_context(relays_for(aliases, create_relay))
                 others += outboxes.runners(
                     lambda it: [
                         RelayRunner(relays[it]),

@@ -13,7 +13,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_outbox.conf import OutboxSettings, outbox_settings
+from django_outbox.conf import OutboxSettings, outbox_settings, without_mail
 from django_outbox.databases import Database
 from django_outbox.deliveries.destinations import routed_consumers
 from django_outbox.deliveries.runners import drain_together, run_together
@@ -50,6 +50,7 @@ from django_outbox.messages.routing import (
 from django_outbox.observers import untraced
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.publishers.registry import close_publishers, publisher_for
+from django_outbox.relay.creating import create_relay
 from django_outbox.relay.health import (
     BrokerProbes,
     Condition,
@@ -62,7 +63,6 @@ from django_outbox.relay.health import (
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.runner import RelayRunner
 from django_outbox.relay.settle import Totals
-from django_outbox.relay.threads import RelayWithMail, without_mail
 from django_outbox.runtime.limits import running_calls
 from django_outbox.runtime.stop import StopFlag, stop_on_signals
 from django_outbox.runtime.stuck import HandlerStuck
@@ -152,7 +152,7 @@ class Command(ProcessCommand):
                 joint = JointCondition(partial(_report, watchers, settings))
 
                 def create(database: Database, **more: Any) -> Relay:
-                    return RelayWithMail(
+                    return create_relay(
                         database,
                         settings,
                         topics=_topics(options),

@@ -2,8 +2,8 @@
 
 from django.core.mail import send_mail
 
+from django_outbox.mail.relays import RelayWithMail
 from django_outbox.models import OutboxMessage
-from django_outbox.relay.threads import RelayWithMail
 from django_outbox.testing import Outbox
 
 ADA, BOB, EVE = "ada@example.com", "bob@example.com", "eve@example.com"

@@ -10,11 +10,11 @@ from django.core.mail import EmailMultiAlternatives
 from django.utils import timezone, translation
 
 from django_outbox.mail import find_mail
+from django_outbox.mail.relays import RelayWithMail
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.publishers.registry import close_publishers
-from django_outbox.relay.threads import RelayWithMail
 from django_outbox.testing import Outbox
 from tests.integration.mail.through_services import SHOP, relay, rows, send, states
 from tests.support.databases import on_every_database_and_mongodb

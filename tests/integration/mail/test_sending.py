@@ -30,10 +30,10 @@ from django_outbox.admin.payload import revealed_html
 from django_outbox.context import context
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageTooLarge, NoRoute
 from django_outbox.mail import EmailBackend
+from django_outbox.mail.relays import RelayWithMail
 from django_outbox.messages.routing import EVENT_KINDS
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.threads import RelayWithMail
 from django_outbox.runtime.stop import StopFlag
 from django_outbox.testing import Outbox
 from tests.integration.mail.sending import ADA, BOB, EVE, relay, rows, send

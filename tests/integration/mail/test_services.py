@@ -33,7 +33,7 @@ from django.utils.translation import gettext_lazy
 from django_outbox.mail import UnstorableOption
 from django_outbox.mail.content import StoredEmail, to_content
 from django_outbox.mail.options import ANYMAIL_OPTIONS
-from django_outbox.relay.threads import RelayWithMail
+from django_outbox.mail.relays import RelayWithMail
 from django_outbox.signals import mail_sent
 from django_outbox.testing import Outbox
 from tests.integration.mail.through_services import SHOP, relay, rows, send, states

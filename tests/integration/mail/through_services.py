@@ -2,9 +2,9 @@
 
 from django.core.mail import EmailMessage
 
+from django_outbox.mail.relays import RelayWithMail
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers.registry import close_publishers
-from django_outbox.relay.threads import RelayWithMail
 from django_outbox.testing import Outbox
 from tests.support.mail_services import ADA
 

@@ -12,19 +12,13 @@ from functools import partial
 from time import monotonic
 from typing import Any
 
-from django_outbox.conf import OutboxSettings, outbox_settings
+from django_outbox.conf import OutboxSettings, outbox_settings, without_mail
 from django_outbox.databases import Database
 from django_outbox.messages.routing import EVERY_TOPIC, Kind, Routes, TopicSelection
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals
 from django_outbox.runtime.stop import StopFlag
 from django_outbox.runtime.threads import start_thread
-
-
-def without_mail(settings: OutboxSettings) -> OutboxSettings:
-    """Return the settings for a relay that claims every kind of row except e-mail."""
-    others = [kind for kind in Kind if kind is not Kind.MAIL]
-    return replace(settings, routes=settings.routes.of_kind(*others))
 
 
 def mail_relays(
