@@ -4,6 +4,9 @@ Each entry carries the *label* of the database that wrote it, which is a hash of
 address. A database stores the addresses that it has had, and a backup takes them along. A restored
 database therefore recognises the entries of the original, but the original does not recognise the
 entries of a copy.
+
+Every project stores its address after ``migrate``, even without persons' keys, because its backups may be
+restored after it has begun to erase persons.
 """
 
 from __future__ import annotations

@@ -93,10 +93,8 @@ def keys_for(events: Sequence[tuple[Subject, str]], using: str) -> Iterator[Subj
     :raises SubjectErased: If the next person was erased.
     """
     __traceback_hide__ = True
-    from django_outbox.encryption.erasure.keys import (  # It is optional.
-        erased_error,
-        secrets_for_writing,
-    )
+    # Only a project with subjects loads erasure.
+    from django_outbox.encryption.erasure.keys import erased_error, secrets_for_writing
 
     keys = secrets_for_writing({subject for subject, _ in events}, using)
     for subject, topic in events:

@@ -2,7 +2,7 @@
 
 Each erased key has one small JSON file, ``erasures/[tenant-<name>/]<key id>_at_<label>.json``, in
 the storage that ``OUTBOX_ENCRYPTION["ERASURE_JOURNAL"]`` names. The label stands for the database
-that erased the key (see ``addresses``). A file holds no key and no personal value.
+that erased the key (see ``encryption.addresses``). A file holds no key and no personal value.
 """
 
 from __future__ import annotations

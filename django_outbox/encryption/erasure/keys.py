@@ -137,7 +137,7 @@ def joint_wrappers(*copies: SubjectKey) -> str:
     return " ".join(dict.fromkeys(kid for row in copies for kid in row.wrapped_by.split()))
 
 
-# Reading.
+# Looking up.
 
 
 def current_rows(subjects: Collection[Subject], using: str) -> dict[Subject, SubjectKey]:

@@ -89,7 +89,7 @@ def test_mongodb_is_refused(database, clinic_app, topics):
     ],
 )
 def test_the_extended_functions_of_django_have_not_changed(path, name, parameters):
-    owner, message = resolve_name(path), f"{path}.{name} has changed. Adapt subjects/fields.py."
+    owner, message = resolve_name(path), f"{path}.{name} has changed. Adapt erasure/fields.py."
     assert (owner, name) in compat.wrapped, message
     assert list(signature(getattr(owner, name)).parameters)[: len(parameters)] == parameters, (
         message
