@@ -161,7 +161,10 @@ def _as_erased(outcomes: Sequence[Processed]) -> list[Processed]:
 
 
 def apply_without_transaction(consumer: Consumer, message: Message, effect: Effect) -> object:
-    """Handle the message outside any transaction, and return what the handler has returned."""
+    """Handle the message outside any transaction, and return what the handler has returned.
+
+    These are the blocks of ``apply_once()``, without those that concern its transaction.
+    """
     __traceback_hide__ = True
     with (
         RefusingUndoneErasure(),

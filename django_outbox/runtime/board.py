@@ -36,18 +36,25 @@ class Board:
     def add(self, thread: int, began: float, deadline: float) -> None:
         """Show the handler that a thread is calling, if there is room."""
         with suppress(IndexError):
-            place = self._taken[thread] = self._free.pop()
-            self.values[place + 1], self.values[place] = deadline, began
+            place = self._free.pop()
+            self._taken[thread] = place
+            self.values[place + 1] = deadline
+            self.values[place] = began  # This comes last, because it makes the handler visible.
 
     def remove(self, thread: int) -> None:
         """Stop showing the thread's handler, if there is one."""
-        if place := self._taken.get(thread):
+        place = self._taken.get(thread)
+        if place:
             self.values[place] = 0
             self._free.append(self._taken.pop(thread))
 
     def handlers(self) -> list[tuple[float, float]]:
         """Return the start and the deadline of each handler. Without a time limit, that is infinity."""
-        # A handler may end between two reads, so a pair counts only if its start is still there.
-        values = self.values
-        read = [(values[n], values[n + 1], values[n]) for n in self._places]
-        return [(began, deadline) for began, deadline, again in read if began and began == again]
+        handlers = []
+        for place in self._places:
+            began = self.values[place]
+            deadline = self.values[place + 1]
+            # A handler may end between two reads, so a pair counts only if its start is still there.
+            if began and began == self.values[place]:
+                handlers.append((began, deadline))
+        return handlers

@@ -33,7 +33,7 @@ _METRICS_INTERVAL: Final = 0.5
 
 @dataclass(slots=True)
 class Child:
-    """A worker process, as it sees itself."""
+    """The state of a worker process, which is used inside that process."""
 
     channel: socket.socket
     board: Board

@@ -55,7 +55,8 @@ def run_for_caller(context: Context, call: Callable[[], T]) -> T:
 @contextmanager
 def handlers_part() -> Iterator[None]:
     """Mark the block whose changes to context variables ``run_for_caller()`` passes on."""
-    if (changes := _for_caller.get()) is None:
+    changes = _for_caller.get()
+    if changes is None:
         yield
         return
     token = _for_caller.set(None)  # The handler may run a worker.

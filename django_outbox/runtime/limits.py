@@ -41,7 +41,7 @@ from django_outbox.runtime.stop import StopFlag, flush, kill_session, spare_grou
 
 #: The seconds in which an interrupted handler must return.
 GRACE = 3.0
-#: The seconds between two looks at the running handlers.
+#: The seconds between two checks of the running handlers.
 _TICK: Final = 0.05
 #: By default, a process ignores this signal, and hardly any program uses it. Windows lacks it.
 _SIGNAL: Final = getattr(signal, "SIGURG", None)
@@ -59,7 +59,9 @@ class Call:
         limit: float | None,
         connections: list[BaseDatabaseWrapper],
     ) -> None:
-        self.consumer, self.messages, self.limit = consumer, messages, limit
+        self.consumer = consumer
+        self.messages = messages
+        self.limit = limit
         self.connections = connections
         """The connections that the handler may be using."""
         self.began = monotonic()
@@ -77,7 +79,9 @@ class Call:
         """Stores ``error`` in place of a handler that does not return. It is called in another thread."""
         self.thread = threading.get_ident()
         self._lock = threading.Lock()
-        self._is_inside = self._is_abandoned = self._awaits_signal = False
+        self._is_inside = False
+        self._is_abandoned = False
+        self._awaits_signal = False
         self._interrupted_at = inf
         self._cancelling: threading.Thread | None = None
 
@@ -106,7 +110,8 @@ class Call:
 
     def _leave(self) -> None:
         with self._lock:
-            self._is_inside = self._awaits_signal = False
+            self._is_inside = False
+            self._awaits_signal = False
         process.calls.pop(self.thread, None)
         if process.board:
             process.board.remove(self.thread)
@@ -119,28 +124,27 @@ class Call:
 
     def allow(self, limit: float | None) -> None:
         """Let the call run for ``limit`` seconds, or forever, whatever the settings for consumers say."""
-        self.limit, self._is_trusted = limit, True
+        self.limit = limit
+        self._is_trusted = True
         self.deadline = inf if limit is None else self.began + limit
 
     def is_overdue(self, seconds: float) -> bool:
         """Return whether the call has run for longer than ``seconds``, and is not within a limit of its own."""
+        if self._is_trusted:
+            return False
         now = monotonic()
-        return (
-            not self._is_trusted
-            and now > self.began + seconds
-            and not now < self.deadline + GRACE < inf
-        )
+        is_within_own_limit = now < self.deadline + GRACE < inf
+        return now > self.began + seconds and not is_within_own_limit
 
     def time_out(self, why: str, error: Exception | None = None) -> None:
         """Interrupt the handler with ``error`` or a ``TimeLimitExceeded``, which says why, and where it was."""
         error = (error or TimeLimitExceeded()).with_traceback(self._stack())
         place = raised_at(error, 2)
-        names = [
-            f" in {frame.f_code.co_name}()"
-            for frame, line in traceback.walk_tb(error.__traceback__)
-            if place.endswith(f"{PurePath(frame.f_code.co_filename).name}:{line}")
-        ]
-        error.args = (f"interrupted at {place or 'its end'}{''.join(names[-1:])}, {why}",)
+        function = ""
+        for frame, line in traceback.walk_tb(error.__traceback__):
+            if place.endswith(f"{PurePath(frame.f_code.co_filename).name}:{line}"):
+                function = f" in {frame.f_code.co_name}()"
+        error.args = (f"interrupted at {place or 'its end'}{function}, {why}",)
         self.interrupt(error)
 
     def interrupt(self, error: Exception) -> None:
@@ -148,7 +152,8 @@ class Call:
         with self._lock:
             if not self._is_inside or self.error is not None:
                 return
-            self.error, self._interrupted_at = error, monotonic()
+            self._interrupted_at = monotonic()
+            self.error = error
             if process.stop:  # This comes first, because the interruption may damage the process.
                 process.set(Flag.MUST_END)
                 process.stop.set("an interrupted handler")
@@ -156,10 +161,8 @@ class Call:
                 self._awaits_signal = True
                 self._signal()
             else:
-                thread, exception = (
-                    ctypes.c_ulong(self.thread),
-                    ctypes.py_object(HandlerInterrupted),
-                )
+                thread = ctypes.c_ulong(self.thread)
+                exception = ctypes.py_object(HandlerInterrupted)
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, exception)
             self._cancelling = _in_background(self._cancel_work)
 
@@ -172,7 +175,8 @@ class Call:
             is_late = monotonic() > self._interrupted_at + GRACE
             if not is_late or not self._is_inside or self._is_abandoned:
                 return False
-            self._is_abandoned, self.deadline = True, inf
+            self._is_abandoned = True
+            self.deadline = inf
         return True
 
     def sever_connections(self) -> None:
@@ -198,10 +202,11 @@ class Call:
             frames.append(frame)
             frame = frame.f_back
         # This thread's frames are the inner ones, because it runs the calls of sync_to_async().
+        frames += reversed(list(_frames_of(self.awaiting)))
         stack = None
-        for each in [*frames, *reversed(list(_frames_of(self.awaiting)))]:
-            if not each.f_globals.get("__name__", "").startswith("django_outbox."):
-                stack = TracebackType(stack, each, each.f_lasti, each.f_lineno or 0)
+        for frame in frames:
+            if not frame.f_globals.get("__name__", "").startswith("django_outbox."):
+                stack = TracebackType(stack, frame, frame.f_lasti, frame.f_lineno or 0)
         return stack
 
 
@@ -315,15 +320,18 @@ class _Process:
                     call._signal()  # A signal that arrives just before a sleep does not end it.
             self.set_fuse()
             with self._lock:
-                if all(each.deadline == inf for each in running_calls()) and self._fuse == inf:
+                if all(call.deadline == inf for call in running_calls()) and self._fuse == inf:
                     self._is_running = False
                     return
 
     def set_fuse(self) -> None:
         """Schedule the exit of a frozen process. ``faulthandler``'s timer needs no interpreter lock."""
         with self._lock:
-            now, first = monotonic(), min((each.deadline for each in running_calls()), default=inf)
-            due = max(first, now) + 2 * GRACE if self.is_owned else inf
+            now = monotonic()
+            due = inf
+            if self.is_owned:
+                first = min((call.deadline for call in running_calls()), default=inf)
+                due = max(first, now) + 2 * GRACE
             if due == self._fuse or abs(due - self._fuse) < GRACE / 3:
                 return
             self._fuse = due

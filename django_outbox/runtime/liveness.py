@@ -50,12 +50,12 @@ class Progress:
 def forget_queries() -> None:
     """In a long-running command, empty the query log that Django keeps for this thread with ``DEBUG``."""
     if django_settings.DEBUG and is_in_command():
-        for each in connections.all(initialized_only=True):
-            if not each.force_debug_cursor:  # A test is counting the queries.
-                each.queries_log.clear()
+        for connection in connections.all(initialized_only=True):
+            if not connection.force_debug_cursor:  # A test is counting the queries.
+                connection.queries_log.clear()
 
 
 def is_hanging() -> bool:
     """Return whether a loop of this process has missed its deadline."""
     now = monotonic()
-    return any(now > each.deadline for each in _running.copy())
+    return any(now > progress.deadline for progress in _running.copy())

@@ -1,4 +1,4 @@
-"""Decide when a process has done its share of the work, and should make way for a new one."""
+"""Decide when a process has reached its limit of messages or memory, and should be replaced."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ class Quota:
     """Whether a supervisor starts the next process as soon as this one takes no new work."""
     reached: str = ""
     """A description of the limit that has been reached, or an empty string."""
-    _measured: tuple[int, float] = (0, -inf)
+    _measured_count: int = 0
+    _measured_at: float = -inf
 
     @property
     def has_limits(self) -> bool:
@@ -51,10 +52,11 @@ class Quota:
             return True
         if self.messages is not None and count >= self.messages:
             self.reached = f"the limit of {self.messages} messages"
-        elif self.megabytes is not None and count > self._measured[0]:
-            if count < self.least_messages or monotonic() < self._measured[1] + _MEASURE_EVERY:
+        elif self.megabytes is not None and count > self._measured_count:
+            if count < self.least_messages or monotonic() < self._measured_at + _MEASURE_EVERY:
                 return False
-            self._measured = count, monotonic()
+            self._measured_count = count
+            self._measured_at = monotonic()
             if _resident_bytes() > self.megabytes * 2**20:
                 self.reached = f"the limit of {self.megabytes} MB of memory"
         return bool(self.reached)
@@ -63,7 +65,8 @@ class Quota:
 def _resident_bytes() -> int:
     """Return the process's resident memory. Without Linux's /proc, return its highest value so far."""
     with suppress(OSError):
-        return int(Path("/proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE
+        pages = int(Path("/proc/self/statm").read_bytes().split()[1])
+        return pages * mmap.PAGESIZE
     import resource  # Windows does not have it.
 
     unit = 1 if sys.platform == "darwin" else 1024
@@ -113,13 +116,18 @@ class Recycling:
             self._awaited.discard(worker)
             self._changed.notify_all()
             while self.working and not self.stop.is_set:
-                if awaited := self._awaited:
+                if (
+                    awaited := self._awaited
+                ):  # The attribute may be replaced before the flag is read.
                     self.working.add(worker)
                     return Until(self.stop, lambda: not awaited)
                 self._waiting_since = min(self._waiting_since, monotonic())
-                is_late = monotonic() > self._waiting_since + self._patience
-                if is_late and (busy := {each for each in self.working if each.is_in_handler}):
-                    self._awaited, self._waiting_since = busy, inf
+                busy: set[Worker] = set()
+                if monotonic() > self._waiting_since + self._patience:
+                    busy = {other for other in self.working if other.is_in_handler}
+                if busy:
+                    self._awaited = busy
+                    self._waiting_since = inf
                     self._patience *= 2
                 else:
                     self._changed.wait(0.1)

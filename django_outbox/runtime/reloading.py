@@ -81,11 +81,13 @@ def reload_after_failed_start(kind: type[BaseException], *details: Any) -> None:
 def _project_files() -> Iterator[tuple[Path, str]]:
     """Yield folders and patterns for the project's code, of which only the child imports some."""
     root = Path(sys.path[0] or ".").resolve()
-    packages = {each.parent for each in root.glob("*/__init__.py")}
-    packages |= {Path(each.path) for each in apps.app_configs.values()}
+    packages = {file.parent for file in root.glob("*/__init__.py")}
+    packages |= {Path(app.path) for app in apps.app_configs.values()}
     installed = sysconfig.get_path("purelib")
     yield root, "*.py"
-    yield from ((each, "**/*.py") for each in packages if not each.is_relative_to(installed))
+    for package in packages:
+        if not package.is_relative_to(installed):
+            yield package, "**/*.py"
 
 
 def _start() -> subprocess.Popen[bytes]:

@@ -65,7 +65,8 @@ class StopFlag:
 
     def fail(self, reason: str) -> None:
         """Request a stop because of an error, unless one has been requested already."""
-        self.is_error |= not self.reason
+        if not self.reason:
+            self.is_error = True
         self.set(reason)
 
     def wait(self, seconds: float) -> bool:
@@ -97,7 +98,8 @@ def stop_on_signals(before_exit: Callable[[], object] = lambda: None) -> Iterato
     ``before_exit`` is called just before that. Only the main thread can handle signals, so in other
     threads no signal sets the ``StopFlag``.
     """
-    stop, first = StopFlag(), inf
+    stop = StopFlag()
+    first = inf  # The time of the first signal.
 
     def handle(number: int, frame: object) -> None:
         nonlocal first  # The flag may also be set for other reasons, such as recycling.
@@ -142,10 +144,11 @@ def kill_session(leader: int) -> None:
     Programs such as ``timeout`` move to a process group of their own. Only Linux can list those.
     """
     groups = set()
-    for each in Path("/proc").glob("[0-9]*"):
+    for folder in Path("/proc").glob("[0-9]*"):
+        pid = int(folder.name)
         with suppress(OSError):
-            if os.getsid(int(each.name)) == leader:
-                groups.add(os.getpgid(int(each.name)))
+            if os.getsid(pid) == leader:
+                groups.add(os.getpgid(pid))
     for group in (*groups - {leader}, leader):
         with suppress(ProcessLookupError, PermissionError):  # macOS denies it for zombies.
             os.killpg(group, signal.SIGKILL)
@@ -194,7 +197,7 @@ def flush() -> None:
             step(sys.modules[module])
 
     steps: dict[str, Callable[[Any], object]] = {
-        "sys": lambda _: [each.flush() for each in (sys.stdout, sys.stderr)],
+        "sys": _flush_streams,
         "logging": lambda _: logging.shutdown(),
         "sentry_sdk": lambda sentry: sentry.flush(FLUSH_TIMEOUT),
         "opentelemetry.trace": lambda api: api.get_tracer_provider().force_flush(),
@@ -203,12 +206,20 @@ def flush() -> None:
         "concurrent.futures.process": compat.shut_down_executors,
         "multiprocessing": _end_daemonic_children,
     }
-    threads = [threading.Thread(target=attempt, args=each, daemon=True) for each in steps.items()]
+    threads = [
+        threading.Thread(target=attempt, args=(module, step), daemon=True)
+        for module, step in steps.items()
+    ]
     deadline = monotonic() + FLUSH_TIMEOUT
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(max(deadline - monotonic(), 0))
+
+
+def _flush_streams(_module: Any) -> None:
+    sys.stdout.flush()
+    sys.stderr.flush()
 
 
 def _end_daemonic_children(multiprocessing: Any) -> None:
@@ -221,15 +232,15 @@ def _end_daemonic_children(multiprocessing: Any) -> None:
 
 def flush_output() -> None:
     """Flush the standard streams and the log handlers."""
-    for each in (*log_handlers(), sys.stdout, sys.stderr):
+    for output in (*log_handlers(), sys.stdout, sys.stderr):
         with suppress(Exception):  # It may be closed, or None.
-            each.flush()
+            output.flush()
 
 
 def log_handlers() -> list[logging.Handler]:
     """Return the handlers of all loggers."""
     loggers = [logging.root, *logging.root.manager.loggerDict.values()]
-    return [handler for each in loggers for handler in getattr(each, "handlers", ())]
+    return [handler for logger in loggers for handler in getattr(logger, "handlers", ())]
 
 
 #: The handlers that each open ``signal_handlers()`` block has replaced, outermost first.
@@ -262,11 +273,15 @@ def _restore(handlers: Mapping[signal.Signals, Any]) -> None:
 
 def _before_fork() -> None:
     # Python discards a signal that reaches the child before _in_child() has run.
-    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS) if _replaced else None
+    if _replaced:
+        _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    else:
+        _forking.mask = None
 
 
 def _after_fork() -> None:
-    if (mask := getattr(_forking, "mask", None)) is not None:
+    mask = getattr(_forking, "mask", None)
+    if mask is not None:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 

@@ -27,7 +27,7 @@ from django_outbox.runtime.ticker import call_logged
 
 logger = get_logger("django_outbox.consumers")
 
-#: The seconds between two looks at the workers.
+#: The seconds between two checks of the workers.
 _INTERVAL: Final = 0.2
 #: The seconds for which the process waits until the failure of a stuck handler has been recorded.
 _RECORDING_TIMEOUT: Final = 15.0
@@ -58,7 +58,8 @@ class StuckHandlers:
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Watch during the block. If a handler got stuck, raise ``HandlerStuck`` unless supervised."""
-        main, ended = threading.current_thread(), threading.Event()
+        main = threading.current_thread()
+        ended = threading.Event()
 
         def watch() -> None:
             while not ended.wait(_INTERVAL):
@@ -76,11 +77,13 @@ class StuckHandlers:
 
     def _look(self, main: threading.Thread) -> None:
         for thread, (report_alive, finish) in list(self.workers.items()):
-            if (call := running_in(thread.ident or 0)) is None:
+            call = running_in(thread.ident or 0)
+            if call is None:
                 continue
             if call.abandon_if_stuck():
                 self._take_over(call, finish)
-                self._is_main_stuck |= thread is main
+                if thread is main:
+                    self._is_main_stuck = True
                 del self.workers[thread]
                 give_up_on(thread)
             elif self._stuck_since < inf or process.has(Flag.MUST_END):
@@ -92,6 +95,7 @@ class StuckHandlers:
             process.exit(1)
 
     def _hurry(self, call: Call) -> None:
+        """Interrupt a handler that delays the replacement of this process for too long."""
         if call.is_overdue(self._longest_call):
             call.time_out("after CONSUMER_TIMEOUT, because its process is being replaced")
         # Without a supervisor, all work waits until this process has ended.

@@ -40,8 +40,10 @@ logger = get_logger("django_outbox.consumers")
 
 #: The longest wait, in seconds, before the supervisor looks for children that have ended.
 _INTERVAL: Final = 0.1
-#: The seconds before a child is replaced after the first crash, and after many in a row.
-FIRST_DELAY, LONGEST_DELAY = 0.1, 10.0
+#: The seconds before a child is replaced after its first crash.
+FIRST_DELAY = 0.1
+#: The seconds before a child is replaced after many crashes in a row.
+LONGEST_DELAY = 10.0
 #: A child that has run for this many seconds ends a series of crashes.
 _STABLE_AFTER: Final = 10.0
 #: How many children for each of ``--processes`` may finish their handlers beside their replacements
@@ -86,14 +88,16 @@ class _Process:
     began: float
     unread: bytes = b""
     lingered: float = 0.0
-    """For how many seconds it has been seen without a reason to live on."""
+    """For how many seconds it has kept running although it must end and has no healthy handler."""
 
 
 class Supervisor:
     """Keeps a number of child processes running."""
 
-    #: How many requests for metrics are answered at once, and the seconds that each may take.
-    _MOST_SCRAPES, _SCRAPE_TIMEOUT = 4, 30
+    #: How many requests for metrics are answered at once.
+    _MOST_SCRAPES = 4
+    #: The seconds that one request for metrics may take.
+    _SCRAPE_TIMEOUT = 30
 
     def __init__(
         self,
@@ -109,7 +113,9 @@ class Supervisor:
         ``has_leases`` says that a child can keep its message beyond ``CONSUMER_TIMEOUT``.
         """
         settings = outbox_settings()
-        self._threads, self._work, self._metrics = threads, work, metrics
+        self._threads = threads
+        self._work = work
+        self._metrics = metrics
         self.outboxes = 1
         """The number of outboxes that a child serves, each with that many threads."""
         self._has_leases = has_leases
@@ -153,7 +159,8 @@ class Supervisor:
 
     def _fill_slots(self, stop: StopFlag) -> None:
         was_full = self._is_full
-        self._is_full = len(self._children) >= self._most and any(not it.pid for it in self._slots)
+        has_empty_slot = any(not slot.pid for slot in self._slots)
+        self._is_full = has_empty_slot and len(self._children) >= self._most
         if self._is_full and not was_full:
             logger.warning(
                 "No process is started until one of the %d existing ones has finished its handlers."
@@ -170,7 +177,8 @@ class Supervisor:
                     self._back_off(slot, f"could not be started ({error.strerror})")
 
     def _start(self) -> int:
-        leaving = len(self._children) - sum(each.pid is not None for each in self._slots)
+        occupied = [slot for slot in self._slots if slot.pid is not None]
+        leaving = len(self._children) - len(occupied)
         ours, theirs = socket.socketpair()
         board = Board((self._threads + _OTHER_HANDLERS) * self.outboxes)
         snapshot = self._metrics.snapshot if self._metrics else None
@@ -194,7 +202,8 @@ class Supervisor:
         flush_output()  # Each child would write what is buffered again.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
         try:
-            if pid := os.fork():
+            pid = os.fork()
+            if pid:
                 return pid
             try:
                 for child in self._children.values():
@@ -212,20 +221,22 @@ class Supervisor:
     def _unblock(self) -> None:
         """Make room for other work if every thread is in a handler that has outlasted ``CONSUMER_TIMEOUT``.
 
-        A lone handler runs on beside a new process. Several are interrupted.
+        If there is only one such handler, it continues beside a new process. Otherwise all are interrupted.
         """
         began_before = monotonic() - self._longest_call
-        overdue = {
-            each: sum(began < began_before and end == inf for began, end in each.board.handlers())
-            for each in self._children.values()
-            if not each.board.values[Flag.MUST_END]
-        }
-        working = [each for each in self._children.values() if self._slot_of(each)]
+        overdue: dict[_Process, int] = {}  # How many such handlers each child has.
+        for child in self._children.values():
+            if not child.board.values[Flag.MUST_END]:
+                handlers = child.board.handlers()
+                overdue[child] = sum(began < began_before and end == inf for began, end in handlers)
+        working = [child for child in self._children.values() if self._slot_of(child)]
         if len(working) < len(self._slots) and len(self._children) < self._most:
             return
-        if any(overdue.get(each, 0) < self._threads for each in working):
+        if any(overdue.get(child, 0) < self._threads for child in working):
             return
-        for child in filter(overdue.get, overdue):
+        for child, number in overdue.items():
+            if not number:
+                continue
             if sum(overdue.values()) > 1:
                 child.board.values[Flag.MUST_END] = 1
             elif self._has_leases and working:
@@ -237,10 +248,14 @@ class Supervisor:
 
     def _enforce(self, child: _Process, seconds: float) -> None:
         """Kill a child that must end, or has missed a time limit, soon after its last healthy handler."""
-        now, handlers = monotonic(), child.board.handlers()
+        now = monotonic()
+        handlers = child.board.handlers()
         ends = [end if end < inf else began + self._longest_call for began, end in handlers]
         must_end = child.board.values[Flag.MUST_END] or any(end < now for _, end in handlers)
-        child.lingered = child.lingered + seconds if must_end and max(ends, default=0) < now else 0
+        if must_end and max(ends, default=0) < now:
+            child.lingered += seconds
+        else:
+            child.lingered = 0
         if child.lingered > self._patience:
             child.lingered = -inf
             _kill(child.pid)
@@ -290,8 +305,11 @@ class Supervisor:
                 self._vacate(child, report["leaving"])
 
     def _vacate(self, child: _Process, reason: str) -> None:
-        if slot := self._slot_of(child):
-            slot.pid, slot.delay = None, 0.0
+        """Free the child's slot for a replacement, while the child finishes its handlers."""
+        slot = self._slot_of(child)
+        if slot:
+            slot.pid = None
+            slot.delay = 0.0
             logger.info(
                 "Process %d takes no new work, because of %s.",
                 child.pid,
@@ -300,13 +318,15 @@ class Supervisor:
             )
 
     def _bury(self, child: _Process, code: int, *, is_stopping: bool) -> None:
+        """Clean up after a child that has ended, and delay its replacement if it ended unexpectedly."""
         del self._children[child.pid]
         if code or child.board.values[Flag.MUST_END]:
             kill_session(child.pid)
         child.channel.close()
         if self._metrics:
             self._metrics.retire(child.pid)
-        if (slot := self._slot_of(child)) is None or is_stopping or self._error:
+        slot = self._slot_of(child)
+        if slot is None or is_stopping or self._error:
             return
         slot.pid = None
         if monotonic() > child.began + _STABLE_AFTER:
@@ -325,7 +345,7 @@ class Supervisor:
         )
 
     def _slot_of(self, child: _Process) -> _Slot | None:
-        return next((each for each in self._slots if each.pid == child.pid), None)
+        return next((slot for slot in self._slots if slot.pid == child.pid), None)
 
     def _answer_scrape(self, metrics: Metrics) -> None:
         """Answer a waiting request in a process of its own, because it reads the database."""
@@ -357,6 +377,9 @@ def _reap() -> dict[int, int]:
     """
     codes = {}
     with suppress(ChildProcessError):
-        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-            codes[ended[0]] = os.waitstatus_to_exitcode(ended[1])
+        while True:
+            pid, status = os.waitpid(-1, os.WNOHANG)
+            if not pid:
+                break
+            codes[pid] = os.waitstatus_to_exitcode(status)
     return codes

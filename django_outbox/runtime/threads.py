@@ -44,7 +44,7 @@ def in_parallel(calls: Sequence[Callable[[], object]], stop: StopFlag) -> None:
             errors.append(error)
             stop.fail("an error in this process")
 
-    threads = [start_thread(partial(guarded, each), _WORKER, stop.wait) for each in calls[1:]]
+    threads = [start_thread(partial(guarded, call), _WORKER, stop.wait) for call in calls[1:]]
     guarded(calls[0])
     _join(threads, inf)
     if errors:
@@ -58,7 +58,7 @@ def give_up_on(thread: threading.Thread) -> None:
 
 def join_workers(seconds: float) -> None:
     """Wait up to ``seconds`` for the end of all threads that ``in_parallel()`` has started."""
-    _join([each for each in threading.enumerate() if each.name == _WORKER], seconds)
+    _join([thread for thread in threading.enumerate() if thread.name == _WORKER], seconds)
 
 
 def _join(threads: Sequence[threading.Thread], seconds: float) -> None:

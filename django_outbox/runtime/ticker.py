@@ -40,10 +40,15 @@ class Ticker:
         an exception, that is logged, and it is still called again. At the end, ``last`` is called
         in the background too, and the caller waits up to ``timeout`` seconds for that.
         """
-        self._name, self._job, self._interval = name, job, interval
-        self._last, self._timeout, self._shares_track = last, timeout, track is not None
+        self._name = name
+        self._job = job
+        self._interval = interval
+        self._last = last
+        self._timeout = timeout
+        self._shares_track = track is not None
         self._track = track or Track(name.removeprefix("outbox "), object(), is_urgent=True)
-        self._is_due, self._is_ending = interval == 0, False
+        self._is_due = interval == 0
+        self._is_ending = False
         self._process: int | None = None
 
     def __enter__(self) -> Self:
@@ -72,10 +77,12 @@ class Ticker:
     def _tick(self) -> float | None:
         if self._is_due or not self._is_ending:
             self._is_due = False
-            self._interval = call_logged(self._name, self._job) or self._interval or _AFTER_ERROR
+            new_interval = call_logged(self._name, self._job)
+            self._interval = new_interval or self._interval or _AFTER_ERROR
         if not self._is_ending:
             return self._interval
-        if last := self._last:
+        last = self._last
+        if last:
             self._last = None
             call_logged(self._name, last)
         return None

@@ -46,7 +46,8 @@ def read_each(
         except Exception as error:  # The caller reports it.
             results[alias] = error
 
-    threads, ends = [], monotonic() + seconds
+    threads = []
+    ends = monotonic() + seconds
     for alias in list(results):
         if connections[alias].in_atomic_block:
             visit(alias, is_own_thread=False)
@@ -76,8 +77,8 @@ def take_turns(
         try:
             if is_own_thread:
                 database_for(alias).notice_lost_server()
-            for each in groups[alias]:
-                work(each)
+            for outbox in groups[alias]:
+                work(outbox)
         except Exception as error:
             error.add_note(f"The outbox is in the database {alias!r}.")
             errors.append(error)
@@ -95,10 +96,11 @@ def take_turns(
 
 def in_each_listed(purpose: str, work: Callable[[float], T], max_seconds: float) -> list[T]:
     """Call ``work`` in each listed outbox with its share of the seconds, and return the results."""
-    aliases, results = listed_aliases(), []
+    aliases = listed_aliases()
     if not aliases:
         return [work(max_seconds)]
     share = max_seconds / len(aliases)
+    results = []
 
     def visit(outbox: OutboxTable) -> None:
         with outbox.served():

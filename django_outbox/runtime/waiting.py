@@ -25,12 +25,17 @@ def reporting_waits(stop: StopFlag) -> Ticker:
         now = monotonic()
         if now < stop.asked_at + _FIRST:
             return None
-        calls = [each for each in running_calls() if each.error is None and each.messages]
+        calls = [call for call in running_calls() if call.error is None and call.messages]
         for call in calls:
-            first, others = call.messages[0], len(call.messages) - 1
+            first = call.messages[0]
+            others = len(call.messages) - 1
             logger.info(
                 "Process %d is stopping because of %s, and waits for %s: %s (%r)%s, running for %.0f s.",
-                *(os.getpid(), stop.reason, call.consumer, first.id, first.topic),
+                os.getpid(),
+                stop.reason,
+                call.consumer,
+                first.id,
+                first.topic,
                 f" and {others} more" if others else "",
                 now - call.began,
                 extra={
