@@ -189,10 +189,6 @@ setting_changed.connect(_reset, dispatch_uid="django_outbox.conf")
 
 #: The path of the backend that sends Django's built-in tasks through the outbox.
 TASK_BACKEND = "django_outbox.django_tasks.OutboxBackend"
-#: The entry of a task backend's ``OPTIONS`` that has the options of single tasks.
-OPTIONS_BY_TASK = "TASK_OPTIONS"
-#: The option of a task backend with the key that the names of locks are hashed with.
-LOCK_SECRET = "LOCK_SECRET"  # noqa: S105 - the option's name
 
 
 #: The modules that are imported from every installed app at start-up.
@@ -258,34 +254,6 @@ def _is_task_backend(path: object) -> bool:
         return False
     # Compared by name, because the class itself needs a tasks framework, which may be missing.
     return any(f"{base.__module__}.{base.__qualname__}" == TASK_BACKEND for base in bases)
-
-
-def task_backend_options(alias: str, options: Any) -> tuple[bool, list[Problem]]:
-    """Validate a task backend's ``OPTIONS``.
-
-    Return whether its ``SEAL`` option turns encryption on, and a (problem, hint) pair for each
-    error.
-    """
-    container = SettingsReader({"OPTIONS": options}, f"TASKS[{alias!r}]")
-    reader = container.section("OPTIONS", '{"SEAL": True}')
-    seal = reader.read("SEAL", flag, False)
-    reader.read(LOCK_SECRET, _lock_secret, "")
-    reader.section(OPTIONS_BY_TASK, '{"shop.tasks.charge": {"max_attempts": 3}}')
-    # A subclass may have options of its own, but a misspelt SEAL would leave arguments in plaintext.
-    backend = getattr(django_settings, "TASKS", {}).get(alias, {}).get("BACKEND", TASK_BACKEND)
-    own = [
-        key
-        for key in reader.options
-        if not difflib.get_close_matches(str(key).upper(), ["SEAL"], cutoff=0.75)
-    ]
-    reader.find_unknown(() if backend == TASK_BACKEND else own)
-    return seal, reader.problems
-
-
-def _lock_secret(value: Any) -> str:
-    if not isinstance(value, str) or len(value) < 32:
-        raise WrongValue("must be a random string of at least 32 characters")
-    return value
 
 
 class WrongValue(Exception):

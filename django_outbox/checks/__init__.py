@@ -87,6 +87,7 @@ _FOR_DEPLOYMENT: Final = (
     "brokers.celery.events.checks.check_brokers",
     "durable.checks.check_relay_queue",
     "checks.arguments.check_encryption",
+    "django_tasks.checks.check_encryption",
     "mail.checks.check_encryption",
     "checks.sentry.check_app",
     "brokers.rabbitmq.checks.check_dead_letters",

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from django.core import checks
 
-from django_outbox.conf import outbox_settings, task_backend_options, task_backends
+from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import has_keyring
 from django_outbox.messages.routing import CELERY_TASKS
 
@@ -17,17 +17,19 @@ _ADD_KEYRING: Final = (
 
 
 def check_encryption(**kwargs: Any) -> Iterator[checks.CheckMessage]:
-    """Warn about each kind of task whose arguments the outbox keeps without encrypting them."""
-    settings, first = outbox_settings(), "" if has_keyring() else f"{_ADD_KEYRING} "
+    """Warn about each kind of Celery call whose arguments the outbox keeps without encrypting them."""
+    settings = outbox_settings()
     if settings.celery.durable and not has_keyring():
         yield plaintext_arguments("durable tasks", _ADD_KEYRING)
     if CELERY_TASKS in settings.publishers and not settings.celery.seal:
-        hint = f"{first}Set OUTBOX['CELERY']['SEAL'] to True."
+        hint = how_to_encrypt("OUTBOX['CELERY']['SEAL']")
         yield plaintext_arguments("the calls that OutboxCelery stores", hint)
-    for alias, options in task_backends().items():
-        if not task_backend_options(alias, options)[0]:
-            hint = f"{first}Set TASKS[{alias!r}]['OPTIONS']['SEAL'] to True."
-            yield plaintext_arguments(f"the tasks of the backend {alias!r}", hint)
+
+
+def how_to_encrypt(setting: str) -> str:
+    """Return the hint to turn this setting on, and to add a keyring first if the project has none."""
+    turn_on = f"Set {setting} to True."
+    return turn_on if has_keyring() else f"{_ADD_KEYRING} {turn_on}"
 
 
 def plaintext_arguments(whose: str, hint: str) -> checks.Warning:

@@ -21,7 +21,6 @@ from django_outbox.conf import (
     TASK_BACKEND,
     outbox_settings,
     settings_problems,
-    task_backend_options,
     task_backends,
 )
 from django_outbox.consumers.options import takes_arguments
@@ -32,7 +31,14 @@ from django_outbox.event_types.registry import all_event_types
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.startup.parts import uses_topology
 from django_outbox.messages.policies import PublisherConfig
-from django_outbox.messages.routing import CELERY_TASKS, DJANGO_TASKS, EVENT_KINDS, covers
+from django_outbox.messages.routing import (
+    CELERY_TASKS,
+    DJANGO_TASKS,
+    EVENT_KINDS,
+    TASK_CONSUMER,
+    covers,
+)
+from django_outbox.messages.task_kinds import task_kind
 from django_outbox.publishers.base import Publisher
 from django_outbox.publishers.registry import (
     all_brokers,
@@ -319,7 +325,7 @@ def check_personal_members(**kwargs: Any) -> list[CheckMessage]:
     sealed = sorted({each.topic for each in all_event_types() if each.has_personal})
     if not settings_problems() and outbox_settings().celery.seal:
         sealed.append(f"{CELERY_TASKS}.#")
-    if any(task_backend_options(alias, options)[0] for alias, options in task_backends().items()):
+    if task_backends() and task_kind(TASK_CONSUMER).encrypting_backends():
         sealed.append(f"{DJANGO_TASKS}.#")
     indexed = sorted({each.topic for each in all_event_types() if each.index_by})
     topics = sorted({*sealed, *indexed})

@@ -13,12 +13,13 @@ from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings, task_backend_options
+from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings
 from django_outbox.django_tasks.compat import (
     default_framework,
     framework_of,
     framework_of_backend,
 )
+from django_outbox.django_tasks.conf import task_backend_options
 from django_outbox.django_tasks.locks import PUBLISHERS_WITH_LOCKS
 from django_outbox.django_tasks.options import marks_of, task_options, with_expiry
 from django_outbox.exceptions import ImproperlyConfiguredOutbox

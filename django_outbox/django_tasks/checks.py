@@ -8,14 +8,15 @@ from typing import Any, Final
 from django.conf import settings as django_settings
 from django.core import checks
 
+from django_outbox.checks.arguments import how_to_encrypt, plaintext_arguments
 from django_outbox.checks.settings import incomplete_task_set_up
-from django_outbox.conf import (
-    OPTIONS_BY_TASK,
-    outbox_settings,
-    task_backend_options,
-    task_backends,
-)
+from django_outbox.conf import outbox_settings, task_backends
 from django_outbox.databases import supports_deliveries
+from django_outbox.django_tasks.conf import (
+    OPTIONS_BY_TASK,
+    encrypting_backends,
+    task_backend_options,
+)
 from django_outbox.django_tasks.options import setting_problems
 from django_outbox.messages.routing import DJANGO_TASKS, EVENT_KINDS, covers, fitting_topic, overlap
 
@@ -35,6 +36,15 @@ def check_options(**kwargs: Any) -> Iterator[checks.CheckMessage]:
     ):
         for problem, hint in setting_problems():
             yield wrong_option(problem, hint)
+
+
+def check_encryption(**kwargs: Any) -> Iterator[checks.CheckMessage]:
+    """Warn about each backend that stores arguments in plaintext. This runs only with ``--deploy``."""
+    encrypting = encrypting_backends()
+    for alias in task_backends():
+        if alias not in encrypting:
+            hint = how_to_encrypt(f"TASKS[{alias!r}]['OPTIONS']['SEAL']")
+            yield plaintext_arguments(f"the tasks of the backend {alias!r}", hint)
 
 
 def check_task_routes(**kwargs: Any) -> Iterator[checks.CheckMessage]:

@@ -8,7 +8,7 @@ from datetime import timedelta
 from django.utils.module_loading import import_string
 
 from django_outbox.consumers.options import AttemptOptions
-from django_outbox.django_tasks import options, running
+from django_outbox.django_tasks import conf, options, running
 from django_outbox.messages import Message
 from django_outbox.messages.routing import DJANGO_TASKS, fitting_topic
 from django_outbox.messages.task_kinds import TaskKind
@@ -30,6 +30,9 @@ class DjangoTasks(TaskKind):
             task.module_path: fitting_topic(DJANGO_TASKS, task.queue_name, task.module_path)
             for task in options.tasks_with(option)
         }
+
+    def encrypting_backends(self) -> list[str]:
+        return conf.encrypting_backends()
 
     def is_atomic(self, message: Message) -> bool:
         return running.is_atomic(message)

@@ -16,7 +16,8 @@ from collections.abc import Callable
 from string import Formatter
 from typing import Any, Final, TypeAlias
 
-from django_outbox.conf import LOCK_SECRET, outbox_settings
+from django_outbox.conf import outbox_settings
+from django_outbox.django_tasks.conf import LOCK_SECRET
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, InvalidKey
 
 #: A name, which can have the task's parameters in braces, or a function that returns a name.

@@ -20,10 +20,11 @@ from django.core.signals import setting_changed
 from django.dispatch import receiver
 from django.utils.module_loading import import_string
 
-from django_outbox.conf import OPTIONS_BY_TASK, task_backends
+from django_outbox.conf import task_backends
 from django_outbox.consumers.options import AttemptOptions, Exceptions, Reaction
 from django_outbox.consumers.retry_schedules import Schedule
 from django_outbox.django_tasks.compat import is_task
+from django_outbox.django_tasks.conf import OPTIONS_BY_TASK
 from django_outbox.django_tasks.locks import Lock, check_lock
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import Message

@@ -16,13 +16,13 @@ if TYPE_CHECKING:
     from django.db.models import Q, QuerySet
 
     from django_outbox.consumers.options import AttemptOptions
-    from django_outbox.models import Delivery
+    from django_outbox.models import Delivery, OutboxMessage
 
 
 class TaskKind:
     """The base class for the answers about one kind of task. Each default means that there is nothing to add."""
 
-    # The tasks in the project's code.
+    # The tasks in the project's code and settings.
 
     def declared_names(self) -> set[str]:
         """Return the names of the tasks that this process has loaded, as they appear in topics."""
@@ -39,6 +39,10 @@ class TaskKind:
     def topics_with(self, option: Callable[[AttemptOptions], object]) -> dict[str, str]:
         """Return the topic of each loaded task that has this option, by the task's name."""
         return {}
+
+    def encrypting_backends(self) -> list[str]:
+        """Return the aliases of the configured backends that encrypt the arguments of their tasks."""
+        return []
 
     # A stored call.
 
@@ -59,6 +63,9 @@ class TaskKind:
     def requeue_warnings(self, rows: QuerySet[Delivery], max_chunks: int | None) -> Iterable[str]:
         """Return what an operator should know before these deliveries are requeued or restored."""
         return ()
+
+    def prepare_replay(self, rows: QuerySet[OutboxMessage]) -> None:
+        """Change the stored calls that a relay is about to send again. A transaction is open."""
 
     def narrow_forced_replay(self, search: Callable[[Q], Any], selected: Q) -> tuple[Q, list[str]]:
         """Return ``selected`` without the calls that a forced replay must leave out, and the warnings.

@@ -15,7 +15,7 @@ from django_outbox.durable.operations.replayed_steps import overlap_among, risks
 from django_outbox.messages import Message
 from django_outbox.messages.routing import fitting_topic
 from django_outbox.messages.task_kinds import TaskKind
-from django_outbox.models import Delivery
+from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.operations.messages.changes import Messages
 
 
@@ -47,6 +47,11 @@ class CeleryCalls(TaskKind):
 
     def requeue_warnings(self, rows: QuerySet[Delivery], max_chunks: int | None) -> Iterable[str]:
         return chord_warnings(rows, max_chunks=max_chunks)
+
+    def prepare_replay(self, rows: QuerySet[OutboxMessage]) -> None:
+        from django_outbox.durable.calls.storing import remove_expiry
+
+        remove_expiry(rows)
 
     def narrow_forced_replay(
         self, search: Callable[[Q], Messages], selected: Q

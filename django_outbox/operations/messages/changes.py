@@ -26,8 +26,15 @@ from django_outbox.deliveries.recovery.marks import (
 from django_outbox.deliveries.recovery.rules import Rule, Verb, may, ruled
 from django_outbox.deliveries.recovery.stages import Stage, in_stage
 from django_outbox.deliveries.replay import clear_for_replay
-from django_outbox.foundation.startup.lazy import on_use
-from django_outbox.messages.routing import CELERY_TASKS, EVENT_KINDS, INCOMING_WEBHOOKS, MAIL, Kind
+from django_outbox.messages.routing import (
+    CELERY_TASKS,
+    DURABLE_CONSUMER,
+    EVENT_KINDS,
+    INCOMING_WEBHOOKS,
+    MAIL,
+    Kind,
+)
+from django_outbox.messages.task_kinds import task_kind
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.audit_trail import note_changes
 from django_outbox.operations.messages.forgotten import (
@@ -175,7 +182,7 @@ def _replay(rows: OutboxMessageQuerySet, reason: str) -> int:
             renewed = replay_received(received, rows.db)
         clear_for_replay(kinds.keys() - received, rows.db)
     if calls := list(rows.filter(kind=Kind.CELERY_TASK).values_list("id", flat=True)):
-        on_use("durable.calls.storing.remove_expiry")(every_message().filter(id__in=calls))
+        task_kind(DURABLE_CONSUMER).prepare_replay(every_message().filter(id__in=calls))
     # Use each topic's current route, regardless of whether a relay or Debezium published it before.
     routes = outbox_settings().routes
     captured: list[int] = []

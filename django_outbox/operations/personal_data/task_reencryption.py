@@ -13,7 +13,7 @@ from django.db.models import Q, TextField
 from django.db.models.functions import Cast
 from django.db.models.lookups import Contains
 
-from django_outbox.conf import outbox_settings, task_backend_options, task_backends
+from django_outbox.conf import outbox_settings, task_backends
 from django_outbox.consumers.failures import has_keyring
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.encryption.conf import keyring
@@ -23,7 +23,14 @@ from django_outbox.encryption.rotation import Step, Task, UnchangedRow
 from django_outbox.event_types.sealing import CONTENT
 from django_outbox.exceptions import MessageTooLarge
 from django_outbox.foundation.orm.tables import has_table, is_configured
-from django_outbox.messages.routing import CELERY_TASKS, DJANGO_TASKS, DURABLE_TASKS, MAIL
+from django_outbox.messages.routing import (
+    CELERY_TASKS,
+    DJANGO_TASKS,
+    DURABLE_TASKS,
+    MAIL,
+    TASK_CONSUMER,
+)
+from django_outbox.messages.task_kinds import task_kind
 from django_outbox.models import OutboxMessage, TaskRun
 from django_outbox.operations.personal_data.tokens import can_renew, kid_of, renewed
 from django_outbox.producer.packed import refuse_unstorable
@@ -52,10 +59,10 @@ class Contents:
         self._fields = {DURABLE_TASKS: "call", MAIL: CONTENT}
         if outbox_settings().celery.seal:
             self._fields[CELERY_TASKS] = "call"
-        for alias, options in task_backends().items():
-            if task_backend_options(alias, options)[0]:
-                self.backends.append(alias)
-                self._fields[DJANGO_TASKS] = "arguments"
+        if task_backends():
+            self.backends = task_kind(TASK_CONSUMER).encrypting_backends()
+        if self.backends:
+            self._fields[DJANGO_TASKS] = "arguments"
 
     @property
     def messages(self) -> Q:
