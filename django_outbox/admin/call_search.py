@@ -35,8 +35,10 @@ from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import with_state
 from django_outbox.operations.monitoring.tallies import TASK
 
-#: The most calls that one request reads, and the most matches that it shows.
-CALLS, MATCHES = 10_000, 100
+#: The most calls that one request reads.
+CALLS = 10_000
+#: The most matches that one request shows.
+MATCHES = 100
 #: The seconds for which a request looks for the task's calls, and then again for which it reads them.
 SECONDS = 3.0
 #: The number of payloads that one query reads. A payload of more than ``_LARGE`` bytes is read alone.
@@ -64,7 +66,8 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     __traceback_hide__ = True
     if not may_reveal_arguments(admin, request):
         raise PermissionDenied
-    task, term = request.GET.get("name", ""), request.POST.get("term", "").strip()
+    task = request.GET.get("name", "")
+    term = request.POST.get("term", "").strip()
     if not is_name(task):
         raise BadRequest("The name of the task is not valid.")
     back = Links(admin.admin_site, request).consumer(TASK, task)
@@ -74,14 +77,16 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     selection = Selection(task=task, before=row_id(request.POST.get("before") or 0))
     with audited("messages.search", selection, by=Actor.of_request(request)) as entry:
         searched = _search(among, selection, term)
-        entry.count, entry.details = len(searched.matches), f"Calls searched: {searched.read:,}."
+        entry.count = len(searched.matches)
+        entry.details = f"Calls searched: {searched.read:,}."
     found = list(with_state(among.filter(pk__in=list(searched.matches)).order_by("-id")))
     note_outcomes(found)
     if found:
         which = Selection(message_ids=tuple(each.message_id for each in found))
         with audited("messages.reveal", which, by=Actor.of_request(request)) as entry:
             audit_rows(request, found, _("Matching arguments revealed"))
-            entry.count, entry.details = len(found), "Only the arguments that matched a search."
+            entry.count = len(found)
+            entry.details = "Only the arguments that matched a search."
     short = short_ids(each.message_id for each in found)
 
     def cells(call: Any) -> dict[str, Any]:
@@ -112,8 +117,10 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
 def _search(among: OutboxMessageQuerySet, selection: Selection, term: str) -> Searched:
     __traceback_hide__ = True
     calls = selection.find(among=among, newest_first=True, most=CALLS, seconds=SECONDS)
-    ids, searched = [each.id for each in calls.matches], Searched(calls.looked_to)
-    wanted, own_ids = Term(term), {unwrapped(term), *ids_in(term)}
+    ids = [each.id for each in calls.matches]
+    searched = Searched(calls.looked_to)
+    wanted = Term(term)
+    own_ids = {unwrapped(term), *ids_in(term)}
     until = monotonic() + SECONDS
     for row in _rows(among, ids):
         searched.read += 1

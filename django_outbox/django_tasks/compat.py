@@ -49,7 +49,8 @@ class Framework:
 
     def __init__(self, package: str) -> None:
         self.package = package
-        top, errors = import_module(package), import_module(f"{package}.exceptions")
+        top = import_module(package)
+        errors = import_module(f"{package}.exceptions")
         self._classes = sys.modules[top.TaskResult.__module__]
         self.backends = _first(top, "task_backends", "tasks")
         self.signals = import_module(f"{package}.signals")

@@ -53,13 +53,15 @@ def enqueue_task(
     as a duplicate. In that case, the ``TaskResult`` is that of the task which is already waiting.
     """
     __traceback_hide__ = True
-    given_id, topic = uuid7(), fitting_topic(DJANGO_TASKS, task.queue_name, task.module_path)
+    given_id = uuid7()
+    topic = fitting_topic(DJANGO_TASKS, task.queue_name, task.module_path)
     # The id that enqueue will store, to which encrypted arguments are bound.
     message_id = scoped_id(given_id, sharing_tenant(OutboxMessage))
     refuse_oversized(topic, [args, kwargs])
     framework = framework_of(task)
     arguments = framework.normalize_json({"args": args, "kwargs": kwargs})
-    options, aggregate = start_options(task, backend.alias), None
+    options = start_options(task, backend.alias)
+    aggregate = None
     if lock := options.get("lock"):
         given = arguments["args"], arguments["kwargs"]
         aggregate = lock_aggregate(lock, task, backend, topic, *given)

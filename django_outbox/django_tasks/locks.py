@@ -104,7 +104,9 @@ def _filled(template: str, task: Any, topic: str, args: Any, kwargs: Any) -> str
 def _require_database_transport(path: str, topic: str) -> None:
     settings = outbox_settings()
     route = settings.routes.route_for(topic)
-    for alias in route.publishers if route else ():
+    if route is None:
+        return
+    for alias in route.publishers:
         if settings.publishers[alias].backend not in PUBLISHERS_WITH_LOCKS:
             raise ImproperlyConfiguredOutbox(
                 f"The task {path} has a lock, which the publisher {alias!r} cannot keep. In"

@@ -228,7 +228,8 @@ def options_of_message(message: Message) -> AttemptOptions:
     """
     try:
         payload = message.payload
-        path, backend = payload["task"], payload["backend"]
+        path = payload["task"]
+        backend = payload["backend"]
         module, _, name = path.rpartition(".")
         if is_task(task := getattr(sys.modules.get(module), name, None)):
             return options_for(task, path, backend)

@@ -126,10 +126,12 @@ def build_result(
     started_at = last_attempted_at = finished_at = None
     worker_ids = []
     if run is not None:
-        finished_at, worker_ids = run.finished_at, list(run.worker_ids)
+        finished_at = run.finished_at
+        worker_ids = list(run.worker_ids)
         errors = errors or run.errors
         if not (run.expired_at and run.status == FAILED):  # An expired task was never attempted.
-            started_at, last_attempted_at = run.started_at, run.last_attempted_at
+            started_at = run.started_at
+            last_attempted_at = run.last_attempted_at
     result = framework.result(
         task=task,
         id=str(message_id),
@@ -193,7 +195,8 @@ def decrypt_value(value: Any, topic: str, message_id: UUID, name: str) -> Any:
     __traceback_hide__ = True
     if not is_wrapper(value):
         return value
-    token, pointer = value[WRAPPER], f"/{name}"
+    token = value[WRAPPER]
+    pointer = f"/{name}"
     return json.loads(
         open_member(token, keyring=keyring(), topic=topic, message_id=message_id, pointer=pointer)
     )

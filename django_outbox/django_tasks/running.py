@@ -171,21 +171,26 @@ class TaskAttempt(Attempt):
             return Processed.EXPIRED
         if delivery is not None:
             # A call is used only once, because the task may change its arguments.
-            call, delivery.prepared = delivery.prepared, None
+            call = delivery.prepared
+            delivery.prepared = None
         if call is None:
             if delivery is not None and (missing := _missing_from_code(message)):
                 delivery.may_have_run = False
                 raise UnknownTask(missing)
             _require_key_provider(message)
         with caused_by(CONSUMER, message):
-            run, inbox, error = None, None, None
+            run = None
+            inbox = None
+            error = None
             is_recorded = _delivery_records_attempt(self.lease, message)
             if not (is_recorded and (call or is_atomic(message))):
-                name, inbox = inbox_name(_EFFECTS), inbox_for(runs_alias(), Mode.SEEN)
+                name = inbox_name(_EFFECTS)
+                inbox = inbox_for(runs_alias(), Mode.SEEN)
                 if inbox.contains(name, message):
                     return Processed.DUPLICATE
                 with self.writing():
-                    call, run = None, _begin(message, delivery)
+                    call = None
+                    run = _begin(message, delivery)
                 if run is None:
                     inbox.add(name, inbox_row(message))
                     return Processed.DUPLICATE
@@ -204,7 +209,8 @@ class TaskAttempt(Attempt):
             except BaseException as raised:
                 if is_interrupt(raised):
                     raise
-                error, processed = raised, Processed.ERASED
+                error = raised
+                processed = Processed.ERASED
                 finished = self._store_error(message, run, error)
             if error is not None:
                 # Send the signal outside the except block. Otherwise, Django's signal receiver would
@@ -233,7 +239,8 @@ class TaskAttempt(Attempt):
                 if run.status == RUNNING:  # The last attempt crashed without storing an error.
                     run.errors = [*run.errors, error_entry(reason)]
                 now: Any = DatabaseNow()
-                run.status, run.finished_at = FAILED, now
+                run.status = FAILED
+                run.finished_at = now
                 run.save(update_fields=["status", "finished_at", "errors"])
             _send_task_finished(message, run)
 
@@ -307,7 +314,9 @@ class _Call(Effect):
 
     def __init__(self, message: Message, run: TaskRun | None) -> None:
         __traceback_hide__ = True
-        self._message, self._run, self._returned = message, run, None
+        self._message = message
+        self._run = run
+        self._returned = None
         self._result = _result_of(message, run)
         """What the task and the signal ``task_started`` receive."""
         self._finished = self._result if run else _result_of(message, None)
@@ -320,10 +329,12 @@ class _Call(Effect):
 
     def start(self, attempt: TaskAttempt) -> None:
         """Begin the attempt, and send ``task_started``."""
-        self._attempt, self._lease = attempt, attempt.lease
+        self._attempt = attempt
+        self._lease = attempt.lease
         self.on_abandon = partial(attempt.note_abandoned, self._message)
         if self._run is None:
-            now, worker = timezone.now(), _worker_id()
+            now = timezone.now()
+            worker = _worker_id()
             for result in (self._result, self._finished):
                 self._framework.update(
                     result, started_at=now, last_attempted_at=now, worker_ids=[worker]
@@ -344,7 +355,8 @@ class _Call(Effect):
         if self._run:
             _send_task_finished(self._message, self._run)
             return
-        result, now = self._finished, timezone.now()
+        result = self._finished
+        now = timezone.now()
         self._framework.update(
             result, status=SUCCESSFUL, finished_at=now, _return_value=self._returned
         )
@@ -367,7 +379,8 @@ def _missing_from_code(message: Message) -> str:
             task = None
         if not is_task(task):
             return f"the task {payload['task']!r} is not in this worker's code"
-        alias, queue = payload["backend"], payload["queue_name"]
+        alias = payload["backend"]
+        queue = payload["queue_name"]
         task_backends = framework_of(task).backends
         if alias not in task_backends:
             return f"the task backend {alias!r} is not in this worker's TASKS setting"
@@ -388,7 +401,8 @@ def _delivery_records_attempt(lease: LeasedDelivery | None, message: Message) ->
     if (alias := runs_alias()) != outbox_alias() or alias != lease.store.database.alias:
         return False
     # An old message may be the replay of a task that has succeeded and whose inbox row has been pruned.
-    kept, created = outbox_settings().retention.processed, message.created_at
+    kept = outbox_settings().retention.processed
+    created = message.created_at
     return kept is None or (created is not None and datetime.now(UTC) - created < kept)
 
 
@@ -469,7 +483,8 @@ def _begin(message: Message, delivery: ClaimedDelivery | None) -> TaskRun | None
     if run is None:
         now: Any = DatabaseNow()
         run = TaskRun(message_id=message.id, started_at=now, last_attempted_at=now)
-        run.status, run.worker_ids = RUNNING, [worker]
+        run.status = RUNNING
+        run.worker_ids = [worker]
         with unless_stored(runs.filter(message_id=message.id)):
             with database_for(runs.db).atomic():
                 run.save(using=runs.db, force_insert=True)
@@ -494,7 +509,8 @@ def _succeed(
 ) -> Any:
     """Store that the task has succeeded, and return its return value in the form that was stored."""
     __traceback_hide__ = True
-    database, text = database_for(runs_alias()), _RETURNED_NOTHING
+    database = database_for(runs_alias())
+    text = _RETURNED_NOTHING
     with _refusing_return_value():
         if returned is not None:
             # This turns numbers that are keys into strings, as Django's other backends do.
@@ -511,7 +527,9 @@ def _succeed(
         lease.result = success_statement(database, _worker_id(), exact)
     elif run is not None:
         now: Any = DatabaseNow()
-        run.status, run.finished_at, run.return_value = SUCCESSFUL, now, value
+        run.status = SUCCESSFUL
+        run.finished_at = now
+        run.return_value = value
         run.save(update_fields=["status", "finished_at", "return_value"])
     return returned
 
@@ -546,9 +564,11 @@ def _add_error(
         path = f"{kind.__module__}.{kind.__qualname__}"
         text = f"{error_traceback(error)}\n"
         run.errors = [*run.errors, {"exception_class_path": path, "traceback": text}]
-    status, finished_at = READY, None
+    status = READY
+    finished_at = None
     if is_final:
-        status, finished_at = FAILED, DatabaseNow()
+        status = FAILED
+        finished_at = DatabaseNow()
     # The task may still have succeeded, in another worker or in a commit whose confirmation was
     # lost.
     runs = TaskRun.objects.using(runs_alias()).filter(pk=run.pk)

@@ -35,7 +35,8 @@ def packed_attachment(attachment: Any) -> tuple[Any, Details]:
     details = None
     data = data.message() if isinstance(data, EmailMessage) else data
     if isinstance(data, Message):
-        data, details = flattened(data), {"is_legacy": not isinstance(data, MIMEPart)}
+        details = {"is_legacy": not isinstance(data, MIMEPart)}
+        data = flattened(data)
     elif not isinstance(data, str | bytes | bytearray | memoryview | Promise):
         data = force_bytes(data)
     return [filename and text_of(filename), packed(data), mimetype], details
@@ -70,7 +71,8 @@ def _details(original: Message, raw: bytes) -> Details:
     """Return how the part and each of its subparts differ from the result of parsing ``raw``."""
     __traceback_hide__ = True
     details: dict[str, Any] = {"is_legacy": not isinstance(original, MIMEPart)}
-    parts, copies = list(original.walk()), list(_restored(raw, details).walk())
+    parts = list(original.walk())
+    copies = list(_restored(raw, details).walk())
     if len(parts) == len(copies):
         details["parts"] = [_difference(*pair) for pair in zip(parts, copies, strict=True)]
     return details

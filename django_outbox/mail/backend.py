@@ -83,9 +83,18 @@ class EmailBackend(BaseEmailBackend):
         urgent: list[EmailMessage] = []
         others: list[EmailMessage] = []
         for message in email_messages or ():
-            if message.recipients():
-                (urgent if _is_for_admins(message) else others).append(message)
-        return (self._send_now(urgent) if urgent else 0) + (self._store(others) if others else 0)
+            if not message.recipients():
+                continue
+            if _is_for_admins(message):
+                urgent.append(message)
+            else:
+                others.append(message)
+        count = 0
+        if urgent:
+            count += self._send_now(urgent)
+        if others:
+            count += self._store(others)
+        return count
 
     def _send_now(self, messages: list[EmailMessage]) -> int:
         __traceback_hide__ = True
@@ -98,7 +107,8 @@ class EmailBackend(BaseEmailBackend):
 
     def _store(self, messages: list[EmailMessage]) -> int:
         __traceback_hide__ = True
-        config, topic = outbox_settings(), topic_of(self._mailer)
+        config = outbox_settings()
+        topic = topic_of(self._mailer)
         route = config.routes.route_for(topic)
         if route is None or route.kind is not Kind.MAIL:
             raise ImproperlyConfiguredOutbox(

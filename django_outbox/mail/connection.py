@@ -17,7 +17,8 @@ from django_outbox.mail.failures import Answer
 #: Seconds to wait for an SMTP server if the project sets no timeout. Django's default is forever.
 DEFAULT_TIMEOUT: Final = 60
 #: A connection is replaced after this many seconds or mails. Servers limit both.
-_MAX_AGE, _MAX_MAILS = 30.0, 50
+_MAX_AGE = 30.0
+_MAX_MAILS = 50
 
 
 class Connection:
@@ -28,7 +29,8 @@ class Connection:
 
     def __init__(self, backend: BaseEmailBackend) -> None:
         self._backend = backend
-        self._expires, self._mails = monotonic() + _MAX_AGE, 0
+        self._expires = monotonic() + _MAX_AGE
+        self._mails = 0
         self._refused: dict[str, Answer] = {}
         if vars(backend).get("fail_silently"):
             backend.fail_silently = False

@@ -83,7 +83,8 @@ def to_content(message: EmailMessage, backend: type | None = None) -> Content:
         "attachment_details": [details for _, details in attachments],
         "attributes": packed_attributes(message, backend),
     }
-    message.extra_headers, message.body = _as_text(message.extra_headers), message.body or ""
+    message.extra_headers = _as_text(message.extra_headers)
+    message.body = message.body or ""
     if _renders_itself(message):
         content["mime"] = packed(flattened(message.message()))
     else:
@@ -169,18 +170,22 @@ class StoredEmail(EmailMultiAlternatives):
         if self._mime is not None:
             policy = options.get("policy", email.policy.default)
             parsed = email.message_from_bytes(self._mime, _Verbatim, policy=policy)
-            parsed.original, parsed.state = self._mime, _state(parsed)
+            parsed.original = self._mime
+            parsed.state = _state(parsed)
             return parsed
-        headers, body = self.extra_headers, self.body
+        headers = self.extra_headers
+        body = self.body
         given = {str(name).lower() for name in headers}
         identity = {
             name: each for name, each in self._identity.items() if name.lower() not in given
         }
-        self.extra_headers, self.body = _as_text({**headers, **identity}), body or ""
+        self.extra_headers = _as_text({**headers, **identity})
+        self.body = body or ""
         try:
             return super().message(**options)
         finally:
-            self.extra_headers, self.body = headers, body
+            self.extra_headers = headers
+            self.body = body
 
 
 class _Verbatim(email.message.EmailMessage):

@@ -125,7 +125,8 @@ def receipt_for(message_id: UUID, error: Exception) -> Receipt:
         return Receipt(message_id, Outcome.BROKER_DOWN, outage_reason(error))
     answers: list[Answer]
     if isinstance(error, smtplib.SMTPRecipientsRefused):
-        what, answers = "the recipients", list(error.recipients.values())
+        what = "the recipients"
+        answers = list(error.recipients.values())
     elif isinstance(error, smtplib.SMTPResponseException):
         what = "the sender" if isinstance(error, smtplib.SMTPSenderRefused) else "the mail"
         answers = [(error.smtp_code, error.smtp_error)]
@@ -171,11 +172,11 @@ def json_body(response: object) -> Any:
 
 def http_status(source: Any) -> int | None:
     """Return the status of an HTTP response, or of the response that an exception reports."""
-    for each in (source, getattr(source, "response", None)):
-        if isinstance(each, dict):  # boto3
-            found = [each.get("ResponseMetadata", {}).get("HTTPStatusCode")]
+    for holder in (source, getattr(source, "response", None)):
+        if isinstance(holder, dict):  # boto3
+            found = [holder.get("ResponseMetadata", {}).get("HTTPStatusCode")]
         else:
-            found = [getattr(each, name, None) for name in ("status_code", "status")]
+            found = [getattr(holder, name, None) for name in ("status_code", "status")]
         for status in found:
             if isinstance(status, int) and 100 <= status < 600:
                 return status
@@ -232,7 +233,8 @@ def _words(text: bytes | str) -> str:
 
 def _may_concern_account(answer: Answer) -> bool:
     """Return whether an SMTP answer reports a used-up quota, demands a login or ends the session."""
-    code, text = answer[0], _words(answer[1])
+    code = answer[0]
+    text = _words(answer[1])
     return code in (_SHUTTING_DOWN, *_LOGIN_CODES) or bool(
         _ABOUT_THE_ACCOUNT.search(text) and not _ABOUT_THE_MAIL.match(text)
     )

@@ -149,7 +149,8 @@ class MailPublisher(InProcessPublisher):
 
     def _send(self, message: Message, content: Content) -> Receipt:
         __traceback_hide__ = True
-        mail, mailer = StoredEmail(content), message.payload["mailer"]
+        mail = StoredEmail(content)
+        mailer = message.payload["mailer"]
         try:
             connection = self._connect(mailer)
         except ImproperlyConfiguredOutbox:
@@ -210,7 +211,8 @@ class MailPublisher(InProcessPublisher):
             or not self._connection.is_reusable()
         ):
             self.close()
-            self._connection, self._connected_for = Connection(self._backend_for(mailer)), wanted
+            self._connection = Connection(self._backend_for(mailer))
+            self._connected_for = wanted
         return self._connection
 
 

@@ -60,7 +60,8 @@ def find_mail(address: str) -> OutboxMessageQuerySet:
     if configured() is None:
         return found
     # MongoDB cannot filter by the value of a header.
-    tenant, headers = current_tenant(), found.values_list("pk", "headers")
+    tenant = current_tenant()
+    headers = found.values_list("pk", "headers")
     return found.filter(pk__in=[pk for pk, each in headers if each.get(TENANT_HEADER) == tenant])
 
 
@@ -171,7 +172,8 @@ def retag(message: OutboxMessage, recipients: Iterable[str], using: str) -> str:
     nobody gets one.
     """
     __traceback_hide__ = True
-    old, kept = _stored_tags(message.index_tag, message.headers), []
+    old = _stored_tags(message.index_tag, message.headers)
+    kept = []
     with suppress(UnknownKey, KeyDestroyed):
         key = keyring(INDEX).opening(message.index_tag.partition(":")[0])
         kept = [address for address in recipients if _tags([key], [address]) & old]

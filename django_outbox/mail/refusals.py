@@ -80,7 +80,8 @@ class Refusals:
         if is_unexplained and not _suspects_account(message, receipt):
             return receipt
         self._refused[account].append(message.id)
-        self._streak, self._reason = self._streak + 1, receipt.reason
+        self._streak += 1
+        self._reason = receipt.reason
         # A wait would delay new mail, which may be accepted: it may have another sender, for example.
         if self._streak < _STREAK or _is_new_mail_due(message):
             return Receipt(message.id, Outcome.POSTPONED, receipt.reason, Cause.MAIL_ACCOUNT)

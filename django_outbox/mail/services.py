@@ -68,7 +68,8 @@ def receipt_after_return(message_id: UUID, mail: StoredEmail, *, is_sent: bool) 
     anymail = getattr(mail, "anymail_status", None)
     if anymail is not None and not was_accepted(mail):
         # Anymail counts some refused mails as sent, as after a 400 from Mailjet or a 422 from Postmark.
-        status, statuses = _http_status(mail), {status for _, status in _statuses(mail)}
+        status = _http_status(mail)
+        statuses = {recorded for _, recorded in _statuses(mail)}
         # If Anymail knows that all were refused, it has raised an error, unless it was told not to.
         if statuses & PERMANENT and (status >= 400 or "unknown" in (anymail.status or ())):
             reason = (
@@ -96,7 +97,8 @@ def _statuses(mail: StoredEmail) -> list[tuple[str, str]]:
     __traceback_hide__ = True
     recipients = _recorded(mail, "recipients") or {}
     recorded = [(address, each.status) for address, each in recipients.items()]
-    entries, to = json_body(_recorded(mail, "esp_response")), mail.to or ()
+    entries = json_body(_recorded(mail, "esp_response"))
+    to = mail.to or ()
     is_list = isinstance(entries, list) and all(isinstance(each, dict) for each in entries)
     codes = [each.get("ErrorCode") for each in entries] if is_list else []
     if not any(codes) or len(codes) != len(to):

@@ -39,8 +39,10 @@ from django_outbox.tenants import TENANT_HEADER, in_tenant_of, sharing_tenant, u
 
 __all__ = ["StopOutcome", "stop"]
 
-#: The seconds for which ``stop()`` waits by default, and between two looks at the delivery.
-TIMEOUT, _INTERVAL = 10.0, 0.1
+#: The seconds for which ``stop()`` waits by default.
+TIMEOUT = 10.0
+#: The seconds between two readings of the delivery.
+_INTERVAL = 0.1
 _SQLITE: Final = (
     "SQLite is locked, probably by the handler's own transaction, so nothing was stopped. On"
     ' SQLite, only @non_atomic tasks and consumers with mode="seen" can be stopped.'
@@ -114,7 +116,8 @@ def stop(
         consumer is meant.
     """
     delivery = _delivery(message_id, consumer)
-    store, actor = store_for(), by if isinstance(by, Actor) else Actor(str(by))
+    store = store_for()
+    actor = by if isinstance(by, Actor) else Actor(str(by))
     row = Delivery.objects.using(outbox_alias()).filter(pk=delivery.pk)
     which = f"consumer {delivery.destination.name}: {delivery.topic} {delivery.message_id}"
     deadline = monotonic() + (0 if store.database.is_in_transaction else timeout)
@@ -144,7 +147,8 @@ def _delivery(message_id: UUID | str, consumer: str | None) -> Delivery:
         wanted = full_id(message_id)
     except OutboxError as error:
         raise StopRefused(str(error)) from None
-    alias, tenant = outbox_alias(), sharing_tenant(OutboxMessage)
+    alias = outbox_alias()
+    tenant = sharing_tenant(OutboxMessage)
     messages = OutboxMessage.objects.using(alias)
     if not messages.filter(message_id=wanted).exists():  # Celery has its own id for a durable call.
         calls = messages.filter(kind=Kind.DURABLE_TASK, correlation_id=str(wanted))

@@ -30,7 +30,8 @@ def chord_text(number: int) -> str:
 
 def chord_warnings(rows: QuerySet[Delivery], *, max_chunks: int | None = None) -> Iterator[str]:
     """Yield the warning for a requeue or a restore. A web request limits its reading with ``max_chunks``."""
-    ended, number = (DeliveryStatus.DEAD, DeliveryStatus.DISCARDED), 0
+    ended = (DeliveryStatus.DEAD, DeliveryStatus.DISCARDED)
+    number = 0
     calls = rows.filter(topic__startswith=f"{DURABLE_TASKS}.", status__in=ended)
     for ids in islice(id_chunks(calls), max_chunks):
         own = (

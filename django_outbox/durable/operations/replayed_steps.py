@@ -120,7 +120,8 @@ def overlap_among(messages: Messages) -> Overlap:
     unfinished = _unfinished(list(makers))
     held = [calls.pop(key).pk for key in {key for step in unfinished for key in makers[step]}]
     started = {step for each in calls.values() for step in each.steps if step[1]}
-    covered, copies = set[int](), defaultdict[tuple[str, ...], list[int]](list)
+    covered = set[int]()
+    copies = defaultdict[tuple[str, ...], list[int]](list)
     for call in calls.values():
         maker = calls.get(call.made_by)
         # A callback usually gets a new id each time, so only its maker and its task identify it.
@@ -144,7 +145,8 @@ def overlap_among(messages: Messages) -> Overlap:
 def _rows_of_steps(calls: Mapping[str, _Call]) -> dict[str, set[str]]:
     """Map the message id of each stored later step to those of the calls that would start it again."""
     stored = every_message().filter(kind=Kind.DURABLE_TASK).order_by()
-    found, by_id = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
+    found = defaultdict[str, set[str]](set)
+    by_id = defaultdict[str, set[str]](set)
     for key, call in calls.items():
         for _, task_id in call.steps:
             by_id[task_id].add(key)

@@ -33,7 +33,8 @@ def _button(queue: str) -> Button:
 def queue_unread(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report each Celery queue that has due calls, but no worker. A short wait may be a restart."""
     for unread in celery.unread_queues(stats):
-        queue, due = unread.name, unread.calls["due"]
+        queue = unread.name
+        due = unread.calls["due"]
         former = (it for it in stats.consumers if any(queue in r.celery_queues for r in it.reports))
         is_outage = Absence(due.oldest, next(former, None), stats.taken_at).is_outage(limits)
         summary = ngettext(

@@ -109,7 +109,8 @@ def _calls_that_do_not_run(
     expired = 0
     for rows in sources:
         for ids in islice(id_chunks(rows), max_chunks):
-            chunk, now = rows.model.objects.using(rows.db).filter(id__in=ids), read_clock(rows.db)
+            chunk = rows.model.objects.using(rows.db).filter(id__in=ids)
+            now = read_clock(rows.db)
             message_ids = list(chunk.values_list("message_id", flat=True))
             for part in in_parts(every_message().filter(message_id__in=message_ids)):
                 expired += sum((_expiry_of(each) or now) < now for each in part)
