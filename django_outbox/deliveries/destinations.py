@@ -20,7 +20,6 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.features import uses_sql
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.orm.tables import has_table
-from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.routing import (
     DURABLE_CONSUMER,
     EVENT_KINDS,
@@ -29,6 +28,7 @@ from django_outbox.messages.routing import (
     may_subscribe,
     overlap,
 )
+from django_outbox.messages.task_kinds import task_kind
 from django_outbox.models import (
     Delivery,
     Destination,
@@ -164,7 +164,7 @@ def store_consumers(
     chosen = routed_consumers() if consumers is None else consumers
     wanted = {consumer.name: consumer.patterns for consumer in chosen}
     if DURABLE_CONSUMER in wanted:
-        on_use("durable.matching.store_names")(using or outbox_alias())
+        task_kind(DURABLE_CONSUMER).store_names(using or outbox_alias())
     return store_destinations(DestinationKind.CONSUMER, wanted, using=using)
 
 

@@ -28,6 +28,9 @@ class TaskKind:
         """Return the names of the tasks that this process has loaded, as they appear in topics."""
         return set()
 
+    def store_names(self, using: str) -> None:
+        """Store the names of the tasks in this outbox, for processes that do not load the tasks."""
+
     def timeout_of(self, name: str) -> timedelta | None:
         """Return the time limit of the task with this name, or None if it has none of its own."""
         return None

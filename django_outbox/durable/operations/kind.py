@@ -30,6 +30,11 @@ class CeleryCalls(TaskKind):
         names = durable_tasks(project_app())
         return {fitting_topic(name) for name in names if not name.startswith("celery.")}
 
+    def store_names(self, using: str) -> None:
+        from django_outbox.durable.matching import store_names
+
+        store_names(using)
+
     def is_atomic(self, message: Message) -> bool:
         from django_outbox.durable.consumer import task_named_in
 
