@@ -27,6 +27,7 @@ from django_outbox.conf import (
     settings_problems,
     task_backends,
 )
+from django_outbox.consumers.hooks import hooks as consumer_hooks
 from django_outbox.encryption.query_caches import exclude_from_query_caches
 from django_outbox.foundation.libraries.secret_settings import mask_secrets
 from django_outbox.foundation.logs import safety as log_safety
@@ -63,6 +64,8 @@ class OutboxConfig(AppConfig):
         super().__init__(*args)
         mask_secrets()
         exclude_from_query_caches()
+        consumer_hooks.task_consumers = on_use("brokers.celery.wakeups.discovery.task_consumers")
+        consumer_hooks.reaction_attempt = on_use("deliveries.reactions.ReactionAttempt")
         # Django loads the project before the command, and only runserver survives an error in that.
         if sys.argv[1:2] == ["outbox_consume"] and "--reload" in sys.argv:
             sys.excepthook = on_use("runtime.reloading.reload_after_failed_start")

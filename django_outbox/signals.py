@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
+from typing import TYPE_CHECKING
 
 from django.dispatch import Signal
 
@@ -20,8 +21,10 @@ from django_outbox.exceptions import is_interrupt
 from django_outbox.foundation.logs import Traceback, class_name, message_count_text
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
-from django_outbox.messages.batches import Claimed, Dead, Retry
 from django_outbox.messages.routing import server_of
+
+if TYPE_CHECKING:
+    from django_outbox.messages.batches import Claimed, Dead, Retry
 
 logger = get_logger("django_outbox.relay")
 

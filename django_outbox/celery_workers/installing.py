@@ -34,7 +34,6 @@ from django_outbox.celery_workers.shutdown import Shutdown, recognise_shutdowns
 from django_outbox.conf import celery_app_path, has_durable_setting, outbox_settings
 from django_outbox.foundation.libraries.missing import log_features, require
 from django_outbox.foundation.libraries.names import CELERY, DJANGO, DURABLE_CALLS
-from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.foundation.startup.parts import has_events_in_celery, uses_durable_inbox
 
 
@@ -77,9 +76,13 @@ def _exit_if_misrouted() -> None:
         return
     found: list[CheckMessage] = []
     if outbox_settings().celery.send_to:
-        found += on_use("checks.send_to.check_consumers")()
+        from django_outbox.checks.send_to import check_consumers
+
+        found += check_consumers()
     if uses_durable_inbox():
-        found += on_use("checks.durable_inbox.worker_errors")()
+        from django_outbox.checks.durable_inbox import worker_errors
+
+        found += worker_errors()
     if errors := [str(each) for each in found if not each.is_silenced()]:
         raise SystemExit("\n".join(errors))
 

@@ -59,7 +59,9 @@ def add_periodic_tasks(app: Celery, *, ticks: bool = True) -> None:
         state.apps_without_ticks.add(app)
         signals.beat_init.connect(_start_without_ticks)
     if apps.models_ready and has_receive_setting():  # The app's module may have set Django up.
-        on_use("brokers.celery.events.queues.add_received_queues")()
+        from django_outbox.brokers.celery.events.queues import add_received_queues
+
+        add_received_queues()
     if apps.models_ready and has_durable_setting():
         from django_outbox.durable.installing import follow_setting
 

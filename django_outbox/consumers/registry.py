@@ -22,13 +22,13 @@ from django.apps import apps
 from django.db import connections
 
 from django_outbox.conf import celery_app_path
+from django_outbox.consumers.hooks import hooks
 from django_outbox.consumers.options import AttemptOptions, Exceptions, Reaction
 from django_outbox.consumers.retry_schedules import Schedule
 from django_outbox.event_types.adapters import instance_reader
 from django_outbox.event_types.instances import typed_message
 from django_outbox.event_types.registry import event_types_of
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, UnknownConsumer
-from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages import Message, TypedMessage
 from django_outbox.messages.received import ReceivedMessage
 from django_outbox.messages.routing import (
@@ -276,7 +276,7 @@ def _consumers_by_name() -> dict[str, list[Consumer]]:
     if not (apps.ready and celery_app_path() and find_spec("celery")):
         return _registered
     by_name = dict(_registered)
-    for task in on_use("brokers.celery.wakeups.discovery.task_consumers")():
+    for task in hooks.task_consumers():
         by_name[task.name] = [*by_name.get(task.name, ()), task]
     return by_name
 
@@ -558,7 +558,7 @@ def _reaction_of(consumer: Consumer) -> Consumer:
         handler=react,
         database=consumer.database,
         open=consumer.open,
-        attempt_class=on_use("deliveries.reactions.ReactionAttempt"),
+        attempt_class=hooks.reaction_attempt,
     )
 
 

@@ -19,7 +19,6 @@ from django_outbox.brokers.celery.names import PURGE_ADVICE
 from django_outbox.brokers.celery.state import durable_apps, periodic_apps
 from django_outbox.conf import celery_app_path, has_durable_setting
 from django_outbox.durable.calls.app import intercept_sending
-from django_outbox.foundation.startup.lazy import on_use
 
 
 def follow_setting(**kwargs: Any) -> None:
@@ -40,13 +39,27 @@ def intercept_calls(app: Any) -> None:
     intercept_sending(app)
     compat.replace_class(app, "control", _with_revoking)
     compat.for_every_task(app, _surround_if_atomic)
-    compat.for_every_backend(app, on_use("durable.chords.watch_chords"))
-    compat.for_every_backend(app, on_use("durable.results.guard_waiting"))
+    compat.for_every_backend(app, _watch_chords)
+    compat.for_every_backend(app, _guard_waiting)
+
+
+def _watch_chords(backend: Any) -> None:
+    from django_outbox.durable.chords import watch_chords
+
+    watch_chords(backend)
+
+
+def _guard_waiting(backend: Any) -> None:
+    from django_outbox.durable.results import guard_waiting
+
+    guard_waiting(backend)
 
 
 def _surround_if_atomic(task: Any) -> None:
     if getattr(task, "atomic", None) is True and not hasattr(type(task), "outbox_consumer"):
-        on_use("durable.run.surround")(task)
+        from django_outbox.durable.run import surround
+
+        surround(task)
 
 
 class _RevokesStoredCalls:
@@ -65,7 +78,9 @@ class _RevokesStoredCalls:
         """Revoke the calls in the database, and tell the workers as Celery does."""
         stops = terminate and not signal
         if not self.app.conf.task_always_eager:  # Such tests may have no database.
-            kwargs |= on_use("durable.revoking.revoke_stored")(task_id, terminate=stops)
+            from django_outbox.durable.revoking import revoke_stored
+
+            kwargs |= revoke_stored(task_id, terminate=stops)
         parent: Any = super()
         return parent.revoke(task_id, destination, terminate, signal, **kwargs)
 

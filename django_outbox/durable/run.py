@@ -23,13 +23,16 @@ from django_outbox.databases.compat import execute_wrappers
 from django_outbox.databases.joining import Joinable
 from django_outbox.durable import compat
 from django_outbox.durable.calls.task_classes import rebase
-from django_outbox.foundation.startup.lazy import on_use
 
 if TYPE_CHECKING:
     from django_outbox.databases.outboxes import OutboxTable
     from django_outbox.durable.calls.storing import Captured, NewCall
 
-_is_durable: Final = on_use("durable.matching.is_durable")
+
+def _is_durable(app: Any, name: str) -> bool:
+    from django_outbox.durable.matching import is_durable  # It imports the models.
+
+    return is_durable(app, name)
 
 
 class NextCall(NamedTuple):

@@ -13,10 +13,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
-from functools import cache, cached_property, partial, wraps
+from functools import cache, cached_property, partial
 from time import monotonic
 from typing import Any, Final
-from weakref import WeakValueDictionary
 
 from celery import states
 from celery.app.task import Context
@@ -28,7 +27,9 @@ from django_outbox.brokers.celery.hooks import (
     ROLLED_BACK,
     HandlerSkipped,
     call_hook,
+    calling_attempts,
     exception_info,
+    intercept_run,
     log_error,
     reason_of,
 )
@@ -55,9 +56,6 @@ from django_outbox.tenants import UnknownTenant, in_tenant_of, unscoped
 
 #: How long a delivery waits after ``Reject(requeue=True)``.
 _REQUEUE_DELAY: Final = timedelta(seconds=1)
-
-#: The attempts that have called their task, by its name and the ``id()`` of their ``Message``.
-_attempts: Final[WeakValueDictionary[tuple[str, int], CeleryAttempt]] = WeakValueDictionary()
 
 
 class _SoftTimeLimit(SoftTimeLimitExceeded, TimeLimitExceeded):
@@ -101,7 +99,7 @@ class CeleryAttempt(Attempt):
         """Call the task. If its class never calls ``run``, the attempt fails."""
         __traceback_hide__ = True
         self._identified = message
-        _attempts[self._task.name, id(message)] = self
+        calling_attempts[self._task.name, id(message)] = self
         intercept_run(self._task)
         self._transactions = open_transactions()
         try:
@@ -219,33 +217,6 @@ def open_transactions() -> int:
         + (uses_sql(each) and is_managed_by_hand(each))
         for each in connections.all(initialized_only=True)
     )
-
-
-def intercept_run(task: Any) -> None:
-    """Wrap ``task.run``, so that calling it during an attempt begins the attempt's transaction.
-
-    A base class cannot do that, because many ``__call__`` methods call ``run`` and not ``super()``.
-    """
-    original = task.run
-    if getattr(original, "is_intercepted", None) is True:
-        return
-
-    @wraps(original)
-    def intercepted(*args: Any, **kwargs: Any) -> Any:
-        __traceback_hide__ = True
-        attempt = getattr(task.request, "outbox_attempt", None)
-        if attempt is not None and not attempt.is_in_handler:
-            return attempt.handle(*args, **kwargs)
-        result = original(*args, **kwargs)
-        # The class has gone around the mixin, or to another thread. A retry would repeat the handler.
-        if not task.request.called_directly:
-            task.request.outbox_has_run = True
-        elif args and (caller := _attempts.get((task.name, id(args[0])))):
-            caller.has_run_elsewhere = True
-        return result
-
-    vars(intercepted)["is_intercepted"] = True
-    task.run = intercepted
 
 
 class EventAttempt(CeleryAttempt):

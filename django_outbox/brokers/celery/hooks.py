@@ -17,8 +17,9 @@ import contextvars
 import copy
 import inspect
 from collections.abc import Callable
-from functools import partial
+from functools import partial, wraps
 from typing import Any, Final, TypeVar
+from weakref import WeakValueDictionary
 
 from billiard.einfo import ExceptionInfo
 from celery import Task, states
@@ -29,7 +30,6 @@ from django_outbox.brokers.celery.state import is_worker_or_beat
 from django_outbox.exceptions import RetryMessage
 from django_outbox.foundation.logs import Traceback, class_name
 from django_outbox.foundation.logs.safety import get_logger
-from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.runtime.isolation import own_context, run_for_caller
 
 logger = get_logger("django_outbox.consumers.celery")
@@ -41,6 +41,9 @@ ROLLED_BACK: Final = "the __call__() of its class has rolled the attempt back"
 _LATER_HOOKS: Final = ("on_success", "on_retry", "on_failure", "after_return")
 #: The methods with which Celery stores the end of a task. They also call error callbacks and chords.
 _FINAL_WRITES: Final = frozenset({"mark_as_done", "mark_as_retry", "mark_as_failure"})
+
+#: The attempts that have called their task, by its name and the ``id()`` of their ``Message``.
+calling_attempts: Final[WeakValueDictionary[tuple[str, int], Any]] = WeakValueDictionary()
 
 
 class HandlerSkipped(RetryMessage):
@@ -137,7 +140,7 @@ def _own_call(mixin: Any, task: Any, call: Any, /, *args: Any, **kwargs: Any) ->
     request = task.request
     if request.called_directly:
         return call(*args, **kwargs)
-    on_use("brokers.celery.attempt.intercept_run")(task)
+    intercept_run(task)
     result, error = None, None
     try:
         result = call(*args, **kwargs)
@@ -156,6 +159,33 @@ def _own_call(mixin: Any, task: Any, call: Any, /, *args: Any, **kwargs: Any) ->
     if isinstance(ending, Exception):
         raise ending from None
     return result if error is None else ending
+
+
+def intercept_run(task: Any) -> None:
+    """Wrap ``task.run``, so that calling it during an attempt begins the attempt's transaction.
+
+    A base class cannot do that, because many ``__call__`` methods call ``run`` and not ``super()``.
+    """
+    original = task.run
+    if getattr(original, "is_intercepted", None) is True:
+        return
+
+    @wraps(original)
+    def intercepted(*args: Any, **kwargs: Any) -> Any:
+        __traceback_hide__ = True
+        attempt = getattr(task.request, "outbox_attempt", None)
+        if attempt is not None and not attempt.is_in_handler:
+            return attempt.handle(*args, **kwargs)
+        result = original(*args, **kwargs)
+        # The class has gone around the mixin, or to another thread. A retry would repeat the handler.
+        if not task.request.called_directly:
+            task.request.outbox_has_run = True
+        elif args and (caller := calling_attempts.get((task.name, id(args[0])))):
+            caller.has_run_elsewhere = True
+        return result
+
+    vars(intercepted)["is_intercepted"] = True
+    task.run = intercepted
 
 
 def _confirm_commit(request: Any, error: Exception | None) -> Exception | None:

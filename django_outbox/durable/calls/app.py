@@ -25,7 +25,6 @@ from django_outbox.durable.calls.origin import enter_origin, leave_origin
 from django_outbox.durable.calls.task_classes import OutboxTask, adapt
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.startup.installation import check_app_is_installed
-from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.messages.policies import PublisherConfig
 from django_outbox.messages.routing import CELERY_TASKS, Kind, Route
 
@@ -141,7 +140,9 @@ def _send_task_message(
     __traceback_hide__ = True
     route = partial(_store_or_send, app, send, producer, name, message, options)
     if apps.models_ready and app in durable_apps:
-        return on_use("durable.run.sending")(name, message, route)
+        from django_outbox.durable.run import sending
+
+        return sending(name, message, route)
     return route()
 
 
@@ -151,9 +152,11 @@ def _store_or_send(
     __traceback_hide__ = True
     # If Django is not set up, as in `celery call`, there is no outbox and no transaction.
     if apps.models_ready and name != WAKE_UP_TASK:
-        store_if_durable = on_use("durable.storing.store_if_durable")
-        if app in durable_apps and store_if_durable(app, send, producer, name, message, options):
-            return None
+        if app in durable_apps:
+            from django_outbox.durable.storing import store_if_durable
+
+            if store_if_durable(app, send, producer, name, message, options):
+                return None
         if uses_outbox(app):
             from django_outbox.durable.calls.storing import send_task_message
 

@@ -19,10 +19,6 @@ from django.db import transaction
 
 from django_outbox.brokers.celery.state import is_for_commit, resending, uses_outbox
 from django_outbox.databases import database_for, outbox_alias, set_to
-from django_outbox.foundation.startup.lazy import on_use
-
-_is_durable = on_use("durable.matching.is_durable")
-_watch_until_commit = on_use("durable.calls.commit_order.watch_until_commit")
 
 
 class _RetriesDirectly(Task):  # type: ignore[type-arg] # generic in the stubs only
@@ -71,7 +67,9 @@ class OutboxTask(DjangoTask, _RetriesDirectly):  # type: ignore[type-arg] # gene
         if _is_stored_now(self):
             with set_to(is_for_commit, True):
                 result = self.delay(*args, **kwargs)
-            _watch_until_commit(self, (*args, *kwargs.values()), {})
+            from django_outbox.durable.calls.commit_order import watch_until_commit
+
+            watch_until_commit(self, (*args, *kwargs.values()), {})
             return result
         return super().delay_on_commit(*args, **kwargs)
 
@@ -80,14 +78,20 @@ class OutboxTask(DjangoTask, _RetriesDirectly):  # type: ignore[type-arg] # gene
         if _is_stored_now(self):
             with set_to(is_for_commit, True):
                 result = self.apply_async(*args, **kwargs)
-            _watch_until_commit(self, (*args[:2], kwargs.get("args"), kwargs.get("kwargs")), kwargs)
+            from django_outbox.durable.calls.commit_order import watch_until_commit
+
+            watch_until_commit(self, (*args[:2], kwargs.get("args"), kwargs.get("kwargs")), kwargs)
             return result
         return super().apply_async_on_commit(*args, **kwargs)
 
 
 def is_for_outbox(app: Any, task: str) -> bool:
     """Return whether the task is durable, or belongs to an app that sends its calls through the outbox."""
-    return uses_outbox(app) or _is_durable(app, task)
+    if uses_outbox(app):
+        return True
+    from django_outbox.durable.matching import is_durable
+
+    return is_durable(app, task)
 
 
 def _is_stored_now(task: Any) -> bool:
@@ -101,14 +105,15 @@ def _is_stored_now(task: Any) -> bool:
         return False
     from django_outbox.databases.event_loops import is_async
     from django_outbox.durable.calls.bypass import reason_to_bypass
+    from django_outbox.durable.matching import is_durable
 
     is_in_transaction = database_for(outbox_alias()).is_in_transaction
     if transaction.get_connection().in_atomic_block and not is_in_transaction:
         return False  # The caller's transaction is in another database than the outbox.
     # Without a transaction, Django's on_commit() would connect, and raise while the database is down.
     # It also refuses async code, which cannot see the transaction of the view that has started it.
-    is_durable = _is_durable(task.app, task.name) and not is_async()
-    return reason_to_bypass(task.app, str(task.name), is_durable=is_durable) is None
+    is_durable_call = is_durable(task.app, task.name) and not is_async()
+    return reason_to_bypass(task.app, str(task.name), is_durable=is_durable_call) is None
 
 
 def acts_when_called(task: Any) -> bool:
