@@ -33,12 +33,6 @@ from django_outbox.foundation.libraries.secret_settings import mask_secrets
 from django_outbox.foundation.logs import safety as log_safety
 from django_outbox.foundation.migrating.receiver import install as install_migration_rules
 from django_outbox.foundation.startup.lazy import on_use
-from django_outbox.foundation.startup.parts import (
-    MAIL_SETTINGS,
-    outbox_mailers,
-    uses_debezium,
-    uses_schedules,
-)
 from django_outbox.messages.policies import PublisherConfig
 from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER, Kind, Route
 from django_outbox.messages.task_kinds import add_task_kind
@@ -47,6 +41,12 @@ from django_outbox.operations.monitoring.extensions import (
     add_extension,
     add_optional_extension,
     add_reading,
+)
+from django_outbox.parts import (
+    MAIL_SETTINGS,
+    outbox_mailers,
+    uses_debezium,
+    uses_schedules,
 )
 from django_outbox.relay.jobs import register_job
 from django_outbox.signals import message_enqueued

@@ -28,7 +28,6 @@ from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.foundation.orm.tables import has_table
-from django_outbox.foundation.startup.parts import outbox_mailers
 from django_outbox.models import DeadLetterStatus, Delivery, OutboxMessageQuerySet, StoredDeadLetter
 from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.operations.messages.outcomes import dead_letters, has_outcomes
@@ -38,6 +37,7 @@ from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import declared_durable_tasks
 from django_outbox.operations.personal_data.index_tags import tags_to_search
 from django_outbox.operations.selected.ids import ids_like, short_id_in
+from django_outbox.parts import outbox_mailers
 from django_outbox.runtime.visiting import read_each
 
 logger = get_logger("django_outbox.admin.messages")

@@ -34,7 +34,7 @@ from django_outbox.celery_workers.shutdown import Shutdown, recognise_shutdowns
 from django_outbox.conf import celery_app_path, has_durable_setting, outbox_settings
 from django_outbox.foundation.libraries.missing import log_features, require
 from django_outbox.foundation.libraries.names import CELERY, DJANGO, DURABLE_CALLS
-from django_outbox.foundation.startup.parts import has_events_in_celery, uses_durable_inbox
+from django_outbox.parts import has_events_in_celery, uses_durable_inbox
 
 
 def note_command(instance: Any, options: Mapping[str, Any], **kwargs: Any) -> None:

@@ -14,10 +14,10 @@ from typing import Any, Final
 from django.core import checks
 from django.core.checks import CheckMessage
 
+from django_outbox import parts
 from django_outbox.conf import celery_app_path, outbox_settings, settings_problems, task_backends
 from django_outbox.databases import has_outbox_without_sql
 from django_outbox.encryption.subjects import topic_subjects
-from django_outbox.foundation.startup import parts
 from django_outbox.foundation.startup.lazy import on_use
 
 __all__ = ["register_checks"]

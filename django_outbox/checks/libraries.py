@@ -15,8 +15,8 @@ from django.core.checks import CheckMessage
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.foundation.libraries import names
 from django_outbox.foundation.libraries.missing import check_features
-from django_outbox.foundation.startup.parts import uses_topology
 from django_outbox.messages.routing import CELERY_TASKS, DURABLE_TASKS
+from django_outbox.parts import uses_topology
 
 
 def check_private_names(**kwargs: Any) -> list[CheckMessage]:

@@ -29,7 +29,6 @@ from django_outbox.databases import supports_deliveries
 from django_outbox.deliveries.destinations import delivering_publishers
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.foundation.startup.parts import uses_topology
 from django_outbox.messages.policies import PublisherConfig
 from django_outbox.messages.routing import (
     CELERY_TASKS,
@@ -39,6 +38,7 @@ from django_outbox.messages.routing import (
     covers,
 )
 from django_outbox.messages.task_kinds import task_kind
+from django_outbox.parts import uses_topology
 from django_outbox.publishers.base import Publisher
 from django_outbox.publishers.registry import (
     all_brokers,

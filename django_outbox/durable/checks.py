@@ -24,9 +24,9 @@ from django_outbox.conf import celery_app_path, has_durable_setting, outbox_sett
 from django_outbox.databases import alias_for, outbox_alias
 from django_outbox.databases.features import uses_sql
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.foundation.startup.parts import unloaded_celery_apps
 from django_outbox.messages.routing import matches
 from django_outbox.models import ProcessedMessage
+from django_outbox.parts import unloaded_celery_apps
 
 #: The options that an ordinary task has only if it is durable.
 _OPTIONS: Final = ("atomic", "max_concurrency", "max_rate", "outage_on")

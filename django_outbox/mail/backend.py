@@ -18,12 +18,12 @@ from django_outbox.encryption.conf import keyring_if_configured
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageTooLarge
 from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.logs.safety import get_logger
-from django_outbox.foundation.startup.parts import DEFAULT_MAILER
 from django_outbox.mail.content import Content, content_size, to_content
 from django_outbox.mail.mailers import real_backend, real_backend_class, topic_of
 from django_outbox.mail.options import UnstorableOption
 from django_outbox.mail.recipients import stored_form, tags_to_store
 from django_outbox.messages.routing import Kind
+from django_outbox.parts import DEFAULT_MAILER
 from django_outbox.producer.packed import write_document
 from django_outbox.producer.placement import database_to_write
 

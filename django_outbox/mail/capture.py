@@ -5,8 +5,8 @@ from __future__ import annotations
 from django.core.mail.backends import locmem
 from django.core.mail.backends.base import BaseEmailBackend
 
-from django_outbox.foundation.startup.parts import defined_mailers
 from django_outbox.mail.publisher import MailPublisher
+from django_outbox.parts import defined_mailers
 
 
 def capturing_publisher(alias: str) -> MailPublisher:

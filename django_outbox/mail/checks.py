@@ -10,8 +10,8 @@ from django.core import checks
 
 from django_outbox.encryption.conf import settings_problems
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.foundation.startup.parts import defined_mailers, outbox_mailers
 from django_outbox.mail.mailers import real_backend
+from django_outbox.parts import defined_mailers, outbox_mailers
 
 
 def check_backends(**kwargs: Any) -> Iterator[checks.CheckMessage]:

@@ -14,14 +14,14 @@ from django.utils.module_loading import import_string
 
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.foundation.startup.parts import (
+from django_outbox.messages.policies import PublisherConfig
+from django_outbox.messages.routing import MAIL, Kind, Route, fitting_topic
+from django_outbox.parts import (
     DEFAULT_MAILER,
     MAIL_BACKENDS,
     defined_mailers,
     outbox_mailers,
 )
-from django_outbox.messages.policies import PublisherConfig
-from django_outbox.messages.routing import MAIL, Kind, Route, fitting_topic
 
 _PUBLISHER: Final = "django_outbox.mail.publisher.MailPublisher"
 

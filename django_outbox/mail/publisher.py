@@ -26,7 +26,6 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageTooLarge
 from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs import Traceback, class_name
 from django_outbox.foundation.logs.safety import get_logger
-from django_outbox.foundation.startup.parts import DEFAULT_MAILER
 from django_outbox.mail.backend import store_mail
 from django_outbox.mail.connection import Connection
 from django_outbox.mail.content import Content, StoredEmail, addressed_to, for_recipients
@@ -49,6 +48,7 @@ from django_outbox.mail.services import (
     was_accepted,
 )
 from django_outbox.messages import Message
+from django_outbox.parts import DEFAULT_MAILER
 from django_outbox.producer.packed import read_document
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 from django_outbox.signals import mail_sent, notify

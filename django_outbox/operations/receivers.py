@@ -15,8 +15,8 @@ from django_outbox.consumers.registry import (
 )
 from django_outbox.deliveries.destinations import database_publishers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.foundation.startup.parts import uses_celery
 from django_outbox.messages.routing import EVENT_KINDS, TASK_CONSUMER, Kind, Route, covers, overlap
+from django_outbox.parts import uses_celery
 from django_outbox.publishers.base import ConsumersPublisher, InProcessPublisher
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.publishers.registry import all_brokers, own_transports, publisher_class

@@ -14,9 +14,9 @@ from django.db import connections, router
 from django_outbox.conf import outbox_settings, task_backends
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, RefusedMessage
 from django_outbox.foundation.orm.tenancy import configured
-from django_outbox.foundation.startup.parts import undiscovered_schedules
 from django_outbox.messages.routing import EVENT_KINDS
 from django_outbox.models import Schedule
+from django_outbox.parts import undiscovered_schedules
 from django_outbox.producer.validation import topic_of
 from django_outbox.schedules.occurrences import as_event, is_built
 from django_outbox.schedules.registry import DeclaredSchedule, all_schedules, mistakes

@@ -28,7 +28,7 @@ from pathlib import Path
 
 _STARTUP = Path(__file__).with_name("startup")
 #: What most processes import. None of these may read Django's settings, or import a module from which
-#: the package concludes that a project uses a feature, as in django_outbox/foundation/startup/parts.py.
+#: the package concludes that a project uses a feature, as in django_outbox/parts.py.
 _DJANGO = (
     "django.contrib.admin",
     "django.contrib.auth.checks",

@@ -13,7 +13,6 @@ from django.core.management.base import CommandError
 from django_outbox.conf import outbox_settings
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.foundation.logs.pika import quiet_pika
-from django_outbox.foundation.startup.parts import has_events_in_celery
 from django_outbox.management.arguments import outbox_errors_in_words
 from django_outbox.management.output import OutboxCommand, lines
 from django_outbox.models import AuditOutcome
@@ -21,6 +20,7 @@ from django_outbox.operations.audit import audited
 from django_outbox.operations.monitoring.recreated_queues import note_declared
 from django_outbox.operations.monitoring.subscriptions import record_bindings
 from django_outbox.operations.monitoring.topics import all_bindings, dead_ends
+from django_outbox.parts import has_events_in_celery
 from django_outbox.publishers.broker import Broker, Finding, State
 from django_outbox.publishers.registry import broker_of, configured_brokers
 

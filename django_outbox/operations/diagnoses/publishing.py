@@ -16,7 +16,6 @@ from django_outbox.causes import STALL_CAUSES, Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.foundation.logs.times import in_words, with_zone
-from django_outbox.foundation.startup.parts import uses_celery
 from django_outbox.messages.routing import MAIL
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import celery
@@ -28,6 +27,7 @@ from django_outbox.operations.monitoring.backlog import broker_name
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import PUBLISHER
 from django_outbox.operations.monitoring.stats import Stats
+from django_outbox.parts import uses_celery
 from django_outbox.publishers.base import InProcessPublisher
 
 KEY_CAUSES = (Cause.MISSING_KEY, Cause.KEYS_UNREACHABLE)

@@ -28,8 +28,8 @@ from django_outbox.encryption.keys.persons import secret_reader
 from django_outbox.encryption.normalisers import casefold, nfkc, pinned
 from django_outbox.event_types.registry import EventType, all_event_types, find_event_type
 from django_outbox.event_types.sealing import find_encrypted_fields, indexed_text, tag_under
-from django_outbox.foundation.startup.parts import outbox_mailers
 from django_outbox.models import OutboxMessage
+from django_outbox.parts import outbox_mailers
 
 #: Separates a tag from the id of the normalisers that it is valid for.
 _SCOPE = "~"

@@ -9,7 +9,6 @@ from shlex import quote
 from uuid import UUID
 
 from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
-from django_outbox.foundation.startup.parts import uses_celery
 from django_outbox.models import Status
 from django_outbox.operations.dead_letters.actions import SearchableStore, shortfall, unsent_of
 from django_outbox.operations.dead_letters.queues import IN_TABLE, ON_BROKER
@@ -18,6 +17,7 @@ from django_outbox.operations.messages.changes import DISCARD, Action, Changed
 from django_outbox.operations.messages.forgotten import Include
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.selected.base import Consent, Group, OnProgress, Preview
+from django_outbox.parts import uses_celery
 from django_outbox.transports.dead_letters import Decision, Visit
 
 

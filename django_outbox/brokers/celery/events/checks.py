@@ -28,8 +28,8 @@ from django_outbox.conf import (
 from django_outbox.consumers.registry import InvalidConsumer, all_consumers, registry_problems
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.foundation.startup.parts import has_celery_publisher
 from django_outbox.messages.routing import EVENT_KINDS, covers, matches, overlap
+from django_outbox.parts import has_celery_publisher
 from django_outbox.publishers.registry import all_brokers, is_own_transport
 
 _CURE: Final = (

@@ -16,7 +16,7 @@ from django_outbox.conf import DATABASE_PUBLISHER, celery_app_path, outbox_setti
 from django_outbox.consumers.registry import registry_problems
 from django_outbox.deliveries.destinations import routed_consumers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.foundation.startup.parts import (
+from django_outbox.parts import (
     has_celery_publisher,
     has_events_in_celery,
     uses_schedules,

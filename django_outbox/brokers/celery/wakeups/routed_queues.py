@@ -13,7 +13,7 @@ from django_outbox.brokers.celery.wakeups.routes import destination_of, queue_of
 from django_outbox.consumers.registry import registry_problems
 from django_outbox.deliveries.destinations import routed_consumers
 from django_outbox.deliveries.runners import needed_runners
-from django_outbox.foundation.startup.parts import outbox_mailers
+from django_outbox.parts import outbox_mailers
 
 
 def routed_queues(app: Any) -> Iterator[tuple[str, str]]:
