@@ -60,7 +60,7 @@ def relay(max_seconds: float = 50.0) -> dict[str, Any]:
     from django_outbox.consumers.history.recorder import recording
     from django_outbox.operations.monitoring.measuring import measure
     from django_outbox.relay.creating import create_relay
-    from django_outbox.relay.settle import Totals
+    from django_outbox.relay.outcomes import Totals
     from django_outbox.runtime.visiting import in_each_listed
 
     global _measured_in

@@ -16,7 +16,7 @@ from django_outbox.conf import OutboxSettings, outbox_settings, without_mail
 from django_outbox.databases import Database
 from django_outbox.messages.routing import EVERY_TOPIC, Kind, Routes, TopicSelection
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.settle import Totals
+from django_outbox.relay.outcomes import Totals
 from django_outbox.runtime.stop import StopFlag
 from django_outbox.runtime.threads import start_thread
 

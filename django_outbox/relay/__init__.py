@@ -1,8 +1,8 @@
 """The relay, which claims outbox messages, passes them to their publishers and settles them.
 
 Read ``loop`` first, and then its three steps: ``claim``, ``publish`` and ``settle``. Their decisions
-are in ``policy``, and ``breakers`` knows which brokers are down. ``creating``, ``process``,
-``reporting`` and ``health`` create, run and watch a relay.
+are in ``policy``, ``outcomes`` counts and signals their results, and ``breakers`` knows which brokers
+are down. ``creating``, ``process``, ``reporting`` and ``health`` create, run and watch a relay.
 
 An ordinary event needs none of the other modules:
 

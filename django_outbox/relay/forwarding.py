@@ -43,9 +43,9 @@ from django_outbox.messages.routing import DJANGO_TASKS, fitting_topic
 from django_outbox.models import DeliveryStatus, Destination, DestinationKind
 from django_outbox.models.paused import INTERVAL, PauseWatch
 from django_outbox.publishers.base import Publisher, creates_deliveries
+from django_outbox.relay.outcomes import Totals, report, write_through_outage
 from django_outbox.relay.policy import BatchSize
 from django_outbox.relay.publish import InFlightBatch
-from django_outbox.relay.settle import Totals, report, write_through_outage
 from django_outbox.tenants import claiming
 
 _MESSAGE_GONE = "the message is no longer in the outbox"

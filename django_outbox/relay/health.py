@@ -32,7 +32,7 @@ from django_outbox.models import BEAT_RELAY, RelayProcess
 from django_outbox.publishers.base import Publisher
 from django_outbox.relay.breakers import Outage, Probe
 from django_outbox.relay.jobs import jobs_for
-from django_outbox.relay.settle import Totals
+from django_outbox.relay.outcomes import Totals
 from django_outbox.runtime.liveness import is_hanging
 
 logger = get_logger(__name__)

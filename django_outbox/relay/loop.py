@@ -43,17 +43,12 @@ from django_outbox.relay.forwarding import Forwarder
 from django_outbox.relay.health import BrokerProbes, Heartbeat, TaskHeartbeat, Watcher
 from django_outbox.relay.jobs import RelayJob, jobs_for
 from django_outbox.relay.missed_topics import MissedTopics
+from django_outbox.relay.outcomes import DATABASE_BACKOFF, Totals
 from django_outbox.relay.policy import Postponements
 from django_outbox.relay.process import RelayShutdown, Wakeup, running_in_threads, wakeup_for
 from django_outbox.relay.publish import InFlightBatch, InFlightBatches
 from django_outbox.relay.reporting import RelayReporter
-from django_outbox.relay.settle import (
-    DATABASE_BACKOFF,
-    BatchSettler,
-    Totals,
-    begin_alone,
-    prolong_lease,
-)
+from django_outbox.relay.settle import BatchSettler, begin_alone, prolong_lease
 from django_outbox.runtime.stop import StopFlag
 
 #: Seconds that the loop waits for receipts before it checks for a stop request and new rows.

@@ -11,7 +11,7 @@ from django_outbox.databases import describe_database
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.relay.breakers import Breakers
 from django_outbox.relay.health import Condition, Heartbeat, Watcher
-from django_outbox.relay.settle import Totals
+from django_outbox.relay.outcomes import Totals
 from django_outbox.runtime.liveness import Progress
 
 logger = get_logger("django_outbox.relay.loop")  # Projects configure their logging with this name.

@@ -14,7 +14,7 @@ from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.settle import Totals
+from django_outbox.relay.outcomes import Totals
 from django_outbox.runtime.stop import EXIT_AT_ONCE, StopFlag
 from django_outbox.testing import ScriptedPublisher
 from tests.support.databases import on_databases, on_every_database, on_postgresql

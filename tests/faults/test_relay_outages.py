@@ -13,7 +13,7 @@ from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.publishers import locmem
 from django_outbox.publishers.registry import publisher_for
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.settle import Totals
+from django_outbox.relay.outcomes import Totals
 from django_outbox.runtime.stop import StopFlag
 from django_outbox.testing import ScriptedPublisher
 from tests.support.aliases import set_up

@@ -13,7 +13,7 @@ from django_outbox.brokers.rabbitmq.source import ConsumerOptions, create_worker
 from django_outbox.consumers import Consumer
 from django_outbox.models import OutboxMessage
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.settle import Totals
+from django_outbox.relay.outcomes import Totals
 from django_outbox.runtime.stop import StopFlag
 from tests.support.plants import Plant
 

@@ -38,7 +38,7 @@ from django_outbox.deliveries.runners import runner_named
 from django_outbox.deliveries.store import Lane
 from django_outbox.relay.health import TaskHeartbeat, WakeUpHeartbeat
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.settle import Totals
+from django_outbox.relay.outcomes import Totals
 from django_outbox.runtime.stop import StopFlag
 
 #: If searches need fewer seconds than this between them, every tick makes one.

@@ -12,7 +12,7 @@ from django_outbox.databases.clock import as_aware
 from django_outbox.deliveries.lanes import LATE_COMMIT
 from django_outbox.deliveries.store import Lane
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.settle import Totals
+from django_outbox.relay.outcomes import Totals
 
 
 class Published(NamedTuple):

@@ -39,7 +39,7 @@ from django_outbox.foundation.orm.tenancy import UnknownTenant
 from django_outbox.observers import untraced
 from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.operations.prune import prune
-from django_outbox.relay.settle import Totals
+from django_outbox.relay.outcomes import Totals
 from django_outbox.runtime.visiting import take_turns
 from django_outbox.tenants import claiming, current_tenant
 from django_outbox.transports import SourceUnavailable

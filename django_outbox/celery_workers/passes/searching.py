@@ -38,7 +38,7 @@ from django_outbox.models import DestinationKind, OutboxMessage
 from django_outbox.relay.health import TaskHeartbeat, WakeUpHeartbeat
 from django_outbox.relay.jobs import jobs_for
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.settle import Totals
+from django_outbox.relay.outcomes import Totals
 from django_outbox.tenants import claiming
 
 #: The seconds for which one job publishes, so that the keeper's other jobs get their turn.

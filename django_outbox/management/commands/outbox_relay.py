@@ -61,8 +61,8 @@ from django_outbox.relay.health import (
     Watcher,
 )
 from django_outbox.relay.loop import Relay
+from django_outbox.relay.outcomes import Totals
 from django_outbox.relay.runner import RelayRunner
-from django_outbox.relay.settle import Totals
 from django_outbox.runtime.limits import running_calls
 from django_outbox.runtime.stop import StopFlag, stop_on_signals
 from django_outbox.runtime.stuck import HandlerStuck

@@ -27,7 +27,7 @@ from django_outbox.operations.requeue import requeue
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay import health, loop, publish
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.settle import Totals
+from django_outbox.relay.outcomes import Totals
 from django_outbox.runtime.stop import StopFlag
 from django_outbox.testing import ScriptedPublisher
 from tests.integration.relay.relays import enqueued, relay_to, rows
