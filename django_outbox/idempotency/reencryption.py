@@ -2,6 +2,9 @@
 
 Encrypted rows are always counted and re-encrypted. Plaintext rows are encrypted only while their
 setting, ``SEAL_RESPONSES`` or ``SEAL_OUTCOMES``, is on.
+
+Every ``migrate`` with encryption inspects these columns, so the rest of the feature is imported only
+when a row is read.
 """
 
 from __future__ import annotations
@@ -13,8 +16,6 @@ from django.db.models import Q
 
 from django_outbox.conf import outbox_settings
 from django_outbox.encryption.rotation import Source
-from django_outbox.idempotency.calls import outcome_in
-from django_outbox.idempotency.sealing import encrypted_response, outcome_binding, response_in
 from django_outbox.models import CallState, ExternalCall, StoredResponse
 from django_outbox.operations.personal_data.answer_reencryption import JsonColumnSource
 
@@ -27,7 +28,13 @@ class ResponseSource(JsonColumnSource):
     model = StoredResponse
     column = "headers"
     finished = Q(status_code__isnull=False)
-    read = staticmethod(response_in)
+
+    @staticmethod
+    def read(row: Any) -> Any:
+        """Return the response's headers and body, decrypted if necessary."""
+        from django_outbox.idempotency.sealing import response_in
+
+        return response_in(row)
 
     def is_on(self) -> bool:
         """Return whether stored responses should be encrypted, which ``OUTBOX["SEAL_RESPONSES"]``
@@ -39,6 +46,8 @@ class ResponseSource(JsonColumnSource):
         """Encrypt the response with the current key, and return the new values of ``headers`` and
         ``body``.
         """
+        from django_outbox.idempotency.sealing import encrypted_response
+
         return encrypted_response(row.key_digest, *self.read(row))
 
 
@@ -48,7 +57,13 @@ class OutcomeSource(JsonColumnSource):
     model = ExternalCall
     column = "outcome"
     finished = Q(state=CallState.SUCCEEDED)
-    read = staticmethod(outcome_in)
+
+    @staticmethod
+    def read(row: Any) -> Any:
+        """Return the stored result, decrypted if necessary."""
+        from django_outbox.idempotency.calls import outcome_in
+
+        return outcome_in(row)
 
     def is_on(self) -> bool:
         """Return whether stored outcomes should be encrypted, which ``OUTBOX["SEAL_OUTCOMES"]``
@@ -58,6 +73,8 @@ class OutcomeSource(JsonColumnSource):
 
     def encrypted(self, row: Any) -> dict[str, Any]:
         """Encrypt the stored result with the current key, and return the new value of ``outcome``."""
+        from django_outbox.idempotency.sealing import outcome_binding
+
         binding = outcome_binding(row.message_id, row.name)
         return {"outcome": binding.encrypt(json.dumps(self.read(row)))}
 
