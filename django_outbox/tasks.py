@@ -64,19 +64,21 @@ def relay(max_seconds: float = 50.0) -> dict[str, Any]:
     from django_outbox.runtime.visiting import in_each_listed
 
     global _measured_in
-    earlier, _measured_in = _measured_in, int(time() // 60)
+    minute = int(time() // 60)
+    is_new_minute = minute != _measured_in
+    _measured_in = minute
     if celery_app_path():
         from django_outbox.celery_workers.passes.running import tick
 
-        return asdict(tick(max_seconds, measures=earlier != _measured_in))
+        return asdict(tick(max_seconds, measures=is_new_minute))
 
     def drain(seconds: float) -> Totals:
-        with recording(measure=measure, at_once=earlier != _measured_in):
+        with recording(measure=measure, at_once=is_new_minute):
             return create_relay(is_task=True).drain(seconds)
 
     totals = Totals()
-    for each in in_each_listed("relay", drain, max_seconds):
-        totals.add(each)
+    for of_outbox in in_each_listed("relay", drain, max_seconds):
+        totals.add(of_outbox)
     return asdict(totals)
 
 

@@ -13,7 +13,7 @@ from django_outbox.brokers.celery.log import logger
 from django_outbox.foundation.background.agenda import agenda
 
 #: The seconds for which the event loop waits for the jobs, and after which it tries again.
-_MOMENT: Final = 0.02
+_WAIT: Final = 0.02
 #: The seconds after which a fork that is still waiting is logged.
 _WARN_AFTER: Final = 30.0
 
@@ -24,17 +24,18 @@ class ForksSafely(bootsteps.Step):
     requires = ("celery.worker.components:Pool",)
 
     def create(self, worker: Any) -> None:
-        self._worker, self._has_warned = worker, False
+        self._worker = worker
+        self._has_warned = False
         self._timer: Any = None
         compat.guard_forks(worker.pool, self._fork)
 
     def _fork(self, fork: Callable[[], object], retry: Callable[[], object] | None) -> None:
-        while not agenda.pause(_MOMENT):
+        while not agenda.pause(_WAIT):
             self._warn_if_late()
             if retry:
                 if self._timer:
                     self._timer.cancel()
-                self._timer = self._worker.timer.call_after(_MOMENT, retry)
+                self._timer = self._worker.timer.call_after(_WAIT, retry)
                 return
         try:
             self._has_warned = False
@@ -45,8 +46,9 @@ class ForksSafely(bootsteps.Step):
     def _warn_if_late(self) -> None:
         if agenda.fork_delay() > _WARN_AFTER and not self._has_warned:
             self._has_warned = True
+            names = [thread.name for thread in threading.enumerate()]
             logger.warning(
                 "The pool cannot start a process, because one of these threads is waiting for a server: %s.",
-                ", ".join(it.name for it in threading.enumerate() if it.name.startswith("outbox")),
+                ", ".join(name for name in names if name.startswith("outbox")),
                 extra={"event": "fork_delayed"},
             )

@@ -54,7 +54,10 @@ def install_worker(sender: Any, **kwargs: Any) -> None:
         _exit_if_misrouted()
     except Exception as error:
         text = f"django_outbox cannot be installed in this worker of Celery {celery.__version__}"
-        text += ", so it does not start." if is_durable else ", so it may handle no events."
+        if is_durable:
+            text += ", so it does not start."
+        else:
+            text += ", so it may handle no events."
         if hasattr(sender, "setup_logging"):  # Celery has not opened its --logfile yet.
             sender.setup_logging()
         logger.exception(text, extra={"event": "worker_not_installed"})
@@ -83,7 +86,8 @@ def _exit_if_misrouted() -> None:
         from django_outbox.checks.durable_inbox import worker_errors
 
         found += worker_errors()
-    if errors := [str(each) for each in found if not each.is_silenced()]:
+    errors = [str(message) for message in found if not message.is_silenced()]
+    if errors:
         raise SystemExit("\n".join(errors))
 
 
@@ -109,11 +113,13 @@ def _bootsteps(app: Any) -> Iterator[tuple[str, str]]:
         yield "consumer", "events.worker:LoseNoMessage"
     if not _is_in_project():
         return
-    if has_messages := has_messages_in_broker(app):
+    has_messages = has_messages_in_broker(app)
+    if has_messages:
         yield "worker", "events.dead_letters:MovesDeadLetters"
     # A second app with another broker gets no wake-ups, so its worker must not be listed for any job.
     shares_broker = celery_app_path() and app.conf.broker_url == project_app().conf.broker_url
-    if is_woken := shares_broker and WAKE_UP_TASK in app.tasks:
+    is_woken = shares_broker and WAKE_UP_TASK in app.tasks
+    if is_woken:
         yield "worker", "main_process:KeepsWork"
         yield "worker", "pool_reports:ReadsWholeReports"
     if has_messages or is_woken:
@@ -128,7 +134,7 @@ def _is_in_project() -> bool:
 
 
 def _has_consumer_tasks(app: Any) -> bool:
-    return any(isinstance(each, ConsumerMixin) for each in app.tasks.values())
+    return any(isinstance(task, ConsumerMixin) for task in app.tasks.values())
 
 
 def _has_tasks(app: Any) -> bool:
@@ -153,7 +159,9 @@ def _path_of(app: Any) -> str:
     command = click.get_current_context(silent=True)
     if command and isinstance(path := command.find_root().params.get("app"), str):
         return path
-    return celery_app_path() if celery_app_path() and app is project_app() else ""
+    if celery_app_path() and app is project_app():
+        return celery_app_path()
+    return ""
 
 
 def _reduce(app: Any, path: str) -> Any:

@@ -82,7 +82,8 @@ def add_periodic_tasks(app: Celery, *, ticks: bool = True) -> None:
 
 def _add_entries(app: Any, **kwargs: Any) -> None:
     # celery.py may run before the settings exist. Beat calls this again after it has set Django up.
-    settings = outbox_settings() if apps.ready and not settings_problems() else OutboxSettings()
+    has_settings = apps.ready and not settings_problems()
+    settings = outbox_settings() if has_settings else OutboxSettings()
     tick = settings.celery.tick.total_seconds()
     entries = [(PRUNE_TASK, PRUNE_INTERVAL, PRUNE_SECONDS)]
     if app not in state.apps_without_ticks:
@@ -96,11 +97,14 @@ def _start_without_ticks(sender: Any, **kwargs: Any) -> None:
     """Remove the entry that django-celery-beat has stored earlier, and log what needs the ticks."""
     if sender.app not in state.apps_without_ticks or RELAY_TASK in sender.app.conf.beat_schedule:
         return
-    if row := getattr(sender.scheduler.schedule.pop(RELAY_TASK, None), "model", None):
+    entry = sender.scheduler.schedule.pop(RELAY_TASK, None)
+    if row := getattr(entry, "model", None):
         row.delete()  # A disabled row would stay disabled if the project wanted the ticks back.
-    for each in on_use("brokers.celery.wakeups.checks.check_ticks")(sender.app):
-        if not each.is_silenced():
-            logger.warning("%s %s", each.msg, each.hint, extra={"event": "ticks_needed"})
+    from django_outbox.brokers.celery.wakeups.checks import check_ticks
+
+    for warning in check_ticks(sender.app):
+        if not warning.is_silenced():
+            logger.warning("%s %s", warning.msg, warning.hint, extra={"event": "ticks_needed"})
 
 
 def _warn_of_purge(command: click.Context) -> None:
@@ -118,7 +122,8 @@ def _slow_down_behind_long_queues(sender: Any, **kwargs: Any) -> None:
     from django_outbox.brokers.celery.wakeups.routes import destination_of
 
     task = sender.app.tasks[RELAY_TASK]
-    send, pacing = task.apply_async, Pacing()
+    send = task.apply_async
+    pacing = Pacing()
 
     def apply_async(*args: Any, producer: Any = None, **options: Any) -> Any:
         def measure() -> int:
@@ -137,8 +142,9 @@ def _check_app_is_installed(**kwargs: Any) -> list[checks.Warning]:
     return check_app_is_installed("The Celery app calls add_periodic_tasks()")
 
 
-def _check_app_is_named(**kwargs: Any) -> list[checks.Warning]:
+def _check_app_is_named(**kwargs: Any) -> list[checks.CheckMessage]:
     if not apps.is_installed("django_outbox") or celery_app_path() or settings_problems():
         return []
-    check = on_use("brokers.celery.wakeups.checks.check_without_setting")
-    return [warning for app in state.periodic_apps for warning in check(app)]
+    from django_outbox.brokers.celery.wakeups.checks import check_without_setting
+
+    return [warning for app in state.periodic_apps for warning in check_without_setting(app)]

@@ -18,7 +18,7 @@ from django_outbox.brokers.celery.wakeups.sender import wake_for_commit
 from django_outbox.foundation.background.agenda import CHORES
 from django_outbox.runtime.ticker import Ticker
 
-#: The seconds between two looks. A worker is busy if it has started none of its messages in between.
+#: The seconds between two inspections. A worker is busy if it has started none of its messages in between.
 _INTERVAL: Final = 0.5
 #: A worker that holds more wake-ups than this has no useful prefetch limit, and replaces no more.
 _MOST_HELD: Final = 200
@@ -26,23 +26,33 @@ _MOST_HELD: Final = 200
 
 def passing_on_prefetched() -> Ticker:
     """Return a context manager during which this worker replaces the messages that it cannot start."""
-    waiting, replaced = dict[str, WakeUp | None](), set[str]()
+    # The prefetched messages at the previous inspection, by id. Those of other tasks are None.
+    waiting: dict[str, WakeUp | None] = {}
+    replaced: set[str] = set()
     started = deque[object](maxlen=_MOST_HELD)
 
-    def look() -> None:
+    def inspect() -> None:
         nonlocal waiting
-        held = {
-            each.id: WakeUp.read(each.kwargs) if each.type == WAKE_UP_TASK else None
-            for each in compat.prefetched()
-        }
+        held = _prefetched()
         replaced.intersection_update(held)
         gone = [waiting[key] for key in waiting.keys() - held.keys()]
-        started.extend((it.job, it.sent_at) for it in gone if it)
+        started.extend((wake_up.job, wake_up.sent_at) for wake_up in gone if wake_up)
         if not gone and len(replaced) < _MOST_HELD:
             for key in waiting.keys() - replaced:
-                if (it := held[key]) and (it.job, it.sent_at) not in started:
-                    wake_for_commit(it.job, replace(it.hints, as_of=it.sent_at))
+                wake_up = held[key]
+                if wake_up and (wake_up.job, wake_up.sent_at) not in started:
+                    wake_for_commit(wake_up.job, replace(wake_up.hints, as_of=wake_up.sent_at))
                     replaced.add(key)
         waiting = held
 
-    return Ticker("outbox prefetching", look, _INTERVAL, timeout=1, track=CHORES)
+    return Ticker("outbox prefetching", inspect, _INTERVAL, timeout=1, track=CHORES)
+
+
+def _prefetched() -> dict[str, WakeUp | None]:
+    held: dict[str, WakeUp | None] = {}
+    for request in compat.prefetched():
+        if request.type == WAKE_UP_TASK:
+            held[request.id] = WakeUp.read(request.kwargs)
+        else:
+            held[request.id] = None
+    return held

@@ -34,7 +34,8 @@ def wake_up_strategy(task: Any, app: Any, consumer: Any, **options: Any) -> Call
 
     def receive(message: Any, body: Any, ack: Any, reject: Any, *args: Any, **kwargs: Any) -> Any:
         __traceback_hide__ = True
-        arguments, acknowledge = _kwargs_of(message), partial(ack, logger, errors)
+        arguments = _kwargs_of(message)
+        acknowledge = partial(ack, logger, errors)
         warn_of_other_project(message.headers)
         priority = message.properties.get("priority") or 0
         if main and main.receive(arguments, acknowledge, *args, priority=priority):
@@ -45,7 +46,8 @@ def wake_up_strategy(task: Any, app: Any, consumer: Any, **options: Any) -> Call
             acknowledge()
             if _is_waiting(task, arguments):
                 return None
-            ack = reject = skip
+            ack = skip
+            reject = skip
         if not compat.has_rate_limit(consumer, name):
             return receiver(task.name)(message, body, ack, reject, *args, **kwargs)
         acknowledge()
@@ -63,7 +65,8 @@ def periodic_strategy(task: Any, app: Any, consumer: Any, **options: Any) -> Cal
     """
     strategy: Any = symbol_by_name(Task.Strategy)
     to_pool: Callable[..., Any] = strategy(task, app, consumer, **options)
-    if (main := getattr(consumer.controller, "outbox_main", None)) is None:
+    main = getattr(consumer.controller, "outbox_main", None)
+    if main is None:
         return to_pool
 
     def receive(message: Any, body: Any, ack: Any, reject: Any, *args: Any, **kwargs: Any) -> None:
@@ -89,15 +92,19 @@ def _kwargs_of(message: Any) -> dict[str, Any]:
 def _is_waiting(task: Any, arguments: dict[str, Any]) -> bool:
     """Return whether a message for the same job is already waiting for the pool."""
     names = ("work", "database", "tenant", "name")
-    same = (each for each in compat.prefetched() if each.type == task.name)
-    return any(all(each.kwargs.get(it) == arguments.get(it) for it in names) for each in same)
+    job = [arguments.get(name) for name in names]
+    for request in compat.prefetched():
+        if request.type == task.name and [request.kwargs.get(name) for name in names] == job:
+            return True
+    return False
 
 
 class _Renamed:
     """A task under another name, by which Celery's strategy chooses the token bucket."""
 
     def __init__(self, task: Any, name: str) -> None:
-        self._task, self.name = task, name
+        self._task = task
+        self.name = name
 
     def __getattr__(self, attribute: str) -> Any:
         return getattr(self._task, attribute)

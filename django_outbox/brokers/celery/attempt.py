@@ -73,7 +73,8 @@ class CeleryAttempt(Attempt):
 
     def __init__(self, task: Any, call: Callable[[Message], object], *args: Any) -> None:
         super().__init__(*args)
-        self._task, self._call = task, call
+        self._task = task
+        self._call = call
         self.is_in_handler = False
         self.is_ignored = False
         """Whether the task has ended with ``Ignore`` or ``self.replace()``, and so has no result."""
@@ -116,7 +117,9 @@ class CeleryAttempt(Attempt):
         # The class may have caught the error, but the handler's changes were rolled back.
         if isinstance(self._outcome, BaseException):
             raise self._outcome
-        return self.without_handler() if self._outcome is None else self._outcome
+        if self._outcome is None:
+            return self.without_handler()
+        return self._outcome
 
     def without_handler(self) -> Processed:
         """End an attempt whose handler the task's class has not called.
@@ -140,17 +143,20 @@ class CeleryAttempt(Attempt):
             return consumer.handler(message, *args, **kwargs)
 
         self.consumer = consumer.with_handler(handler)
-        self.is_in_handler, self.ending = True, None
+        self.is_in_handler = True
+        self.ending = None
         try:
             # Celery's own __call__ has replaced the request's arguments, which a retry needs.
             with compat.as_current(self._task, self._in_progress):
-                self._outcome = processed = super().apply(self._identified)
+                processed = super().apply(self._identified)
+                self._outcome = processed
         except BaseException as error:
             self._outcome = error
             self.ending = error if isinstance(error, Retry) else None
             raise
         finally:
-            self.consumer, self.is_in_handler = consumer, False
+            self.consumer = consumer
+            self.is_in_handler = False
         # If the class has opened a transaction of its own, its error can still roll the handler back.
         if open_transactions() > self._transactions and processed is not Processed.DUPLICATE:
             self._uncommitted = processed
@@ -162,7 +168,8 @@ class CeleryAttempt(Attempt):
         """Find out whether a transaction of the task's class has committed the handler's changes."""
         if self._uncommitted is not None and self.ending is None:
             if self.is_recorded():
-                self._outcome = self.ending = self._uncommitted
+                self._outcome = self._uncommitted
+                self.ending = self._uncommitted
             elif not isinstance(self._outcome, BaseException):
                 self._outcome = RetryMessage(reason=ROLLED_BACK)
 
@@ -192,31 +199,39 @@ class CeleryAttempt(Attempt):
     def _in_request(self) -> Iterator[None]:
         """Make this attempt known to ``self.request`` during the block."""
         task = self._task
-        if is_direct := task.request.called_directly:  # All threads share that request.
+        is_direct = task.request.called_directly
+        if is_direct:  # All threads share that request.
             task.push_request()
-        request = self._in_progress = task.request
+        request = task.request
+        self._in_progress = request
         request.outbox_attempt = self
         try:
             yield
         finally:
-            request.outbox_attempt = self._in_progress = None
+            request.outbox_attempt = None
+            self._in_progress = None
             if is_direct:
                 task.pop_request()
 
 
 def as_own_error(reject: Reject, reason: str) -> Exception:
     """Return the exception that does to a delivery what Celery's ``Reject`` does to a message."""
-    return PostponeMessage(_REQUEUE_DELAY, reason) if reject.args[1] else RejectMessage(reason)
+    requeue = reject.args[1]
+    if requeue:
+        return PostponeMessage(_REQUEUE_DELAY, reason)
+    return RejectMessage(reason)
 
 
 def open_transactions() -> int:
     """Return the number of atomic blocks and manual transactions of this thread, on all databases."""
-    return sum(
-        len(each.atomic_blocks)
-        + getattr(each, "in_atomic_block_mongo", False)
-        + (uses_sql(each) and is_managed_by_hand(each))
-        for each in connections.all(initialized_only=True)
-    )
+    count = 0
+    for connection in connections.all(initialized_only=True):
+        count += len(connection.atomic_blocks)
+        if getattr(connection, "in_atomic_block_mongo", False):
+            count += 1
+        if uses_sql(connection) and is_managed_by_hand(connection):
+            count += 1
+    return count
 
 
 class EventAttempt(CeleryAttempt):
@@ -298,7 +313,9 @@ class EventAttempt(CeleryAttempt):
         # The errors' frames refer to this attempt, and the frame of retry() refers to its own error.
         if (self._is_retried or self.is_out_of_retries) and not self._request.is_eager:
             forget_frames(self._error, self.ending if isinstance(self.ending, Retry) else None)
-        self._error, self.ending, self._outcome = None, None, None
+        self._error = None
+        self.ending = None
+        self._outcome = None
 
     def _call_hooks(self, disposition: Disposition) -> None:
         call = self._request.id, self._request.args, self._request.kwargs
@@ -320,7 +337,8 @@ class EventAttempt(CeleryAttempt):
 
     @cached_property
     def _request(self) -> Any:
-        app, message = self._task.app, unscoped(self.message)
+        app = self._task.app
+        message = unscoped(self.message)
         wake_up = getattr(app.current_worker_task, "request", None)
         return Context(
             id=str(message.id),
@@ -346,7 +364,9 @@ def _own_call(task_class: Any) -> Any:
     is_inherited = wrapped and any(
         vars(base).get("__call__") is wrapped for base in task_class.__mro__
     )
-    return wrapped if is_inherited or hasattr(wrapped, "outbox_guard") else task_class.__call__
+    if is_inherited or hasattr(wrapped, "outbox_guard"):
+        return wrapped
+    return task_class.__call__
 
 
 @cache

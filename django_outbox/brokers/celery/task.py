@@ -161,7 +161,8 @@ class ConsumerMixin:
             return cast("str", parent.__call__(argument, *args, **kwargs))
         from django_outbox.brokers.celery.events.task_message import TaskMessage
 
-        args = args if argument is NO_ARGUMENT else (argument, *args)
+        if argument is not NO_ARGUMENT:
+            args = (argument, *args)
         message = TaskMessage(self, self._new_attempt)
         return in_context_of(self.request, partial(message.process, args, kwargs))
 
@@ -201,7 +202,8 @@ class ConsumerMixin:
         """The ``Consumer`` that represents this task, with ``run`` as its handler."""
         from django_outbox.brokers.celery.attempt import EventAttempt
 
-        name, topics = self.consumer_name or self.name, cast("object", self.topics)
+        name = self.consumer_name or self.name
+        topics = cast("object", self.topics)
         if not isinstance(topics, Iterable):
             raise ImproperlyConfiguredOutbox("topics must be a list of patterns or event classes.")
         patterns, classes = read_topics(name, tuple(topics))
@@ -320,11 +322,7 @@ class ConsumerMixin:
         if is_outage or _is_not_for_celery_to_retry(exc):
             raise kwargs["exc"]
         parent: Any = super()
-        wait: Any = countdown
-        if wait is None and eta is None and self.retry_schedule:
-            wait = retry_delay(attempt_number(self.request), self.retry_policy).total_seconds()
-        elif wait is None:
-            wait = self.default_retry_delay if eta is None else _seconds_until(eta)
+        wait = self._seconds_until_retry(countdown, eta)
         given = {"headers": republishing.copied_headers(self.request), **kwargs, "countdown": wait}
         try:
             with (
@@ -349,6 +347,15 @@ class ConsumerMixin:
             if attempt is not None:
                 attempt.is_out_of_retries = True
             raise
+
+    def _seconds_until_retry(self, countdown: float | None, eta: datetime | None) -> Any:
+        if countdown is not None:
+            return countdown
+        if eta is not None:
+            return _seconds_until(eta)
+        if self.retry_schedule:
+            return retry_delay(attempt_number(self.request), self.retry_policy).total_seconds()
+        return self.default_retry_delay
 
     def replace(self, sig: Any) -> Any:
         """Send the signature and end the handler as Celery does, and commit the handler's changes.
@@ -392,7 +399,8 @@ class ConsumerMixin:
 
         ``retry()`` then only raises ``Retry``, or an error if no retries are left.
         """
-        request, is_eager = self.request, self.request.is_eager
+        request = self.request
+        is_eager = self.request.is_eager
         request.is_eager = is_eager or not sends
         try:
             yield
@@ -423,7 +431,7 @@ def consumer_tasks(app_path: str) -> list[ConsumerMixin]:
     """Return all consumer tasks of the app with this import path, or of the current app."""
     app: Any = find_app(app_path) if app_path else compat.current_app_itself()
     compat.import_task_modules(app)
-    return [each for each in list(app.tasks.values()) if isinstance(each, ConsumerMixin)]
+    return [task for task in list(app.tasks.values()) if isinstance(task, ConsumerMixin)]
 
 
 def _may_get_deliveries(task: type[ConsumerMixin]) -> bool:
@@ -437,7 +445,9 @@ def _handler_for(run: Any) -> Handler:
         __traceback_hide__ = True
         return run(message.payload, *args, **kwargs)
 
-    return with_payload if compat.uses_pydantic(run) and _takes_model(run) else run
+    if compat.uses_pydantic(run) and _takes_model(run):
+        return with_payload
+    return cast("Handler", run)
 
 
 def _takes_model(run: Any) -> bool:
@@ -448,11 +458,11 @@ def _takes_model(run: Any) -> bool:
     annotation = first.annotation
     with contextlib.suppress(NameError, AttributeError, TypeError):  # Celery does the same.
         annotation = get_type_hints(run).get(first.name)
-    models = [each for each in (annotation, *get_args(annotation)) if hasattr(each, "model_fields")]
+    models = [hint for hint in (annotation, *get_args(annotation)) if hasattr(hint, "model_fields")]
     # A model can also read the attributes of the Message itself.
     return any(
-        not (each.model_config.get("from_attributes") and "payload" in each.model_fields)
-        for each in models
+        not (model.model_config.get("from_attributes") and "payload" in model.model_fields)
+        for model in models
     )
 
 

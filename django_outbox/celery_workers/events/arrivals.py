@@ -63,7 +63,9 @@ def _consumer_of(name: object, tasks: Mapping[str, Any]) -> str:
     task = tasks.get(name)
     if task is not None and not isinstance(task, ConsumerMixin):
         raise MalformedMessage("task", f"{name!r} {_NO_CONSUMER}")
-    consumer = name if task is None else task.consumer_name or name
+    consumer = name
+    if task is not None and task.consumer_name:
+        consumer = task.consumer_name
     if not consumer or len(consumer) > MAX_NAME or not consumer.isprintable():
         raise MalformedMessage("task", f"does not have 1 to {MAX_NAME} printable characters")
     if consumer in TASK_CONSUMERS or consumer.endswith(REACTION_SUFFIX):

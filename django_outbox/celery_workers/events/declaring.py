@@ -47,7 +47,8 @@ class Declared:
 
 def declare_queue(app: Any, watched: WatchedQueue) -> Declared:
     """Create what the queue needs and does not have, as ``outbox_topology`` does."""
-    planned, queue = watched.topology, watched.queue
+    planned = watched.topology
+    queue = watched.queue
     own = [Queue(name) for name in queue.names]
     # Declaring partitions that are in use could move aggregates. Only outbox_topology may do that.
     dry_run = queue.is_ordered and not any(_missing(app, own))
@@ -57,23 +58,31 @@ def declare_queue(app: Any, watched: WatchedQueue) -> Declared:
     except (BrokerUnavailable, ImproperlyConfiguredOutbox) as error:
         refusal = str(error)
     else:
-        refusal = next((it.reason for it in findings if it.state is State.REFUSED), "")
-    created = [it.item for it in findings if it.state is State.CREATED]
-    conflicts = [it for it in findings if it.state is State.CONFLICT]
+        refusal = next(
+            (finding.reason for finding in findings if finding.state is State.REFUSED), ""
+        )
+    created = [finding.item for finding in findings if finding.state is State.CREATED]
+    conflicts = [finding for finding in findings if finding.state is State.CONFLICT]
     missing = list(_missing(app, planned.items()))
-    faults = [it.reason for it in conflicts]
+    faults = [conflict.reason for conflict in conflicts]
     if missing:
-        faults.append("Missing: " + ", ".join(it.name for it in missing))
+        faults.append("Missing: " + ", ".join(item.name for item in missing))
     for_dead = {queue.dead_letter_queue, planned.dead_letter_exchange}
-    lacks_dead_letters = any(it.name in for_dead for it in missing)
-    differing = {it.item.name: it.reason for it in conflicts if isinstance(it.item, Queue)}
+    lacks_dead_letters = any(item.name in for_dead for item in missing)
+    differing = {
+        conflict.item.name: conflict.reason
+        for conflict in conflicts
+        if isinstance(conflict.item, Queue)
+    }
     return Declared(
-        created=tuple(it.name for it in created if isinstance(it, Queue)),
-        missing=tuple(it.name for it in missing if isinstance(it, Queue)),
+        created=tuple(item.name for item in created if isinstance(item, Queue)),
+        missing=tuple(item.name for item in missing if isinstance(item, Queue)),
         fault="; ".join(faults),
         refusal=refusal,
         drops_rejected=lacks_dead_letters or any(name in differing for name in queue.names),
-        drops_retries=any(_RETURNING.search(differing.get(it, "")) for _, it in queue.wait_queues),
+        drops_retries=any(
+            _RETURNING.search(differing.get(name, "")) for _, name in queue.wait_queues
+        ),
     )
 
 

@@ -55,12 +55,12 @@ class _ReaderActivity(Activity):
         return [
             ActivityReport(
                 transport=QUEUE_READER,
-                queue=each.queue,
-                reader=each.state,
-                reader_for=round(now - each.state_since, 3),
-                running_for=round(now - (each.step_since or now), 3),
-                error=each.problem,
-                bindings=each.bindings,
+                queue=reader.queue,
+                reader=reader.state,
+                reader_for=round(now - reader.state_since, 3),
+                running_for=round(now - (reader.step_since or now), 3),
+                error=reader.problem,
+                bindings=reader.bindings,
             )
-            for each in self.readers
+            for reader in self.readers
         ]

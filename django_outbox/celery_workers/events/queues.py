@@ -82,7 +82,9 @@ class KeepsQueues(bootsteps.StartStopStep):
         self._topology = (is_on_rabbitmq(consumer.app) and valid_topology()) or Topology()
         if self._topology.queues:
             quiet_own_connections()  # Other steps may connect before this one starts.
-        self._watched = {it.name: WatchedQueue(self._topology, it) for it in self._topology.queues}
+        self._watched = {
+            queue.name: WatchedQueue(self._topology, queue) for queue in self._topology.queues
+        }
         self._left_out: set[str] = set()
         self._held: dict[Rejection, DeadLetter | NextAttempt] = {}
         self._refusing: set[str] = set()
@@ -102,7 +104,8 @@ class KeepsQueues(bootsteps.StartStopStep):
         for queue in self._work_queues(names):
             missing.update(self._declare(queue.name).missing)
         # A worker exits if one of its queues is missing. That is right only if it has no other.
-        self._left_out = names & missing if names - missing else set()
+        has_others = bool(names - missing)
+        self._left_out = names & missing if has_others else set()
         for name in sorted(self._left_out):
             compat.skip_queue(consumer, name)
             logger.error(
@@ -118,15 +121,15 @@ class KeepsQueues(bootsteps.StartStopStep):
         if self._timer is not None:
             self._timer.cancel()
         with self._lock:
-            for each in list(self._held):
-                self._remember(each)
+            for rejection in list(self._held):
+                self._remember(rejection)
             self._held.clear()
             self._refusing.clear()
             self._disconnect()
 
     def held(self) -> Counter[str]:
         """Return how many messages of each work queue are held. Any thread may call this."""
-        return Counter(each.original.queue.name for each in self._held.copy())
+        return Counter(rejection.original.queue.name for rejection in self._held.copy())
 
     def receive(self, message: Any) -> bool:
         """Take over the rejection of a message. Return False if it was held, and must not run again."""
@@ -142,7 +145,8 @@ class KeepsQueues(bootsteps.StartStopStep):
         original = Original(message, name, queue)
         message.reject = Rejection(self, message, original)
         if original.is_redelivered and (known := self._returned.pop(original.identity, None)):
-            self.settle(message.reject, known[0])
+            decision, _ = known
+            self.settle(message.reject, decision)
             return False
         return True
 
@@ -180,7 +184,7 @@ class KeepsQueues(bootsteps.StartStopStep):
             # The interval begins afterwards, so that slow checks cannot take all of the worker's time.
             stack.callback(self._plan_check)
             stack.callback(self._disconnect)
-            faulty = {name for name, each in self.declared.items() if each.fault}
+            faulty = {name for name, declared in self.declared.items() if declared.fault}
             for queue in self._work_queues({*faulty, *self.held()}):
                 missing = self._declare(queue.name).missing
                 for name in self._left_out.intersection(queue.names).difference(missing):
@@ -192,20 +196,26 @@ class KeepsQueues(bootsteps.StartStopStep):
         # RabbitMQ closes the channel, which ends the worker, if a message is held for too long.
         timeout = outbox_settings().consumers.consumer_timeout.total_seconds()
         long_ago = monotonic() - timeout / 2
-        self._returned = {key: it for key, it in self._returned.items() if it[1] > monotonic()}
+        self._returned = {
+            identity: (decision, forget_at)
+            for identity, (decision, forget_at) in self._returned.items()
+            if forget_at > monotonic()
+        }
         self._refusing.clear()
-        for each, decision in list(self._held.items()):
-            destination = each.original.copy_for(decision).queue
+        for rejection, decision in list(self._held.items()):
+            destination = rejection.original.copy_for(decision).queue
             if destination not in self._refusing:
-                if self._try(each, decision, self.declared[each.original.queue.name]):
-                    self._release(each)
+                if self._try(rejection, decision, self.declared[rejection.original.queue.name]):
+                    self._release(rejection)
                     continue
                 self._refusing.add(destination)
-                self._held[each] = self._held.pop(each)  # Another message is tried next time.
-            if each.received_at < long_ago:
-                self._remember(each)
-                self._release(each)
-                each.reject(requeue=True)
+                self._held[rejection] = self._held.pop(
+                    rejection
+                )  # Another message is tried next time.
+            if rejection.received_at < long_ago:
+                self._remember(rejection)
+                self._release(rejection)
+                rejection.reject(requeue=True)
 
     def _try(
         self, rejection: Rejection, decision: DeadLetter | NextAttempt, declared: Declared | None
@@ -213,7 +223,7 @@ class KeepsQueues(bootsteps.StartStopStep):
         """Replace the message with its copy, and return whether the message is settled.
 
         If no copy can ever be published, the message is left to its queue's dead-letter exchange,
-        provided that ``declared`` is given and does not speak against that.
+        provided that ``declared`` is given and shows no sign that RabbitMQ would delete it.
         """
         original = rejection.original
         is_dead = isinstance(decision, DeadLetter)
@@ -252,7 +262,8 @@ class KeepsQueues(bootsteps.StartStopStep):
         self._returned[rejection.original.identity] = self._held[rejection], monotonic() + _MEMORY
 
     def _disconnect(self, *, is_broken: bool = False) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is None:
             return
         if not is_broken:
@@ -261,7 +272,7 @@ class KeepsQueues(bootsteps.StartStopStep):
         connection.collect()
 
     def _work_queues(self, names: set[str]) -> list[WorkQueue]:
-        return [it for it in self._topology.queues if names & {it.name, *it.names}]
+        return [queue for queue in self._topology.queues if names & {queue.name, *queue.names}]
 
     def _declare(self, name: str) -> Declared:
         """Declare the queue, and log what has changed since the last time."""

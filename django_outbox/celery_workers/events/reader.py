@@ -51,8 +51,10 @@ from django_outbox.transports.handling import log_dead_letter
 PREFETCH: Final = 200
 #: For this long after a reader was allowed to start, no other one is.
 LEASE: Final = timedelta(seconds=3)
-#: The seconds after which a failed step is repeated, and a dead letter that RabbitMQ has refused.
-_AGAIN, _DEAD_LETTER_AGAIN = 1.0, 30.0
+#: The seconds after which a failed step is repeated.
+_AGAIN: Final = 1.0
+#: The seconds after which a dead letter that RabbitMQ has refused is published again.
+_DEAD_LETTER_AGAIN: Final = 30.0
 #: The seconds for which a worker that stops waits for the reader's transaction.
 _LAST_STEP: Final = 5.0
 #: The transports in the reports of a process that may claim deliveries.
@@ -118,7 +120,8 @@ class QueueReader:
     def _run(self) -> float | None:
         if self._is_stopped:
             return None
-        if (seconds := self._not_before - monotonic()) > 0:
+        seconds = self._not_before - monotonic()
+        if seconds > 0:
             return seconds
         self.step_since = monotonic()
         try:
@@ -160,11 +163,14 @@ class QueueReader:
 
     def _declare(self) -> None:
         """Create what is missing. A refusal is ignored, because reading needs only the queue to exist."""
-        planned, queue = self._watched.topology, self._watched.queue
+        planned = self._watched.topology
+        queue = self._watched.queue
         if queue.is_ordered:
             return  # Declaring partitions could move aggregates. Only outbox_topology may do that.
-        declared = [each.item for each in self._watched.declare() if not each.is_bad]
-        self.bindings = {each.key: each in declared for each in planned.topic_bindings(queue)}
+        declared = [finding.item for finding in self._watched.declare() if not finding.is_bad]
+        self.bindings = {
+            binding.key: binding in declared for binding in planned.topic_bindings(queue)
+        }
 
     def _forget_subscription(self) -> None:
         """Drop the messages of a closed subscription. RabbitMQ delivers them again."""
@@ -223,7 +229,7 @@ class QueueReader:
             return
         try:
             with shared_connection(outbox.database), outbox.served(), claiming():
-                is_stored = self._inbox_of(outbox).store([each.arrival for each in batch])
+                is_stored = self._inbox_of(outbox).store([event.arrival for event in batch])
         except (DatabaseError, InvalidPayload) as error:
             if isinstance(error, DatabaseError) and not is_unfit_value(error):
                 raise
@@ -234,14 +240,14 @@ class QueueReader:
             return
         if is_stored:
             self._remove(batch)
-            for each in batch:
-                each.delivery.ack()
+            for event in batch:
+                event.delivery.ack()
 
     def _batch_of(self, tenant: str | None) -> list[_Unstored]:
         if self._suspects:
             return self._unstored[:1]
-        own = [each for each in self._unstored if tenant_of(each.arrival.message) == tenant]
-        sizes = enumerate(len(each.arrival.message.body) for each in own)
+        own = [event for event in self._unstored if tenant_of(event.arrival.message) == tenant]
+        sizes = enumerate(len(event.arrival.message.body) for event in own)
         return own[: len(first_within(sizes, outbox_settings().batch_bytes))]
 
     def _inbox_of(self, outbox: OutboxTable) -> DurableInbox:
@@ -252,13 +258,13 @@ class QueueReader:
         return self._inboxes[outbox]
 
     def _remove(self, batch: Sequence[_Unstored]) -> None:
-        tags = {each.delivery.tag for each in batch}
-        self._unstored = [each for each in self._unstored if each.delivery.tag not in tags]
+        tags = {event.delivery.tag for event in batch}
+        self._unstored = [event for event in self._unstored if event.delivery.tag not in tags]
         self._suspects = max(self._suspects - len(batch), 0)
 
     def _refuse(self, batch: Sequence[_Unstored], reason: str) -> None:
         self._remove(batch)
-        self._refused += [(each.delivery, reason) for each in batch]
+        self._refused += [(event.delivery, reason) for event in batch]
 
     def _dead_letter_first(self) -> None:
         """Move one refused message to the dead-letter queue. If that fails, hold it and read on."""
@@ -310,7 +316,9 @@ def _refuse_older_workers(alias: str) -> None:
     alive = ConsumerProcess.objects.using(alias).with_is_alive().filter(is_alive=True)
     for name, reports in alive.order_by("name").values_list("name", "reports"):
         # Only releases that know received events write the key "reader".
-        if any(each.get("transport") in _CLAIMING and "reader" not in each for each in reports):
+        if any(
+            report.get("transport") in _CLAIMING and "reader" not in report for report in reports
+        ):
             raise SourceUnavailable(
                 f"it waits for the worker {name}, whose release would misread stored events. Upgrade"
                 " or stop that worker"

@@ -77,7 +77,8 @@ class _Receiving(bootsteps.StartStopStep):
         self._process: subprocess.Popen[bytes] | None = None
         self._timer: Any = None
         self._failures = 0
-        self._started_at = self._restart_at = 0.0
+        self._started_at = 0.0
+        self._restart_at = 0.0
 
     def start(self, worker: Any) -> None:
         """Start the ``outbox_consume`` process, and a timer that restarts it if it exits."""
@@ -115,13 +116,16 @@ class _Receiving(bootsteps.StartStopStep):
     @property
     def _running(self) -> subprocess.Popen[bytes] | None:
         """The ``outbox_consume`` process if it is running, or else None."""
-        return self._process if self._process and self._process.poll() is None else None
+        if self._process and self._process.poll() is None:
+            return self._process
+        return None
 
     def _launch(self) -> None:
         self._process = subprocess.Popen(  # noqa: S603 - our own command
             _command(*self.options), env=_environment(), stdin=subprocess.DEVNULL
         )
-        self._started_at, self._restart_at = time.monotonic(), 0.0
+        self._started_at = time.monotonic()
+        self._restart_at = 0.0
         logger.info(
             "The receiver %d has started: %s.",
             self._process.pid,
@@ -141,7 +145,9 @@ class _Receiving(bootsteps.StartStopStep):
             if now >= self._restart_at:
                 self._launch()
             return
-        self._failures = 1 if now - self._started_at > _STABLE_AFTER else self._failures + 1
+        if now - self._started_at > _STABLE_AFTER:
+            self._failures = 0
+        self._failures += 1
         delay = retry_delay(self._failures, outbox_settings().outage).total_seconds()
         self._restart_at = now + delay
         logger.error(

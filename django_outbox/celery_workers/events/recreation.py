@@ -55,8 +55,8 @@ class WatchedQueue:
         began_at = monotonic()
         findings: list[Finding[Item]] = []
         try:
-            for each in declare(self.topology, configured_connection(), dry_run=dry_run):
-                findings.append(each)  # noqa: PERF402 - a later item may raise
+            for finding in declare(self.topology, configured_connection(), dry_run=dry_run):
+                findings.append(finding)  # noqa: PERF402 - a later item may raise
         finally:
             for sighting in sightings_of(self.queue, findings, began_at):
                 if sighting.was_created or sighting.name not in self._seen:

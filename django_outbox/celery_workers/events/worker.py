@@ -156,7 +156,9 @@ def _fault_of_decoding(error: Exception) -> str:
 def _fault_of_body(body: object) -> str:
     if isinstance(body, Mapping):
         # In Celery's protocol 1, the body has the task's name, and the arguments are optional.
-        return "" if "args" in body or {"task", "id"} <= body.keys() else "its body has no args"
+        if "args" in body or {"task", "id"} <= body.keys():
+            return ""
+        return "its body has no args"
     if not isinstance(body, list | tuple) or len(body) != 3:
         return "its body is not a list of args, kwargs and options"
     arguments, keywords, options = body
@@ -209,7 +211,8 @@ class ConsumerRequest(compat.IgnoresStoredSuccess, Request):
         if delivery["redelivered"] and self.task.app.conf.worker_deduplicate_successful_tasks:
             # Celery's own deduplication applies only to redelivered tasks, so clear the flag to
             # turn it off. A header tells the task about the redelivery instead.
-            delivery["redelivered"], request[POISON] = False, 1
+            delivery["redelivered"] = False
+            request[POISON] = 1
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
         error = getattr(exc_info.exception, "exc", exc_info.exception)

@@ -32,7 +32,8 @@ def datagram_pair() -> tuple[socket.socket, socket.socket]:
     """Return two connected datagram sockets. Windows has them only for UDP."""
     if hasattr(socket, "AF_UNIX"):
         return socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
-    reading, writing = (socket.socket(type=socket.SOCK_DGRAM) for _ in range(2))
+    reading = socket.socket(type=socket.SOCK_DGRAM)
+    writing = socket.socket(type=socket.SOCK_DGRAM)
     reading.bind(("127.0.0.1", 0))
     writing.connect(reading.getsockname())
     reading.connect(writing.getsockname())
@@ -41,4 +42,6 @@ def datagram_pair() -> tuple[socket.socket, socket.socket]:
 
 def fitting_error(text: str) -> str:
     """Shorten an error so that its datagram fits, even if JSON escapes every character."""
-    return shortened(text, SHOWN_ERROR_LENGTH if text.isascii() and text.isprintable() else 200)
+    if text.isascii() and text.isprintable():
+        return shortened(text, SHOWN_ERROR_LENGTH)
+    return shortened(text, 200)

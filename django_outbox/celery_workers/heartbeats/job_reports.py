@@ -39,14 +39,19 @@ def report_attempts(
     """Send the consumers' attempts between these reports to the worker's heartbeat."""
     rows = []
     for old, new in zip(before, after, strict=False):
-        handled, failed = new.handled - old.handled, new.failed - old.failed
+        handled = new.handled - old.handled
+        failed = new.failed - old.failed
         if handled or failed:
-            streak, error = min(new.streak, failed), fitting_error(new.error)
+            streak = min(new.streak, failed)
+            error = fitting_error(new.error)
             rows.append([outbox, new.consumer, failed - streak, handled, streak, new.cause, error])
     # Each datagram wakes the main process, so the rows share one if they fit.
     fits = len(json.dumps(rows)) <= DATAGRAM_BYTES // 5  # macOS allows little more by default.
-    for some in [rows] if rows and fits else [[each] for each in rows]:
-        report("attempts", *some)
+    if rows and fits:
+        report("attempts", *rows)
+    else:
+        for row in rows:
+            report("attempts", row)
 
 
 def report_running(call_id: str, consumer: str, seconds: float) -> None:
@@ -57,7 +62,7 @@ def report_running(call_id: str, consumer: str, seconds: float) -> None:
 def report_lease(call_id: str, outbox: OutboxTable, claim: Claim) -> None:
     """Ask the keeper to renew a lease. The handler's own process cannot while compiled code blocks it."""
     if compat.is_pool_process() and len(claim.deliveries) <= _MOST_IDS:
-        ids = [each.id for each in claim.deliveries]
+        ids = [delivery.id for delivery in claim.deliveries]
         report("lease", call_id, outbox, claim.deliveries[0].token.hex, ids)
 
 
@@ -99,52 +104,74 @@ class JobActivity(Activity):
 
     def reports(self) -> list[ActivityReport]:
         """Return a report for each consumer, one for the relay task, and one for webhooks."""
-        now, served = monotonic(), self.served()
+        now = monotonic()
+        served = self.served()
         running = compat.running()
         is_busy = len(running) >= (self._worker.pool.num_processes or 1)
-        self._busy_from = (self._busy_from or now - 0.001) if is_busy else None
-        busy_for = round(now - (self._busy_from or now), 3)
-        consumers = {job.name: it for job, it in served.items() if job.work is Work.CONSUMER}
-        for name in consumers:
-            self.subscribe("", name)
-        reports, handlers = [], [_running.get(each.id, ("", 0.0)) for each in running]
-        calls = (each for each in running if hasattr(each.message, "held"))
-        handlers += [(DURABLE_CONSUMER, each.time_start or time()) for each in calls]
-        for each in super().reports():
-            if each.consumer in consumers:
-                starts = [since for name, since in handlers if name == each.consumer]
-                seconds = round(max(time() - min(starts, default=time()), 0.0), 3)
-                own = replace(each, running=len(starts), running_for=seconds, wait=None)
-                queue = consumers[each.consumer]
-                reports.append(replace(own, busy_for=busy_for, celery_queue=queue))
+        busy_for = self._note_busy(now, is_busy=is_busy)
+        reports = self._consumer_reports(served, running)
         for job, queue in served.items():
-            if job.work is Work.RELAY or (job.work, job.name) == (Work.RUNNER, "webhooks"):
-                kind = RELAY_READER if job.work is Work.RELAY else SENDER
-                reports.append(
-                    ActivityReport(transport=kind, busy_for=busy_for, celery_queue=queue)
-                )
-        busy_with = _oldest_task(running) if is_busy else {}
-        reports = reports or [ActivityReport(transport=self.transport, busy_for=busy_for)]
+            if job.work is Work.RELAY:
+                reports.append(ActivityReport(transport=RELAY_READER, celery_queue=queue))
+            elif job.work is Work.RUNNER and job.name == "webhooks":
+                reports.append(ActivityReport(transport=SENDER, celery_queue=queue))
+        if not reports:
+            reports.append(ActivityReport(transport=self.transport))
         reports[0] = replace(reports[0], celery_tasks=task_checksums(self._worker.app))
-        queues = sorted(self._read_queues())
-        name = getattr(self._worker, "hostname", "")
-        return [
-            replace(each, busy_with=busy_with, celery_queues=queues, celery_name=name)
-            for each in reports
-        ]
+        of_worker: dict[str, Any] = {
+            "busy_for": busy_for,
+            "busy_with": _oldest_task(running) if is_busy else {},
+            "celery_queues": sorted(self._read_queues()),
+            "celery_name": getattr(self._worker, "hostname", ""),
+        }
+        return [replace(job_report, **of_worker) for job_report in reports]
+
+    def _note_busy(self, now: float, *, is_busy: bool) -> float:
+        """Return the seconds for which the pool has had no free process."""
+        if not is_busy:
+            self._busy_from = None
+        elif not self._busy_from:
+            self._busy_from = now - 0.001
+        return round(now - (self._busy_from or now), 3)
+
+    def _consumer_reports(self, served: dict[Job, str], running: list[Any]) -> list[ActivityReport]:
+        queues = {job.name: queue for job, queue in served.items() if job.work is Work.CONSUMER}
+        for name in queues:
+            self.subscribe("", name)
+        handlers = [_running.get(request.id, ("", 0.0)) for request in running]
+        durable_calls = [request for request in running if hasattr(request.message, "held")]
+        handlers += [(DURABLE_CONSUMER, call.time_start or time()) for call in durable_calls]
+        reports = []
+        for counts in super().reports():
+            if counts.consumer not in queues:
+                continue
+            starts = [since for name, since in handlers if name == counts.consumer]
+            seconds = max(time() - min(starts, default=time()), 0.0)
+            reports.append(
+                replace(
+                    counts,
+                    running=len(starts),
+                    running_for=round(seconds, 3),
+                    wait=None,
+                    celery_queue=queues[counts.consumer],
+                )
+            )
+        return reports
 
 
 def _oldest_task(running: list[Any]) -> dict[str, float]:
     """Return the value of ``ActivityReport.busy_with`` for these requests."""
-    own = (RELAY_TASK, WAKE_UP_TASK)
-    starts = sorted((it.time_start or time(), it.type) for it in running if it.type not in own)
-    return {name: round(max(time() - start, 0.0), 3) for start, name in starts[:1]}
+    tasks = [request for request in running if request.type not in (RELAY_TASK, WAKE_UP_TASK)]
+    if not tasks:
+        return {}
+    start, name = min((request.time_start or time(), request.type) for request in tasks)
+    return {name: round(max(time() - start, 0.0), 3)}
 
 
 def note_running(reported: dict[str, tuple[str, float]]) -> None:
     """Receive what ``report_running()`` has sent, and forget the calls that have ended."""
     running = compat.running()
-    for ended in _running.keys() - {each.id for each in running}:
+    for ended in _running.keys() - {request.id for request in running}:
         del _running[ended]
     _running.update(reported)
 
@@ -153,9 +180,11 @@ def note_running(reported: dict[str, tuple[str, float]]) -> None:
 def warn_of_weak_limits(worker: Any, jobs: dict[Job, str]) -> None:
     """Log the consumers with a time limit that this kind of pool cannot enforce."""
     pool = pool_name(worker)
-    consumers = {each.name: each for each in with_reactions(all_consumers())}
+    consumers = {consumer.name: consumer for consumer in with_reactions(all_consumers())}
+    if pool == "prefork":
+        return
     weak = set()
-    for job in jobs if pool != "prefork" else ():
+    for job in jobs:
         if job.work is Work.CONSUMER and not consumers[job.name].may_run_long:
             has_hard = bool(consumers[job.name].timeout or outbox_settings().consumers.timeout)
             route = route_of(worker.app, job)

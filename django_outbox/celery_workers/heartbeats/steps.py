@@ -46,18 +46,21 @@ class WritesHeartbeats(bootsteps.StartStopStep):
 
     def create(self, worker: Any) -> None:
         """Open the socket before the pool starts, so that its processes inherit it."""
-        self._worker, worker.outbox_heartbeats = worker, self
+        self._worker = worker
+        worker.outbox_heartbeats = self
         self.activities: dict[OutboxTable, Activity] = {}
         self._receivers: dict[str, Callable[..., object]] = {}
         self._until_stop = ExitStack()
         self._beating: dict[Activity, ExitStack] = {}
-        self._is_connected, self._lock = False, threading.Lock()
+        self._is_connected = False
+        self._lock = threading.Lock()
         self._reading, self._writing = datagram_pair()
         self._reading.settimeout(None)  # The project may have set a default timeout.
         self._thread = threading.Thread(target=self._read, name="outbox reports", daemon=True)
         inherit(report_to, self._writing)
-        self._tasks = task_reports.TaskActivity() if has_messages_in_broker(worker.app) else None
-        if self._tasks:
+        self._tasks: task_reports.TaskActivity | None = None
+        if has_messages_in_broker(worker.app):
+            self._tasks = task_reports.TaskActivity()
             self._receivers["result"] = self._tasks.count_result
             inherit(task_reports.report_results)
             for signal, receiver in task_reports.RECEIVERS.items():
@@ -82,8 +85,8 @@ class WritesHeartbeats(bootsteps.StartStopStep):
             self._writing.send(b"null")
             self._thread.join(1)
         self._until_stop.close()
-        for each in list(self._beating):
-            self._beating.pop(each).close()
+        for activity in list(self._beating):
+            self._beating.pop(activity).close()
 
     def terminate(self, worker: Any) -> None:
         self.stop(worker)
@@ -102,8 +105,8 @@ class WritesHeartbeats(bootsteps.StartStopStep):
             self._tasks.consumer = None
         with self._lock:
             self._is_connected = is_connected
-            for each in list(self._beating):
-                each.set_connected(is_connected)
+            for activity in list(self._beating):
+                activity.set_connected(is_connected)
 
     def _read(self) -> None:
         with self._reading:
@@ -117,10 +120,11 @@ class WritesHeartbeats(bootsteps.StartStopStep):
         try:
             with without_pools(), tenants_connection():
                 outboxes = set(all_outboxes())
-                for each in outboxes - self.activities.keys():
-                    with each.served():
-                        self.add(activity := job_reports.JobActivity(self._worker))
-                        self.activities[each] = activity
+                for outbox in outboxes - self.activities.keys():
+                    with outbox.served():
+                        activity = job_reports.JobActivity(self._worker)
+                        self.add(activity)
+                        self.activities[outbox] = activity
         except (DatabaseError, UnknownTenant):
             return _SEARCH_AGAIN  # The tasks report an outage.
         for gone in self.activities.keys() - outboxes:
@@ -130,7 +134,9 @@ class WritesHeartbeats(bootsteps.StartStopStep):
     def _count(self, *rows: Any) -> None:
         for outbox, consumer, earlier, handled, streak, cause, error in rows:
             if activity := self.activities.get(OutboxTable(*outbox)):
-                for outcome in [cause] * earlier + [None] * handled + [cause] * streak:
+                # The last failures come after the successes, so that the activity sees their streak.
+                outcomes = [cause] * earlier + [None] * handled + [cause] * streak
+                for outcome in outcomes:
                     activity.count("", consumer, outcome, error)
 
 

@@ -61,18 +61,21 @@ class TaskActivity(Activity):
         """Note the worker's queues. The first time, bind their topics in ``OUTBOX["TOPOLOGY"]``."""
         queues = consumer.app.amqp.queues.consume_from.values()
         # The partitions of a queue in OUTBOX["TOPOLOGY"] are reported as one queue.
-        names = {each.name: topology().work_queue(each.name).name for each in queues}
-        self.queues = {each.routing_key: names[each.name] for each in queues} | names
+        names = {queue.name: topology().work_queue(queue.name).name for queue in queues}
+        self.queues = {queue.routing_key: names[queue.name] for queue in queues} | names
         for name in names.values():
             self.subscribe(name, "")
             if name not in self.bindings and consumer.conninfo.transport.driver_type == "amqp":
                 wanted = topology().topic_bindings(topology().work_queue(name))
-                self.bindings[name] = {it.key: _bind(consumer.connection, it) for it in wanted}
+                self.bindings[name] = {
+                    binding.key: _bind(consumer.connection, binding) for binding in wanted
+                }
         self.consumer = consumer
 
     def _inspect_connection(self) -> set[str] | None:
         """Count the held messages. Return the queues that the worker reads, if it is connected."""
-        if (consumer := self.consumer) is None:
+        consumer = self.consumer
+        if consumer is None:
             return None
         messages = compat.held_messages(consumer)
         self._held = Counter(
@@ -80,7 +83,7 @@ class TaskActivity(Activity):
             for tag in self._tags & messages.keys()
         )
         self._tags = set(messages)
-        return {self.queues.get(each, each) for each in compat.consumed_queues(consumer)}
+        return {self.queues.get(name, name) for name in compat.consumed_queues(consumer)}
 
     def _faults_of(self, queue: str) -> dict[str, Any]:
         """Return the fields of a report that say what is wrong with a queue on RabbitMQ."""
@@ -110,19 +113,48 @@ class TaskActivity(Activity):
 
     def reports(self) -> list[ActivityReport]:
         """Return the heartbeat data for each queue and task: counts and current running times."""
-        now, consumed = monotonic(), self._inspect_connection()
+        now = monotonic()
+        consumed = self._inspect_connection()
         for name in consumed or ():  # An operator can add queues.
             self.queues.setdefault(name, name)
             self.subscribe(name, "")
-        running, waiting = compat.running(), compat.prefetched()
+        running = compat.running()
+        waiting = compat.prefetched()
         if celery_app_path():
-            running = [each for each in running if each.type not in (RELAY_TASK, WAKE_UP_TASK)]
-        self._running_since = {each.id: self._running_since.get(each.id, now) for each in running}
-        self._busy_from = (self._busy_from or now) if waiting else None
+            running = [
+                request for request in running if request.type not in (RELAY_TASK, WAKE_UP_TASK)
+            ]
+        self._running_since = {
+            request.id: self._running_since.get(request.id, now) for request in running
+        }
+        if not waiting:
+            self._busy_from = None
+        elif not self._busy_from:
+            self._busy_from = now
+        busy_for = round(now - (self._busy_from or now), 3)
+        longest = self._longest_running(running, now)
+        reports = []
+        for counts in super().reports():
+            fields = longest.get((counts.queue, counts.consumer), {})
+            if counts.consumer:
+                fields |= {"is_cancelled": False, "prefetched": 0, "bindings": {}}
+            else:  # It is the report of the queue itself.
+                fields |= self._faults_of(counts.queue)
+                fields["is_cancelled"] = consumed is not None and counts.queue not in consumed
+                fields["prefetched"] = self._held[counts.queue]
+                fields["bindings"] = self.bindings.get(counts.queue, {})
+            reports.append(replace(counts, **fields, busy_for=busy_for, wait=None))
+        return reports
+
+    def _longest_running(
+        self, running: list[Any], now: float
+    ) -> dict[tuple[str, str], dict[str, Any]]:
+        """Return the fields that describe the oldest running call of each queue and task."""
         longest: dict[tuple[str, str], dict[str, Any]] = {}
-        for request in sorted(running, key=lambda each: -self._running_since[each.id]):
-            key = self.queue_of(request.delivery_info.get("routing_key")), _name_of(request.task)
-            task, retries = request.task, request.request_dict.get("retries")
+        for request in sorted(running, key=lambda request: -self._running_since[request.id]):
+            task = request.task
+            key = self.queue_of(request.delivery_info.get("routing_key")), _name_of(task)
+            retries = request.request_dict.get("retries")
             limits = (*request.time_limits, task.time_limit, task.soft_time_limit)
             longest[key] = {
                 "running": longest.get(key, {}).get("running", 0) + 1,
@@ -131,19 +163,7 @@ class TaskActivity(Activity):
                 "time_limit": next(filter(None, limits), None),
             }
             self.subscribe(*key)
-        return [
-            replace(
-                each,
-                **longest.get((each.queue, each.consumer), {}),
-                **({} if each.consumer else self._faults_of(each.queue)),
-                is_cancelled=not (each.consumer or consumed is None or each.queue in consumed),
-                prefetched=0 if each.consumer else self._held[each.queue],
-                busy_for=round(now - (self._busy_from or now), 3),
-                wait=None,
-                bindings={} if each.consumer else self.bindings.get(each.queue, {}),
-            )
-            for each in super().reports()
-        ]
+        return longest
 
 
 def _note_start(task: Any, **kwargs: Any) -> None:
@@ -158,10 +178,13 @@ def _message_of(task: Any, task_id: str, args: Any, retries: Any) -> Attempted |
     """Return the event that a consumer task is called with, or None for any other task."""
     if not isinstance(task, ConsumerMixin):
         return None
-    event = args[0] if args and isinstance(args[0], dict) else {}
-    topic = event.get("type") if "specversion" in event else None
+    topic = task.name
+    if args and isinstance(args[0], dict):
+        event = args[0]
+        if "specversion" in event and isinstance(event.get("type"), str):
+            topic = event["type"]
     attempt = retries + 1 if isinstance(retries, int) else 1
-    return attempted(task_id, topic if isinstance(topic, str) else task.name, attempt)
+    return attempted(task_id, topic, attempt)
 
 
 def _note_failure(failed: Failed, **kwargs: Any) -> None:
@@ -184,10 +207,10 @@ def _send_result(task: Any, state: str | None, retval: Any, **kwargs: Any) -> No
         failure = decided.cause, fitting_error(decided.reason)
         if isinstance(decided, RetryLater | Postpone):
             delay = decided.delay.total_seconds()
-    cause, error = failure or (
-        Cause.RAISED,
-        class_name(retval) if isinstance(retval, BaseException) else "",
-    )
+    if failure is None:
+        error_name = class_name(retval) if isinstance(retval, BaseException) else ""
+        failure = Cause.RAISED, error_name
+    cause, error = failure
     routing_key = (request.delivery_info or {}).get("routing_key")
     message = _message_of(task, request.id, request.args, request.retries)
     is_skipped = decided is not None and not has_run(decided)

@@ -55,7 +55,8 @@ class Passes:
         self.settings = outbox_settings()
         self.waker = waker or Waker(relay)
         self.recorder = Recorder(relay.database)
-        self._relay, self._database = relay, database_for(relay.database)
+        self._relay = relay
+        self._database = database_for(relay.database)
         self._mail = relay.on_same_outbox(Work.MAIL)
         self._publishing = {relay: Publishing(), self._mail: Publishing()}
         self._idle = defaultdict[Hashable, list[Any]](list)
@@ -63,7 +64,9 @@ class Passes:
         """When this process last left each job or lane unfinished, and sent a wake-up to continue it."""
         self._relays_on: set[Sequence[Any]] = set()
         """The routes on which this process has been asked to relay."""
-        self._spacing, self._searches_at = SurveySpacing(), -inf
+        self._spacing = SurveySpacing()
+        self._searches_at = -inf
+        """The monotonic time from which a tick searches again."""
 
     def answer(self, wake_up: WakeUp, budget: Budget) -> None:
         """Do the wake-up's work within the budget, and wake other workers for what is left."""
@@ -101,7 +104,8 @@ class Passes:
             began = monotonic()
             self._search()
             self._spacing.record((monotonic() - began) / self._search_share)
-            if (interval := self._spacing.interval()) > _SHORTEST_SPACING:
+            interval = self._spacing.interval()
+            if interval > _SHORTEST_SPACING:
                 self._searches_at = began + interval
         else:
             self.waker.wake_if_due(published.lanes)
@@ -109,7 +113,8 @@ class Passes:
         return published.totals
 
     def _catch_up(self, hints: Hints, seconds: float, runs_schedules: bool) -> Published:
-        job, publishing = self._relay, self._publishing[self._relay]
+        job = self._relay
+        publishing = self._publishing[self._relay]
         publishing.note(hints)
         with self._borrowed_relays(job, is_tick=True, runs_schedules=runs_schedules) as relays:
             published = publishing.publish_due(relays, seconds)
@@ -124,7 +129,8 @@ class Passes:
         """Publish if the wake-up asks for that, and return the lanes that have got deliveries."""
         if wake_up.hints.since is None:
             return []
-        publishing, work = self._publishing[job], (job, wake_up.route)
+        publishing = self._publishing[job]
+        work = (job, wake_up.route)
         is_superseded = self._is_superseded(wake_up, work)
         publishing.note(wake_up.hints)
         if is_superseded and not publishing.is_behind:
@@ -142,13 +148,18 @@ class Passes:
         return published.lanes
 
     def _are_handlers_behind(self, wake_up: WakeUp, work: tuple[Job, Sequence[Any]]) -> bool:
-        """Return whether the relay must be brief. While commits keep coming, it would never run dry."""
-        is_own_backlog = self._publishing[work[0]].is_behind
+        """Return whether handlers have a backlog, so that the relay should publish only one batch.
+
+        Otherwise the relay would use all its time for as long as new commits keep coming.
+        """
+        job, _ = work
+        is_own_backlog = self._publishing[job].is_behind
         return bool(wake_up.hints.lanes) or (self._has_continued(work) and not is_own_backlog)
 
     def _share_out(self, wake_up: WakeUp, created: list[Lane]) -> Share:
-        """Decide who reads the lanes that the wake-up has named, and those that the relay has ``created``."""
-        job, named = wake_up.job, lanes_in(wake_up.hints)
+        """Divide the lanes that the wake-up names, or the relay has filled, between this pass and others."""
+        job = wake_up.job
+        named = lanes_in(wake_up.hints)
         share = Share(self.waker.consumers_of(wake_up))
         if wake_up.hints.searches:
             share.searches = bool(share.consumers) and not self._is_superseded(wake_up, job)
@@ -160,8 +171,11 @@ class Passes:
                 share.for_others.append(lane)
             elif not self._is_superseded(wake_up, lane.key):
                 share.own.append(lane)
-            else:  # The newer wake-up may have come and gone before the relay created a delivery.
-                (share.for_others if lane in created else share.skipped).append(lane)
+            elif lane in created:
+                # The newer wake-up may have been answered before the relay created this delivery.
+                share.for_others.append(lane)
+            else:
+                share.skipped.append(lane)
         return share
 
     def _hand_over(self, lanes: Sequence[Lane], wake_up: WakeUp) -> None:
@@ -172,11 +186,16 @@ class Passes:
             self._continue_lanes(lanes, wake_up.route)
 
     def _continue_lanes(self, lanes: Sequence[Lane], route: Sequence[Any]) -> None:
-        """Continue a backlog. If commits wake this route, the new wake-up replaces theirs too."""
+        """Send a wake-up that continues with these unfinished lanes.
+
+        If the wake-ups of commits take the same route, the new one also runs the relay in their place.
+        """
         if not lanes:
             return
-        job, publishing = self.waker.job_of(lanes[0]), self._publishing[self._relay]
-        hints, work = hints_for(lanes), list[Hashable]((job, *(lane.key for lane in lanes)))
+        job = self.waker.job_of(lanes[0])
+        publishing = self._publishing[self._relay]
+        hints = hints_for(lanes)
+        work: list[Hashable] = [job, *(lane.key for lane in lanes)]
         if route in self._relays_on and not publishing.is_behind:
             hints = replace(hints, since=publishing.position)
             work.append((self._relay, route))
@@ -238,7 +257,7 @@ class Passes:
 
     @contextmanager
     def _borrowed(self, key: Hashable, create: Callable[[], Any]) -> Iterator[Any]:
-        """Yield an idle loop or a new one. After an exception, the loop is not used again."""
+        """Yield an idle relay, worker or runner, or a new one. After an exception, it is not used again."""
         try:
             loop = self._idle[key].pop()
         except IndexError:

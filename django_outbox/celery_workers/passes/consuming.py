@@ -90,8 +90,12 @@ class _Slice:
 
     @property
     def is_set(self) -> bool:
-        late = monotonic() - self.ends  # However late it is, a call should handle one message.
-        return self.ending is not None or late > (0 if self.worker.count else LONG_SLICE)
+        if self.ending is not None:
+            return True
+        late = monotonic() - self.ends
+        if self.worker.count:
+            return late > 0
+        return late > LONG_SLICE  # Even a call that is late should handle one message.
 
     def wait(self, seconds: float) -> bool:
         sleep(seconds)
@@ -107,22 +111,26 @@ class RouteWorker(ClaimObserver):
 
     def __init__(self, job: Job, consumers: Mapping[str, Consumer], waker: Waker) -> None:
         """``job`` is the job of any of these consumers."""
-        self._job, self._waker = job, waker
+        self._job = job
+        self._waker = waker
         store = store_for(job.database)
-        self._finder = NamedLanes(store, lanes_served(consumers, [job.queue] if job.queue else []))
+        queues = [job.queue] if job.queue else []
+        self._finder = NamedLanes(store, lanes_served(consumers, queues))
         self._claimer = Claimer(store, consumers.values(), self._finder, waker.pauses)
         self._claimer.observer = self
         self._claimer.gives_grace = are_shared()  # The keepers take over from dead workers.
         self._worker = Worker(DatabaseSource(self._claimer), consumers.values())
         self._worker.report_errors_to(self._note_error)
-        self._databases = {each.database for each in consumers.values() if each.database}
-        self._reported = {each.consumer: each for each in self._worker.activity.reports()}
+        self._databases = {
+            consumer.database for consumer in consumers.values() if consumer.database
+        }
+        self._reported = {counts.consumer: counts for counts in self._worker.activity.reports()}
         # Celery's rate limit counts wake-ups, so each may then handle only one message.
         self._max_messages = 1 if has_rate_limit(job.name) else None
         self._slice = _Slice(self._worker, 0.0)
 
     def handle(self, share: Share, wake_up: WakeUp, budget: Budget) -> list[Lane]:
-        """Handle the share's due deliveries. Return the lanes that the caller must have continued."""
+        """Handle the share's due deliveries. Return the lanes that need another wake-up."""
         self._finder.rewind(share.skipped)
         if not (share.own or share.searches):
             return []
@@ -133,28 +141,33 @@ class RouteWorker(ClaimObserver):
             for alias in self._databases:
                 stack.enter_context(borrowed_connection(alias))
             lanes = self._handle_until(budget.ends, wake_up.call_id)
-            has_stayed, leaves_at = False, budget.began + budget.patience
-            # In a long queue, a wake-up for each start would come far too late.
-            while monotonic() + (pause := self._seconds_to_next_start(lanes)) < leaves_at:
+            has_stayed = False
+            leaves_at = budget.began + budget.patience
+            # Wait here for a consumer's max_rate. In a long queue, a wake-up would come far too late.
+            pause = self._seconds_to_next_start(lanes)
+            while monotonic() + pause < leaves_at:
                 sleep(pause)
-                ends, has_stayed = min(monotonic() + budget.seconds, leaves_at), True
+                has_stayed = True
+                ends = min(monotonic() + budget.seconds, leaves_at)
                 lanes = self._handle_until(ends, wake_up.call_id)
-        is_unfinished = any(each.due_in <= 0 for each in lanes) and self._slice.is_set
-        if is_unfinished or (has_stayed and self._seconds_to_next_start(lanes) < inf):
+                pause = self._seconds_to_next_start(lanes)
+        is_unfinished = any(lane.due_in <= 0 for lane in lanes) and self._slice.is_set
+        if is_unfinished or (has_stayed and pause < inf):
             return self._waker.soon_due(lanes)
         self._waker.wake(lanes)
         return []
 
     def _handle_until(self, ends: float, call_id: str) -> list[Lane]:
         """Handle due deliveries until this monotonic time, and return the lanes that have more."""
-        self._slice = current = _Slice(self._worker, ends, call_id)
+        current = _Slice(self._worker, ends, call_id)
+        self._slice = current
         try:
             count = self._worker.handle_due(current, self._max_messages)
         finally:
             if self._claimer.gate.has_unreleased:
                 self._release_later()
-            self._report_attempts({each.name for each in current.served.values()})
-        if current.ending:  # The attempt is stored, and the pool may now have its way.
+            self._report_attempts({lane.name for lane in current.served.values()})
+        if current.ending:  # The attempt is stored, so the pool may now end the call.
             wake_in_background(self._job)
             raise current.ending
         if current.is_set or count == self._max_messages:
@@ -162,28 +175,33 @@ class RouteWorker(ClaimObserver):
                 paused = self._waker.pauses.current().consumers
                 return self._finder.lanes(self._claimer.consumers.keys() - paused)
         # Any deliveries that are still due are locked, and another wake-up would only spin.
-        return [each for each in self._claimer.lanes if each.due_in > 0]
+        return [lane for lane in self._claimer.lanes if lane.due_in > 0]
 
     def _seconds_to_next_start(self, lanes: Sequence[Lane]) -> float:
         """Return the time until a limit lets the last slice go on, or infinity if it is not waiting for one.
 
         Only the process that got the last start waits for the next, so a limit occupies only one.
         """
-        if self._max_messages or any(each.due_in <= 0 for each in lanes):
+        if self._max_messages or any(lane.due_in <= 0 for lane in lanes):
             return inf
-        served = (each for each in lanes if each.key in self._slice.served)
-        waits = (it.due_in for it in served if is_limited(self._claimer.consumers[it.name], it))
-        return min((each for each in waits if each < LONG_SLICE), default=inf)
+        waits = [
+            lane.due_in
+            for lane in lanes
+            if lane.key in self._slice.served
+            and is_limited(self._claimer.consumers[lane.name], lane)
+        ]
+        return min((seconds for seconds in waits if seconds < LONG_SLICE), default=inf)
 
     def _report_attempts(self, names: Iterable[str]) -> None:
         after = self._worker.activity.reports_on(names)
-        before = [self._reported[each.consumer] for each in after]
-        self._reported |= {each.consumer: each for each in after}
+        before = [self._reported[counts.consumer] for counts in after]
+        self._reported |= {counts.consumer: counts for counts in after}
         report_attempts(self._job.outbox, before, after)
 
     def claimed(self, claim: Claim) -> None:
         """Wake another process if work is left that this one will not reach soon."""
-        current, following = self._slice, self._claimer.next_lanes
+        current = self._slice
+        following = self._claimer.next_lanes
         current.served[claim.lane.key] = claim.lane
         report_lease(current.call_id, self._job.outbox, claim)
         if current.slow_claim:
@@ -193,7 +211,7 @@ class RouteWorker(ClaimObserver):
             return
         paces = self._claimer.paces
         if claim.is_full:
-            due = [each for each in self._claimer.lanes if each.due_in <= 0]
+            due = [lane for lane in self._claimer.lanes if lane.due_in <= 0]
             # A consumer's first claim takes one delivery, so it is full however little work there is.
             if len(due) > 1 and paces[claim.lane.name].timed:
                 current.has_asked_for_help = self._waker.wake(due)
@@ -201,7 +219,8 @@ class RouteWorker(ClaimObserver):
                 current.has_asked_for_help = self._waker.wake_if_due([claim.lane])
         elif following:
             seconds = paces[claim.lane.name].seconds * len(claim.deliveries)
-            if seconds + sum(paces[each.name].seconds for each in following[:-1]) > _WORTH_HELP:
+            seconds += sum(paces[lane.name].seconds for lane in following[:-1])
+            if seconds > _WORTH_HELP:  # The last lane would wait that long.
                 current.has_asked_for_help = self._waker.wake(following)
 
     def held_up(self, claim: Claim, seconds: float) -> None:
@@ -210,7 +229,7 @@ class RouteWorker(ClaimObserver):
         if seconds > _WORTH_HELP:
             report_running(current.call_id, claim.consumer.name, seconds)
             if current.slow_claim is not claim:
-                others = [each for each in self._claimer.lanes if each.key != claim.lane.key]
+                others = [lane for lane in self._claimer.lanes if lane.key != claim.lane.key]
                 firsts = (first for _, first in self._finder.finished.copy() if first is not None)
                 self._waker.wake(others, min(firsts, default=None))
             current.slow_claim = claim
@@ -228,7 +247,8 @@ class RouteWorker(ClaimObserver):
 
         Otherwise they would wait for the end of their lease, and count as interrupted by a crash.
         """
-        gate, ends = self._claimer.gate, monotonic() + _LONGEST_OUTAGE
+        gate = self._claimer.gate
+        ends = monotonic() + _LONGEST_OUTAGE
 
         def release() -> float | None:
             # The tasks report the outage.

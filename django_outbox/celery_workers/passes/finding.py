@@ -15,11 +15,12 @@ class NamedLanes:
 
     Between passes, it remembers up to which due time each lane was empty, and it reads on from there.
     So it reads the index entry of a finished delivery about once, and a new delivery does not overtake a
-    backlog. Whatever becomes claimable behind that position is named with its due time, if only by the tick.
+    backlog. If a delivery becomes claimable before that time, a wake-up or the next tick names its due time.
     """
 
     def __init__(self, store: DeliveryStore, serves: Callable[[Lane], bool]) -> None:
-        self._store, self._serves = store, serves
+        self._store = store
+        self._serves = serves
         self._positions = defaultdict[int, dict[LaneKey, Lane]](dict)
         """By destination id, the lanes that were ever named. Their ``due_since`` is the position."""
         self._named: set[int] = set()
@@ -37,7 +38,10 @@ class NamedLanes:
         """Move the positions back to these lanes' due times. An unknown lane is read from its beginning."""
         for lane in lanes:
             known = self._positions[lane.destination_id].get(lane.key)
-            self._move(lane, min(lane.due_since, known.due_since) if known else 0)
+            if known:
+                self._move(lane, min(lane.due_since, known.due_since))
+            else:
+                self._move(lane, 0)
 
     def look_again(self, lane: Lane, first_ordered: int | None = None) -> None:
         """Read the lane again, after unblocking the successors of the deliveries from this id on."""
@@ -65,12 +69,14 @@ class NamedLanes:
     def _search(self, names: Collection[str]) -> list[Lane]:
         found = full_survey(self._store, DestinationKind.CONSUMER.value, names)
         self._must_search = False
-        self.rewind(found := list(filter(self._serves, found)))
-        return found
+        served = list(filter(self._serves, found))
+        self.rewind(served)
+        return served
 
     def _read_named(self, names: Collection[str]) -> list[Lane]:
-        known = (lane for each in self._named for lane in self._positions[each].values())
-        if not (asked := [lane for lane in known if lane.name in names]):
+        known = (lane for pk in self._named for lane in self._positions[pk].values())
+        asked = [lane for lane in known if lane.name in names]
+        if not asked:
             return []
         found, now = self._store.survey_from(asked)
         first = {lane.key: lane.due_since for lane in found}

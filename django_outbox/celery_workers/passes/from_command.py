@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import closing, nullcontext
+from contextlib import ExitStack
 
 from django.db import Error as DatabaseError
 from django.db import connections
@@ -36,18 +36,26 @@ class ConsumerWaker:
 
     def run(self, stop: StopFlag) -> None:
         """Wake the workers whenever deliveries are due, until ``stop`` is set."""
-        shortest, longest = (each.total_seconds() for each in outbox_settings().poll_interval)
-        store = store_for(self._alias) if uses_sql(connections[self._alias]) else None
-        finder = LaneFinder(store, lambda lane: True, longest) if store else None
-        listener = store.listener() if store else None
-        with serving(self._alias), closing(listener) if listener else nullcontext():
+        shortest, longest = (
+            interval.total_seconds() for interval in outbox_settings().poll_interval
+        )
+        finder = None
+        listener = None
+        if uses_sql(connections[self._alias]):
+            store = store_for(self._alias)
+            finder = LaneFinder(store, lambda lane: True, longest)
+            listener = store.listener()
+        with serving(self._alias), ExitStack() as stack:
+            if listener:
+                stack.callback(listener.close)
             while not stop.is_set:
                 is_listening = False
                 try:
                     is_listening = listener is not None and listener.prepare()
                     if finder:
                         finder.is_listening = is_listening
-                        finder.note_notifications(listener.take_payloads() if listener else ())
+                        payloads = listener.take_payloads() if listener else ()
+                        finder.note_notifications(payloads)
                         self._wake_consumers(finder)
                     self._waker.wake_runners()
                 except DatabaseError as error:

@@ -58,7 +58,7 @@ def prune_and_continue(task: Any, max_seconds: float) -> dict[str, Any]:
     # In a long queue the calls are rare, so each must do more to keep up.
     ends = monotonic() + min(max(CALL_SECONDS, (time() - sent_at) / 4), longest)
 
-    outboxes = sorted(all_outboxes(), key=lambda each: (each.tenant or "", each.database))
+    outboxes = sorted(all_outboxes(), key=lambda outbox: (outbox.tenant or "", outbox.database))
     report = Pruned()
     errors: list[Exception] = []
     while position < len(outboxes):
@@ -97,7 +97,8 @@ def _time_limit(task: Any) -> float:
     """Return the lowest time limit of the running call. Before Celery 5.7, a task lacks the defaults."""
     soft = task.soft_time_limit or task.app.conf.task_soft_time_limit
     hard = task.time_limit or task.app.conf.task_time_limit
-    return float(min(filter(None, (soft, hard, *(task.request.timelimit or ()))), default=inf))
+    limits = (soft, hard, *(task.request.timelimit or ()))
+    return float(min(filter(None, limits), default=inf))
 
 
 def _step(outbox: OutboxTable, max_seconds: float) -> tuple[Pruned, bool]:

@@ -49,11 +49,14 @@ class Publishing:
         self, relays: Sequence[Relay], seconds: float, *, once: bool = False
     ) -> Published:
         """Let each relay publish for about ``seconds``, or one batch. Recent commits go before the rest."""
-        since, latest = self.position, self._latest
-        published, is_behind = Published(Totals(), []), False
+        since = self.position
+        latest = self._latest
+        due_from = as_aware(since) if since else None
+        published = Published(Totals(), [])
+        is_behind = False
         for relay in relays:
             ends = monotonic() + seconds
-            totals = relay.publish_due(seconds, since=as_aware(since) if since else None, once=once)
+            totals = relay.publish_due(seconds, since=due_from, once=once)
             is_behind |= relay.has_backlog and (once or monotonic() > ends)
             self._add(published, relay, totals)
         self.is_behind = is_behind
@@ -69,9 +72,11 @@ class Publishing:
     ) -> Published:
         """Publish only the messages of recent commits, and add them to ``published``."""
         published = published or Published(Totals(), [])
-        committed, self._committed = self._committed, deque(maxlen=MOST_IDS)
-        for relay in relays if committed else ():
-            self._add(published, relay, relay.publish_first(list(committed)))
+        committed = self._committed
+        self._committed = deque(maxlen=MOST_IDS)
+        if committed:
+            for relay in relays:
+                self._add(published, relay, relay.publish_first(list(committed)))
         return published
 
     def _add(self, published: Published, relay: Relay, totals: Totals) -> None:

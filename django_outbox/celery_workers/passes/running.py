@@ -6,7 +6,7 @@ These functions choose the outbox, prepare its connection, and keep its outage f
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import asdict
 from functools import cache
 from math import inf
@@ -72,7 +72,7 @@ def slice_for(waited: float, time_limit: float | None) -> float:
 def patience_for(waited: float, time_limit: float | None) -> float:
     """Return the seconds for which a task may stay with a consumer that is waiting for its ``max_rate``.
 
-    In an empty queue that is no time, because a timer's wake-up is punctual there.
+    If the queue is empty, the result is about 0, because a later wake-up would arrive on time.
     """
     return min(2 * waited, LONG_SLICE, (time_limit or inf) / 10)
 
@@ -84,23 +84,30 @@ def receive(task: Any, kwargs: Mapping[str, Any]) -> None:
         return
     if is_from_broker(task.request):
         _prepare_process()
-    limits = (*(task.request.timelimit or ()), task.soft_time_limit, task.time_limit)
-    limits += (task.app.conf.task_soft_time_limit, task.app.conf.task_time_limit)
-    waited, limit = time() - wake_up.sent_at, min(filter(None, limits), default=None)
+    waited = time() - wake_up.sent_at
+    limit = _lowest_time_limit(task)
     keep_for = _KEEP_CONNECTION if outbox_settings().celery.keep_connections else 0.0
-    with (
-        untraced(),
-        hiding_event_loop() if uses_greenlets() else nullcontext(),
-        _serving(wake_up.job, keep_for=keep_for) as outbox,
-    ):
-        if outbox:
-            if wake_up.number:
-                with claiming():
-                    note_arrival(wake_up.job, wake_up.number)
-            with recording_in(outbox.recorder):
-                outbox.answer(
-                    wake_up, Budget(slice_for(waited, limit), patience_for(waited, limit))
-                )
+    without_event_loop = hiding_event_loop() if uses_greenlets() else nullcontext()
+    with untraced(), without_event_loop, _serving(wake_up.job, keep_for=keep_for) as passes:
+        if passes is None:
+            return
+        if wake_up.number:
+            with claiming():
+                note_arrival(wake_up.job, wake_up.number)
+        with recording_in(passes.recorder):
+            budget = Budget(slice_for(waited, limit), patience_for(waited, limit))
+            passes.answer(wake_up, budget)
+
+
+def _lowest_time_limit(task: Any) -> float | None:
+    limits: list[float | None] = [
+        *(task.request.timelimit or ()),
+        task.soft_time_limit,
+        task.time_limit,
+        task.app.conf.task_soft_time_limit,
+        task.app.conf.task_time_limit,
+    ]
+    return min(filter(None, limits), default=None)
 
 
 def tick(max_seconds: float, *, measures: bool = False) -> Totals:
@@ -115,13 +122,12 @@ def tick(max_seconds: float, *, measures: bool = False) -> Totals:
         if monotonic() < _ticked_at + SLICE:
             return totals  # The ticks have piled up while the workers were down.
 
-    def relay(outbox: Passes) -> None:
-        is_measured = measures and current_tenant() is None
-        with (
-            recording(measure=measure, at_once=True) if is_measured else nullcontext(),
-            recording_in(outbox.recorder),
-        ):
-            totals.add(outbox.tick(min(SLICE, max_seconds), runs_schedules=True))
+    def relay(passes: Passes) -> None:
+        with ExitStack() as stack:
+            if measures and current_tenant() is None:
+                stack.enter_context(recording(measure=measure, at_once=True))
+            stack.enter_context(recording_in(passes.recorder))
+            totals.add(passes.tick(min(SLICE, max_seconds), runs_schedules=True))
 
     _visit_each("tick", relay, max_seconds)
     _ticked_at = monotonic()
@@ -131,10 +137,12 @@ def tick(max_seconds: float, *, measures: bool = False) -> Totals:
 def prune_outboxes(max_seconds: float) -> dict[str, Any]:
     """Prune the outboxes for about ``max_seconds`` in total, and return the report of the first."""
     reports: list[dict[str, Any]] = []
-    share, ends = max_seconds / max(len(listed_aliases()), 1), monotonic() + max_seconds
+    share = max_seconds / max(len(listed_aliases()), 1)
+    ends = monotonic() + max_seconds
 
-    def work(outbox: Passes) -> None:
-        reports.append(asdict(prune(max_seconds=max(min(ends - monotonic(), share), SLICE))))
+    def work(passes: Passes) -> None:
+        seconds = max(min(ends - monotonic(), share), SLICE)
+        reports.append(asdict(prune(max_seconds=seconds)))
 
     _visit_each("prune", work, max_seconds, patience=share + _PATIENCE)
     return reports[0] if reports else {}
@@ -150,11 +158,11 @@ def _visit_each(
     """
     ends = monotonic() + seconds
 
-    def visit(each: OutboxTable) -> None:
-        if each.tenant is None or monotonic() < ends:
-            with _serving(Job(Work.RELAY, *each), is_probe=True) as outbox:
-                if outbox:
-                    work(outbox)
+    def visit(outbox: OutboxTable) -> None:
+        if outbox.tenant is None or monotonic() < ends:
+            with _serving(Job(Work.RELAY, *outbox), is_probe=True) as passes:
+                if passes:
+                    work(passes)
 
     if not is_worker_or_beat():
         patience = seconds
@@ -185,10 +193,10 @@ def _serving(job: Job, *, is_probe: bool = False, keep_for: float = 0.0) -> Iter
         is_down = not is_probe and monotonic() < _down_until.get(job.database, -inf)
         if job.database in connections and not is_down:
             with connection_to(job.database, keep_for), job.outbox.served():
-                outbox = _outbox_of(job)
-                outbox.waker.store_consumers()
+                passes = _passes_of(job)
+                passes.waker.store_consumers()
                 is_entered = True
-                yield outbox
+                yield passes
             _down_until.pop(job.database, None)
     except UnknownTenant:
         pass  # It was deleted after the wake-up was sent.
@@ -208,11 +216,12 @@ _outboxes: dict[Job, Passes] = {}
 _recorders: dict[Job, Recorder] = {}
 
 
-def _outbox_of(job: Job) -> Passes:
+def _passes_of(job: Job) -> Passes:
     relay = job.on_same_outbox(Work.RELAY)
     passes = _outboxes.get(relay)
     if passes is None or passes.settings is not outbox_settings():
-        passes = _outboxes[relay] = Passes(relay)
+        passes = Passes(relay)
+        _outboxes[relay] = passes
         _recorders[relay] = passes.recorder
     return passes
 

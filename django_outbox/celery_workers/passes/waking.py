@@ -43,7 +43,10 @@ class _Consumers(NamedTuple):
 
 def hints_for(lanes: Iterable[Lane], unblock_from: int | None = None) -> Hints:
     """Return the hints that name these lanes."""
-    named = [(it.destination_id, it.name, it.queue, it.niceness, it.due_since) for it in lanes]
+    named = [
+        (lane.destination_id, lane.name, lane.queue, lane.niceness, lane.due_since)
+        for lane in lanes
+    ]
     return Hints(lanes=named, unblock_from=unblock_from)
 
 
@@ -59,8 +62,9 @@ class Waker:
     """
 
     def __init__(self, relay: Job, offer: Callable[[Sequence[Lane]], None] | None = None) -> None:
-        """``relay`` is the job of the outbox's relay. ``offer`` replaces the sending of envelopes."""
-        self._relay, self._offer = relay, offer or self._offer_due
+        """``relay`` is the job of the outbox's relay. ``offer`` gets the lanes of durable calls, if given."""
+        self._relay = relay
+        self._offer = offer or self._offer_due
         self.pauses = PauseWatch(relay.database)
         self._has_deliveries = uses_sql(connections[relay.database])
         self._are_stored = False
@@ -87,7 +91,7 @@ class Waker:
         """Return the consumers that can get deliveries, by name, except for that of durable tasks."""
         declared = all_consumers() if self._has_deliveries else []
         if declared != self._known.declared:
-            by_name = {each.name: each for each in with_reactions(declared)}
+            by_name = {consumer.name: consumer for consumer in with_reactions(declared)}
             if self._has_deliveries:
                 # Received events are still handled after their setting is removed.
                 for consumer in project_tasks().finishing:
@@ -102,39 +106,48 @@ class Waker:
         These are the consumer that it names, and those whose route it has taken. So a worker never runs
         a consumer of a queue that it does not read, or under another one's time limits.
         """
-        by_name, name = self.consumers(), wake_up.job.name
+        by_name = self.consumers()
+        name = wake_up.job.name
         own = self._known.by_route.get(wake_up.route)
         if own is None:
-            own = self._known.by_route[wake_up.route] = {
-                each.name: each
-                for each in by_name.values()
-                if not each.runs_tasks and self._route(Work.CONSUMER, each.name) == wake_up.route
+            own = {
+                consumer.name: consumer
+                for consumer in by_name.values()
+                if not consumer.runs_tasks
+                and self._route(Work.CONSUMER, consumer.name) == wake_up.route
             }
-        is_named = name in by_name and name not in own
-        return own | {name: by_name[name]} if is_named else own
+            self._known.by_route[wake_up.route] = own
+        if name in by_name and name not in own:
+            return own | {name: by_name[name]}
+        return own
 
     def wake(self, lanes: Iterable[Lane], unblock_from: int | None = None) -> bool:
         """Wake the route of each lane when it is due, unless the next tick comes first.
 
         Durable calls get their envelopes instead. Return whether any lane is due now.
         """
-        by_route, soon = defaultdict[WakeUpRoute, list[Lane]](list), self.soon_due(lanes)
-        if calls := [each for each in soon if each.is_durable]:
-            self._offer(sorted(calls, key=lambda it: it.niceness))
-        for lane in (each for each in soon if each not in calls):
-            by_route[self._route(Work.CONSUMER, lane.name, lane.queue)].append(lane)
-        for same in by_route.values():
-            job, hints = self.job_of(same[0]), hints_for(same, unblock_from)
-            if same[0].due_in <= 0:
+        soon = self.soon_due(lanes)
+        durable_lanes = [lane for lane in soon if lane.is_durable]
+        if durable_lanes:
+            self._offer(sorted(durable_lanes, key=lambda lane: lane.niceness))
+        by_route = defaultdict[WakeUpRoute, list[Lane]](list)
+        for lane in soon:
+            if not lane.is_durable:
+                by_route[self._route(Work.CONSUMER, lane.name, lane.queue)].append(lane)
+        for route_lanes in by_route.values():
+            first = route_lanes[0]
+            job = self.job_of(first)
+            hints = hints_for(route_lanes, unblock_from)
+            if first.due_in <= 0:
                 wake_in_background(job, hints=hints)
             else:
-                self.set_timer(job, same[0].due_in, hints)
+                self.set_timer(job, first.due_in, hints)
         return bool(soon) and soon[0].due_in <= 0
 
     def wake_unpaused(self, lanes: Sequence[Lane]) -> None:
         """Wake the routes of these due lanes, except for consumers that are paused or unknown here."""
         names = self.unpaused()
-        self.wake(each for each in lanes if each.name in names)
+        self.wake(lane for lane in lanes if lane.name in names)
 
     def _offer_due(self, lanes: Sequence[Lane]) -> None:
         """Send the envelopes that are due now. A keeper sends the rest."""
@@ -143,14 +156,14 @@ class Waker:
         Offering(self._relay.outbox, self.pauses).offer_due(lanes)
 
     def set_timer(self, job: Job, seconds: float, hints: Hints) -> None:
-        """Wake the job later. Several processes may do so, which must not use up Celery's rate limit."""
+        """Wake the job later, unless it has a rate limit, which the timers of several processes would use up."""
         if not has_rate_limit(job.name):
             wake_in_background(job, seconds, hints)
 
     def soon_due(self, lanes: Iterable[Lane]) -> list[Lane]:
         """Return the lanes that are due before the next tick, the earliest first."""
         tick = outbox_settings().celery.tick.total_seconds()
-        return sorted((it for it in lanes if it.due_in < tick), key=lambda it: it.due_in)
+        return sorted((lane for lane in lanes if lane.due_in < tick), key=lambda lane: lane.due_in)
 
     def wake_if_due(self, lanes: Collection[Lane]) -> bool:
         """Find out when these lanes are due, and then do as ``wake()`` does."""
@@ -158,14 +171,19 @@ class Waker:
             return False
         with claiming():
             names = self.unpaused()
-            asked = [each for each in lanes if each.name in names]
-            return bool(asked) and self.wake(self._store.survey_from(asked)[0])
+            asked = [lane for lane in lanes if lane.name in names]
+            if not asked:
+                return False
+            found, _ = self._store.survey_from(asked)
+            return self.wake(found)
 
     def wake_consumers(self, but: Collection[str] = ()) -> list[Lane]:
         """Survey all consumers ``but`` the named ones, wake those with due deliveries, and return all lanes."""
         with claiming():
             names = self.unpaused().difference(but)
-            lanes = full_survey(self._store, DestinationKind.CONSUMER.value, names) if names else []
+            if not names:
+                return []
+            lanes = full_survey(self._store, DestinationKind.CONSUMER.value, names)
             self.wake(lanes)
         return lanes
 
@@ -203,6 +221,7 @@ class Waker:
         return lanes
 
     def _route(self, work: Work, name: str, queue: str = "") -> WakeUpRoute:
-        if (key := (work, name, queue)) not in self._routes:
+        key = (work, name, queue)
+        if key not in self._routes:
             self._routes[key] = route_of(project_app(), self._relay.on_same_outbox(*key))
         return self._routes[key]

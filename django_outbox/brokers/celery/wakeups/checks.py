@@ -36,7 +36,8 @@ def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
     from django_outbox.brokers.celery.wakeups.discovery import project_tasks
 
     try:
-        app, found = project_app(), project_tasks()
+        app = project_app()
+        found = project_tasks()
     except ImproperlyConfiguredOutbox as error:
         yield no_app(str(error), "The path is what you pass to celery -A, followed by :app.")
         return
@@ -58,7 +59,7 @@ def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
             )
     if has_events_in_celery() or app in receiving_apps:
         return  # The broker may bring events to the other tasks.
-    routed = set() if registry_problems() else {each.name for each in routed_consumers()}
+    routed = set() if registry_problems() else {consumer.name for consumer in routed_consumers()}
     for name, task in tasks.items():
         if isinstance(task, ConsumerMixin) and not task.topics:
             hint = (
@@ -66,7 +67,9 @@ def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
                 " their queue in OUTBOX['CELERY']['RECEIVE_FROM'] instead."
             )
             yield no_events(name, "names no topics", hint)
-    for name, task in () if registry_problems() else found.by_consumer.items():
+    if registry_problems():
+        return
+    for name, task in found.by_consumer.items():
         if name not in routed:
             hint = f"Route them to a publisher with the backend {DATABASE_PUBLISHER!r}."
             yield no_events(task.name, "has topics that are not routed to the database", hint)
@@ -92,7 +95,7 @@ def check_ticks(app: Any) -> Iterator[CheckMessage]:
     from django_outbox.brokers.celery.state import apps_without_ticks
 
     if app not in apps_without_ticks or any(
-        each.get("task") == RELAY_TASK for each in app.conf.beat_schedule.values()
+        entry.get("task") == RELAY_TASK for entry in app.conf.beat_schedule.values()
     ):
         return
     if not celery_app_path():

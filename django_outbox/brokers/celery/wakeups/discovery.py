@@ -67,13 +67,13 @@ def project_tasks() -> ProjectTasks:
     for task in tasks:
         if isinstance(task, ConsumerMixin) and has_receive_setting():
             _add_finishing(current, task)
-    for problem in sorted(
-        {*current.problems, *current.invalid} - {*earlier.problems, *earlier.invalid}
-    ):
+    new_problems = {*current.problems, *current.invalid} - {*earlier.problems, *earlier.invalid}
+    for problem in sorted(new_problems):
         logger.error(
             "Some Celery tasks get no events. %s", problem, extra={"event": "tasks_not_loaded"}
         )
-    current.task_count, _by_app[app] = len(tasks), current
+    current.task_count = len(tasks)
+    _by_app[app] = current
     return current
 
 

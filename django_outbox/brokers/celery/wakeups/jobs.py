@@ -140,15 +140,17 @@ class Hints:
 
     def merged(self, newer: Hints) -> Hints:
         """Return the hints of one wake-up that replaces two of the same job."""
-        earliest = {each[:4]: each for each in sorted((*self.lanes, *newer.lanes), reverse=True)}
+        # Of two entries for one lane, the one with the earlier time comes last, and is kept.
+        lanes = sorted((*self.lanes, *newer.lanes), reverse=True)
+        earliest = {lane[:4]: lane for lane in lanes}
         return Hints(
-            _lowest(self.since, newer.since),
-            [*self.ids, *newer.ids][-MOST_IDS:],
-            list(earliest.values()),
-            _lowest(self.unblock_from, newer.unblock_from),
-            self.searches or newer.searches,
-            max(self.as_of, newer.as_of),
-            (*self.calls, *newer.calls)[-_MOST_CALLS:],
+            since=_lowest(self.since, newer.since),
+            ids=[*self.ids, *newer.ids][-MOST_IDS:],
+            lanes=list(earliest.values()),
+            unblock_from=_lowest(self.unblock_from, newer.unblock_from),
+            searches=self.searches or newer.searches,
+            as_of=max(self.as_of, newer.as_of),
+            calls=(*self.calls, *newer.calls)[-_MOST_CALLS:],
         )
 
     def for_job(self, job: Job) -> Hints:
@@ -164,7 +166,7 @@ NO_HINTS: Final = Hints()
 
 
 def _lowest(*numbers: int | None) -> int | None:
-    return min((each for each in numbers if each is not None), default=None)
+    return min((number for number in numbers if number is not None), default=None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,16 +188,15 @@ class WakeUp:
         """Return the wake-up with these arguments, or None if its kind of job is unknown."""
         if kwargs.get("work") not in list(Work):
             return None
-        job = Job(
-            Work(kwargs["work"]), *(kwargs[it] for it in ("database", "tenant", "name", "queue"))
-        )
+        work = Work(kwargs["work"])
+        job = Job(work, kwargs["database"], kwargs["tenant"], kwargs["name"], kwargs["queue"])
         hints = Hints(
-            kwargs.get("since"),
-            [int(each) for each in kwargs.get("ids", ())],
-            [tuple(each) for each in kwargs.get("lanes", ())],
-            kwargs.get("unblock_from"),
-            kwargs.get("searches", False),
-            calls=[NamedCall(*each[:4]) for each in kwargs.get("calls", ())],
+            since=kwargs.get("since"),
+            ids=[int(pk) for pk in kwargs.get("ids", ())],
+            lanes=[tuple(lane) for lane in kwargs.get("lanes", ())],
+            unblock_from=kwargs.get("unblock_from"),
+            searches=kwargs.get("searches", False),
+            calls=[NamedCall(*call[:4]) for call in kwargs.get("calls", ())],
         )
         route = tuple(kwargs.get("route", ()))
         return cls(job, kwargs["sent_at"], route, hints.for_job(job), kwargs["number"], call_id)
@@ -210,7 +211,7 @@ class WakeUp:
             "route": list(self.route),
             "since": self.hints.since,
             "ids": list(self.hints.ids),
-            "lanes": [list(each) for each in self.hints.lanes[:_MOST_LANES]],
+            "lanes": [list(lane) for lane in self.hints.lanes[:_MOST_LANES]],
             "unblock_from": self.hints.unblock_from,
             "searches": self.hints.searches,
         }
@@ -221,7 +222,7 @@ def jobs_of(consumer: str) -> list[Job]:
     queues = {""}
     if consumer == TASK_CONSUMER:
         backends = (settings.TASKS[alias] for alias in task_backends())
-        queues = {queue for each in backends for queue in each.get("QUEUES") or ["default"]}
+        queues = {queue for backend in backends for queue in backend.get("QUEUES") or ["default"]}
     elif consumer == DURABLE_CONSUMER:
         queues = set(project_app().amqp.queues)
     return [Job(Work.CONSUMER, name=consumer, queue=queue) for queue in sorted(queues)]

@@ -36,11 +36,13 @@ class Pacing:
         if self._is_stalled or self._sent >= _MEASURE_EVERY:
             length = measure()
             self._is_stalled = length > 0 and length >= self._length + self._sent
-            self._length, self._sent = length, 0
+            self._length = length
+            self._sent = 0
             if not self._is_stalled:
                 self._read_at = now
         pause = min((now - self._read_at) / 2, LONGEST_PAUSE)
         if self._is_stalled and now < self._sent_at + pause:
             return False
-        self._sent, self._sent_at = self._sent + 1, now
+        self._sent = self._sent + 1
+        self._sent_at = now
         return True

@@ -25,7 +25,8 @@ def routed_queues(app: Any) -> Iterator[tuple[str, str]]:
                 yield name, destination_of(task, {})[0]
     for job in _jobs():
         task = task_of(job)
-        yield job.own_route if task is None else task.name, queue_of(app, job)
+        name = job.own_route if task is None else task.name
+        yield name, queue_of(app, job)
     for entry in app.conf.beat_schedule.values():
         if queue := (entry.get("options") or {}).get("queue"):
             yield str(entry.get("task")), getattr(queue, "name", queue)
@@ -36,6 +37,8 @@ def _jobs() -> Iterator[Job]:
     if outbox_mailers():
         yield Job(Work.MAIL)
     yield from (Job(Work.RUNNER, name=name) for name in needed_runners())
-    for consumer in () if registry_problems() else routed_consumers():
+    if registry_problems():
+        return
+    for consumer in routed_consumers():
         if not consumer.is_durable:  # Its wake-ups follow the routes of its tasks.
             yield from jobs_of(consumer.name)

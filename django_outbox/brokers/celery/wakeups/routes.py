@@ -48,9 +48,14 @@ def routing_of(app: Any, job: Job) -> Routing:
     """
     if job.is_durable:
         return _routing_of_calls(app, job)
-    conf, task = app.conf, task_of(job)
-    options = _own_options(app, job) if task is None else _options_of(task)
-    name = job.own_route if task is None else task.name
+    conf = app.conf
+    task = task_of(job)
+    if task is None:
+        options = _own_options(app, job)
+        name = job.own_route
+    else:
+        options = _options_of(task)
+        name = task.name
     router = router_of(app)
     queues = router.queues
     options = dict(router.route(options, name, (), job.address, task))
@@ -160,12 +165,13 @@ def _options_of(task: Any) -> dict[str, Any]:
 
 def _own_options(app: Any, job: Job) -> dict[str, Any]:
     """Return the options for a job that is no consumer task, including those of ``task_annotations``."""
-    options = _options_of(
-        app.tasks.get(RELAY_TASK if job.own_route == RELAY_TASK else WAKE_UP_TASK)
-    )
+    task_name = RELAY_TASK if job.own_route == RELAY_TASK else WAKE_UP_TASK
+    options = _options_of(app.tasks.get(task_name))
     if options.get("priority") == app.conf.task_default_priority:
         options.pop("priority", None)  # It would overrule task_routes.
-    return options | (_time_limits(app, job) if job.work is Work.CONSUMER else {})
+    if job.work is Work.CONSUMER:
+        options |= _time_limits(app, job)
+    return options
 
 
 def _queue_name(router: Any, options: Mapping[str, Any]) -> str:
@@ -177,9 +183,9 @@ def _queue_name(router: Any, options: Mapping[str, Any]) -> str:
         options = {"exchange": default.exchange, "routing_key": key}
     if options.get("routing_key") and options.get("exchange"):  # These win over the queue.
         address = getattr(options["exchange"], "name", options["exchange"]), options["routing_key"]
-        for each in router.queues.values():
-            if (each.exchange.name, each.routing_key) == address:
-                return str(each.name)
+        for known in router.queues.values():
+            if (known.exchange.name, known.routing_key) == address:
+                return str(known.name)
     return str(getattr(options.get("queue"), "name", ""))
 
 
@@ -196,6 +202,8 @@ def _time_limits(app: Any, job: Job) -> dict[str, float]:
         if not seconds and (not usual or usual > longest):
             return {}
         seconds = max(seconds, longest)
+    if not seconds:
+        return {}
     # A slice takes at most a tenth of the limit.
     soft = 1.2 * seconds + _GRACE
-    return {"soft_time_limit": soft, "time_limit": soft + _GRACE} if seconds else {}
+    return {"soft_time_limit": soft, "time_limit": soft + _GRACE}

@@ -37,17 +37,25 @@ from django_outbox.foundation.logs import class_name
 from django_outbox.observers import untraced
 
 #: Commits wake a job at most this many times in this many seconds. Further commits share the next wake-up.
-_BURST, _BURST_SECONDS = 3, 0.08
-#: The seconds after which a message is tried again, and a broker that could not be reached.
-_AGAIN_AFTER, _RECONNECT_AFTER = 0.25, 1.0
-#: The seconds for which the sender waits for an answer of the broker, and keeps an unused connection.
-_TIMEOUT, _IDLE = 3.0, 60.0
+_BURST: Final = 3
+_BURST_SECONDS: Final = 0.08
+#: The seconds after which a message is tried again.
+_AGAIN_AFTER: Final = 0.25
+#: The seconds after which the sender connects again to a broker that was unreachable.
+_RECONNECT_AFTER: Final = 1.0
+#: The seconds for which the sender waits for an answer of the broker.
+_TIMEOUT: Final = 3.0
+#: The seconds for which the sender keeps an unused connection.
+_IDLE: Final = 60.0
 #: The seconds for which a process that exits waits for a sender that makes no progress.
 _EXIT_TIMEOUT: Final = 2.0
-#: The most bytes of parcels that wait in a process, and what each counts in addition to its size.
-_BUFFER, _OVERHEAD = 128_000_000, 1000
+#: The most bytes of parcels that wait in a process.
+_BUFFER: Final = 128_000_000
+#: The bytes that each parcel counts in addition to its size.
+_OVERHEAD: Final = 1000
 #: A batch of parcels ends after this many, or after this many seconds.
-_BATCH, _BATCH_SECONDS = 100, 0.01
+_BATCH: Final = 100
+_BATCH_SECONDS: Final = 0.01
 #: A wake-up that names more calls is split, so that every broker accepts its size.
 _CALLS_PER_WAKE_UP: Final = 200
 _TRACK: Final = Track("sender")
@@ -74,14 +82,15 @@ def send_wake_up(
     }
     if job.eta > time():
         fixed["eta"] = datetime.fromtimestamp(job.eta, UTC)
-    kwargs = WakeUp(job, max(min(time(), hints.as_of), job.eta), route, hints).kwargs
+    sent_at = max(min(time(), hints.as_of), job.eta)
+    kwargs = WakeUp(job, sent_at, route, hints).kwargs
     # Celery's own way to describe the arguments would take a fifth of the time of sending.
     send = partial(app.send_task, WAKE_UP_TASK, kwargsrepr=repr(kwargs), **options | fixed)
     if not hints.calls:
         send(kwargs=kwargs)
     for start in range(0, len(hints.calls), _CALLS_PER_WAKE_UP):
         calls = hints.calls[start : start + _CALLS_PER_WAKE_UP]
-        send(kwargs=kwargs | {"calls": [list(each) for each in calls]})
+        send(kwargs=kwargs | {"calls": [list(call) for call in calls]})
 
 
 class Parcel(NamedTuple):
@@ -135,8 +144,11 @@ class _Sender:
         self._connection: Any = None
         self._routings: dict[Job, Routing] = {}
         self._options: dict[str, dict[str, Any]] = {}
-        self._routed_until = self._used_at = self._down_until = -inf
+        self._routed_until = -inf
+        self._used_at = -inf
+        self._down_until = -inf
         self.sent_at: dict[Job, list[float]] = {}
+        """The monotonic times of each job's latest wake-ups, the oldest first."""
 
     def add(self, job: Job, new: _Pending) -> None:
         """Merge a wake-up with the job's pending one. This neither blocks nor raises."""
@@ -150,7 +162,8 @@ class _Sender:
                 known.is_paced &= new.is_paced
                 known.has_failed |= new.has_failed
                 if new.was_refused or not new.is_paced:
-                    known.not_before, known.was_refused = new.not_before, new.was_refused
+                    known.not_before = new.not_before
+                    known.was_refused = new.was_refused
         agenda.plan(
             partial(self._run, job), max(known.send_at - monotonic(), 0.0), (self, job), _TRACK
         )
@@ -169,12 +182,16 @@ class _Sender:
 
     def _remove_parcel(self, job: Job) -> None:
         with self._changed:
-            self.size -= self._parcels[job].popleft()[1].size + _OVERHEAD
+            _, parcel = self._parcels[job].popleft()
+            self.size -= parcel.size + _OVERHEAD
 
     def flush(self) -> None:
         def is_done() -> bool:
-            now, pending = monotonic(), self._pending.values()
-            return not self._is_sending and all(it.was_refused or it.due_at > now for it in pending)
+            now = monotonic()
+            pending = self._pending.values()
+            return not self._is_sending and all(
+                wake_up.was_refused or wake_up.due_at > now for wake_up in pending
+            )
 
         with self._changed:
             before = inf
@@ -185,9 +202,11 @@ class _Sender:
     def _run(self, job: Job) -> float | None:
         """Make one attempt for the job, or return the seconds until it is due."""
         with self._changed:
-            if (pending := self._pending.get(job)) is None:
+            pending = self._pending.get(job)
+            if pending is None:
                 return None
-            if (seconds := pending.send_at - monotonic()) > 0:
+            seconds = pending.send_at - monotonic()
+            if seconds > 0:
                 return seconds
             del self._pending[job]
             self._is_sending = True
@@ -203,30 +222,41 @@ class _Sender:
 
     def _plan_rest(self, job: Job, pending: _Pending, pause: float | None) -> None:
         """Plan the next attempt or batch. A message that has been refused for a tick is dropped."""
-        now = self._used_at = monotonic()
+        now = monotonic()
+        self._used_at = now
         oldest = now - _tick() if pause else -inf
-        while (parcels := self._parcels.get(job)) and parcels[0][0] < oldest:
-            self._remove_parcel(job)
-        if parcels if parcels is not None else pause is not None and pending.due_at > oldest:
-            pending.not_before, pending.was_refused = now + (pause or 0.0), bool(pause)
+        parcels = self._parcels.get(job)
+        if parcels is None:  # The job is a wake-up, which is repeated only if it was not sent.
+            has_rest = pause is not None and pending.due_at > oldest
+        else:
+            while parcels and parcels[0][0] < oldest:
+                self._remove_parcel(job)
+            has_rest = bool(parcels)
+        if has_rest:
+            pending.not_before = now + (pause or 0.0)
+            pending.was_refused = bool(pause)
             self.add(job, pending)
 
     def _try_to_send(self, job: Job, pending: _Pending) -> float | None:
         """Send a wake-up or a batch. Return None, or else the seconds after which to try again."""
-        untimed, began = replace(job, eta=0.0) if job.eta else job, monotonic()
+        untimed = replace(job, eta=0.0) if job.eta else job
+        began = monotonic()
         if began < self._down_until:
             return _AGAIN_AFTER
         try:
-            if (app := project_app()) is not self._app:  # A test may replace the app.
+            app = project_app()
+            if app is not self._app:  # A test may replace the app.
                 self._disconnect()
-                self._app, self._routings = app, {}
+                self._app = app
+                self._routings = {}
             if job in self._parcels:
                 self._send_batch(job, is_brief=pending.has_failed)
             elif not self._wake(job, untimed, pending):
                 return _AGAIN_AFTER
         except Exception as error:  # Each kombu transport raises its own errors.
             # If an open connection fails at once, the broker has probably closed it for being idle.
-            must_wait, pending.has_failed = pending.has_failed or self._connection is None, True
+            must_wait = pending.has_failed or self._connection is None
+            pending.has_failed = True
             self._disconnect()
             if (must_wait or monotonic() > began + _TIMEOUT / 2) and untimed not in self._failing:
                 self._failing.add(untimed)
@@ -234,7 +264,7 @@ class _Sender:
                 logger.warning(
                     "The workers for %r could not be woken (%s). No message is lost: they find the"
                     " work at the next tick.",
-                    routing[0].queue if routing else job.queue or job.own_route,
+                    routing.route.queue if routing else job.queue or job.own_route,
                     class_name(error.__cause__ or error),
                     extra={"event": "wake_up_failed", "error": class_name(error)},
                 )
@@ -245,27 +275,35 @@ class _Sender:
 
     def _wake(self, job: Job, untimed: Job, pending: _Pending) -> bool:
         """Send the job's wake-up unless it must wait, and return whether it was sent."""
-        if (now := monotonic()) > self._routed_until:
-            self._routings, self.sent_at, self._routed_until = {}, {}, now + _tick()
+        now = monotonic()
+        if now > self._routed_until:
+            self._routings = {}
+            self.sent_at = {}
+            self._routed_until = now + _tick()
         if untimed not in self._routings:  # Asking the routers takes almost as long as sending.
             self._routings[untimed] = routing_of(self._app, untimed)
-        route, _ = routing = self._routings[untimed]
+        routing = self._routings[untimed]
+        route = routing.route
         pacing = self._pacings[route.queue, route.priority]
         measure = partial(_messages_ahead, self._connect(), route)
         if pending.is_paced and not pacing.allows(now, measure):
             return False
-        self.sent_at[job] = [*self.sent_at.get(job, [-inf] * _BURST)[1:], now]
+        earlier = self.sent_at.get(job, [-inf] * _BURST)
+        self.sent_at[job] = [*earlier[1:], now]
         send_wake_up(self._app, job, pending.hints, self._connect(), routing)
         self._await_answer()
         return True
 
     def _send_batch(self, job: Job, *, is_brief: bool) -> None:
         self._connect()
-        sent, most, ends = 0, min(len(self._parcels[job]), _BATCH), monotonic() + _BATCH_SECONDS
+        sent = 0
+        most = min(len(self._parcels[job]), _BATCH)
+        ends = monotonic() + _BATCH_SECONDS
         has_batches = most > 1 and not is_brief and hasattr(self._producer, "batch")  # kombu 5.7
         with self._producer.batch() if has_batches else nullcontext():
             while sent < most and (not sent or monotonic() < ends):
-                self._publish(self._parcels[job][sent][1], is_brief=is_brief)
+                _, parcel = self._parcels[job][sent]
+                self._publish(parcel, is_brief=is_brief)
                 sent += 1
         self._await_answer()
         for _ in range(sent):
@@ -281,7 +319,10 @@ class _Sender:
         __traceback_hide__ = True
         job = parcel.job
         kwargs = WakeUp(job, max(time(), job.eta), hints=Hints(parcel.since, searches=True)).kwargs
-        kwargs |= parcel.brief if is_brief else parcel.full or parcel.brief
+        if parcel.full and not is_brief:
+            kwargs |= parcel.full
+        else:
+            kwargs |= parcel.brief
         eta = datetime.fromtimestamp(job.eta, UTC).isoformat() if job.eta else None
         headers = {"task": WAKE_UP_TASK, "id": str(uuid4()), "eta": eta, "ignore_result": True}
         headers |= {"argsrepr": "()", "kwargsrepr": parcel.label, "shadow": job.own_route}
@@ -294,9 +335,11 @@ class _Sender:
     def _options_for(self, name: str) -> dict[str, Any]:
         """Return what all messages to this queue have in common. Reading Celery's settings is slow."""
         if name not in self._options:
-            name_project(headers := dict[str, Any]())
+            headers: dict[str, Any] = {}
+            name_project(headers)
             # A queue that is not in the settings may have any definition, so only its workers declare it.
-            queue, conf = self._app.amqp.queues.get(name), self._app.conf
+            queue = self._app.amqp.queues.get(name)
+            conf = self._app.conf
             self._options[name] = {
                 "routing_key": name,
                 "headers": headers,
@@ -316,7 +359,8 @@ class _Sender:
             except Exception:
                 self._down_until = monotonic() + _RECONNECT_AFTER
                 raise
-            self._producer, self._options = self._connection.Producer(auto_declare=False), {}
+            self._producer = self._connection.Producer(auto_declare=False)
+            self._options = {}
             agenda.plan(self._close_if_idle, _IDLE, self, _TRACK)
         return self._connection
 
@@ -325,7 +369,8 @@ class _Sender:
         self._connection = None
 
     def _close_if_idle(self) -> float | None:
-        if (seconds := self._used_at + _IDLE - monotonic()) > 0:
+        seconds = self._used_at + _IDLE - monotonic()
+        if seconds > 0:
             return seconds
         self._disconnect()
         return None
