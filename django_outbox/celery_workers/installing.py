@@ -12,7 +12,7 @@ from typing import Any
 
 import celery
 import click
-from celery import signals
+from celery import bootsteps, signals
 from django.apps import apps
 from django.core.checks import CheckMessage
 
@@ -120,13 +120,37 @@ def _bootsteps(app: Any) -> Iterator[tuple[str, str]]:
     shares_broker = celery_app_path() and app.conf.broker_url == project_app().conf.broker_url
     is_woken = shares_broker and WAKE_UP_TASK in app.tasks
     if is_woken:
-        yield "worker", "main_process:KeepsWork"
+        yield "worker", "installing:KeepsWork"
         yield "worker", "pool_reports:ReadsWholeReports"
     if has_messages or is_woken:
         yield "worker", "heartbeats.steps:WritesHeartbeats"
         yield "consumer", "heartbeats.steps:FollowsConnection"
     if is_storing(app):
         yield "worker", "events.durable_inbox:StoresEvents"
+
+
+class KeepsWork(bootsteps.StartStopStep):
+    """A Celery bootstep that gives the worker its keeper."""
+
+    def include(self, worker: Any) -> bool:
+        """Go before all other steps, so that the leases are renewed until the pool has stopped."""
+        # Every worker needs the subclass, because stored calls still run after DURABLE is removed.
+        from django_outbox.durable.worker.main_process import DurableMainProcess
+
+        main = DurableMainProcess(worker)
+        worker.outbox_main = main
+        main.open()
+        worker.steps.insert(0, self)
+        return True
+
+    def start(self, worker: Any) -> None:
+        worker.outbox_main.start()
+
+    def stop(self, worker: Any) -> None:
+        worker.outbox_main.stop(is_warm=True)
+
+    def terminate(self, worker: Any) -> None:
+        worker.outbox_main.stop(is_warm=False)
 
 
 def _is_in_project() -> bool:

@@ -16,8 +16,6 @@ from typing import Any, Final
 from uuid import UUID
 from zlib import crc32
 
-from celery import bootsteps
-
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.names import PRUNE_INTERVAL, PRUNE_TASK
 from django_outbox.brokers.celery.spawning import inherit
@@ -49,35 +47,6 @@ _CONNECTIONS_WITH_THREADS: Final = 4
 _BETWEEN_SEARCHES: Final = 0.5
 
 
-class KeepsWork(bootsteps.StartStopStep):
-    """A Celery bootstep that gives the worker its keeper."""
-
-    def include(self, worker: Any) -> bool:
-        """Go before all other steps, so that the leases are renewed until the pool has stopped."""
-        # Every worker needs the subclass, because stored calls still run after DURABLE is removed.
-        from django_outbox.durable.worker.main_process import DurableMainProcess
-
-        main = DurableMainProcess(worker)
-        worker.outbox_main = main
-        inherit(share_connections, 1)
-        if compat.pool_name(worker) == "prefork":
-            share_connections(_CONNECTIONS)
-        else:
-            share_connections(_CONNECTIONS_WITH_THREADS)
-        main.history.start()
-        worker.steps.insert(0, self)
-        return True
-
-    def start(self, worker: Any) -> None:
-        worker.outbox_main.start()
-
-    def stop(self, worker: Any) -> None:
-        worker.outbox_main.stop(is_warm=True)
-
-    def terminate(self, worker: Any) -> None:
-        worker.outbox_main.stop(is_warm=False)
-
-
 class MainProcess:
     """The keeper of one worker, and what it is asked to do."""
 
@@ -90,6 +59,15 @@ class MainProcess:
         self._measured: dict[OutboxTable, int] = {}
         """The minute in which this worker last had each outbox measured for the charts."""
         self._searched_at = -inf
+
+    def open(self) -> None:
+        """Limit the connections, and begin to write the history. This is called before the pool exists."""
+        inherit(share_connections, 1)
+        if compat.pool_name(self._worker) == "prefork":
+            share_connections(_CONNECTIONS)
+        else:
+            share_connections(_CONNECTIONS_WITH_THREADS)
+        self.history.start()
 
     def start(self) -> None:
         """Prepare for messages. This is called once, before the worker connects to its broker."""

@@ -38,7 +38,6 @@ from django_outbox.conf import (
     settings_problems,
 )
 from django_outbox.foundation.startup.installation import check_app_is_installed
-from django_outbox.foundation.startup.lazy import on_use
 
 
 def add_periodic_tasks(app: Celery, *, ticks: bool = True) -> None:

@@ -123,9 +123,7 @@ def _on_beat_start(sender: Any, **kwargs: Any) -> None:
     global _is_worker_or_beat
     _is_worker_or_beat = True
     if sender.app in durable_apps:
-        from django_outbox.durable.beat import verify_keys
-
-        verify_keys(sender)
+        on_use("durable.beat.verify_keys")(sender)
 
 
 @cache
