@@ -145,6 +145,33 @@ def test_only_the_outbox_app_loads_the_erasure_of_its_messages() -> None:
     assert outside == {"apps", "checks"}
 
 
+#: The modules that may refer to a function by its path, with ``on_use()``.
+REGISTERS_BY_PATH = {
+    # The apps' configurations, and the list of checks.
+    "apps",
+    "encryption.apps",
+    "checks",
+    # The admin's URLs.
+    "admin.base",
+    "admin.calls",
+    "admin.pauses",
+    # These declare what a Celery worker will load, and that code imports them.
+    "brokers.celery.state",
+    "durable.consumer",
+}
+
+
+def test_on_use_appears_only_where_parts_are_registered() -> None:
+    """Elsewhere, a path in a string would hide an import from mypy and import-linter."""
+    users = {
+        name
+        for name, path in modules().items()
+        if "on_use" in path.read_text("utf-8")
+        and "foundation.startup.lazy.on_use" in imported_from_here(path)
+    }
+    assert users == REGISTERS_BY_PATH
+
+
 def test_a_decision_module_loads_neither_django_nor_a_broker() -> None:
     script = f"""
 import sys

@@ -171,6 +171,113 @@ def test_a_part_is_imported_and_checked_once_it_is_configured(project: Project) 
     assert {"django_outbox.mail.mailers", "jsonschema_rs"} <= set(among(modules, OPTIONAL))
 
 
+CELERY_AND_ENCRYPTION = """
+import base64, hashlib, os
+
+for kid, variable in {"key": "OUTBOX_KEYRING", "index": "OUTBOX_INDEX_KEYRING"}.items():
+    key = base64.b64encode(hashlib.sha256(kid.encode()).digest()).decode()
+    os.environ[variable] = f"{kid}:primary:{key}"
+DEBUG = False
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+INSTALLED_APPS += ["django_outbox.encryption"]
+CELERY_BROKER_URL = "memory://"
+OUTBOX = {"SOURCE": "/shop", "CELERY": {"APP": "shop.celery:app"}}
+OUTBOX_ENCRYPTION = {"KEYRINGS_FROM_ENV": True}
+"""
+CELERY_APP = """
+from celery import Celery
+from django_outbox.contrib.celery import add_periodic_tasks
+
+app = Celery("shop")
+app.config_from_object("django.conf:settings", namespace="CELERY")
+app.autodiscover_tasks()
+add_periodic_tasks(app)
+"""
+TASKS = """
+from celery import shared_task
+from django_outbox.contrib.celery import ConsumerTask
+
+
+@shared_task(base=ConsumerTask, topics=["order.*"])
+def print_order(message):
+    print("handled", message.payload["id"])
+"""
+MODELS = """
+from django.db import models
+from django_outbox.encryption import BlindIndexField, EncryptedCharField
+
+
+class Customer(models.Model):
+    tax_id = EncryptedCharField(max_length=11)
+    tax_id_index = BlindIndexField("tax_id")
+"""
+SAVE_CUSTOMER = """
+from shop.models import Customer
+
+Customer.objects.create(tax_id="123")
+"""
+
+#: What a project with Celery and encrypted fields still does not use.
+FEATURES = ours(
+    "brokers.debezium brokers.kafka databases.mysql databases.postgresql django_tasks durable"
+    " encryption.erasure encryption.kms idempotency mail mongodb schedules testing webhooks"
+) | {"aiohttp", "confluent_kafka", "cronsim", "pika"}
+#: The registries in which apps.py connects the outbox to erasure.
+ERASURE_HOOKS = ours("encryption.erasure")
+#: Some checks of durable tasks apply while they are turned off.
+DURABLE_CHECKS = ours("durable durable.checks")
+#: How many of our modules that project may load. Each number is about a tenth above what it does load.
+#: Before you raise one, look for an import that pulls in more than it needs.
+MOST_MODULES = {"start-up": 195, "checks": 305, "enqueuing": 245}
+
+
+@pytest.fixture
+def main_design(project: Project) -> Project:
+    """The README's project, which has Celery, a consumer task and an encrypted field."""
+    with (project.directory / "settings.py").open("a") as settings:
+        settings.write(CELERY_AND_ENCRYPTION)
+    shop = project.directory / "shop"
+    (shop / "consumers.py").unlink()
+    (shop / "__init__.py").write_text("from shop.celery import app\n")
+    (shop / "celery.py").write_text(CELERY_APP)
+    (shop / "tasks.py").write_text(TASKS)
+    (shop / "models.py").write_text(MODELS)
+    return project
+
+
+def count_ours(modules: set[str]) -> int:
+    return sum(name.startswith("django_outbox") for name in modules)
+
+
+@pytest.mark.slow
+def test_start_up_with_celery_and_encryption_imports_no_other_feature(main_design: Project) -> None:
+    _, modules = main_design.run()
+    assert ours("encryption.fields celery_workers.periodic") <= modules
+    assert among(modules - ERASURE_HOOKS, FEATURES | PAGES | PROCESSES) == []
+    assert count_ours(modules) <= MOST_MODULES["start-up"]
+
+
+@pytest.mark.slow
+def test_the_checks_with_celery_and_encryption_import_no_other_feature(
+    main_design: Project,
+) -> None:
+    output, modules = main_design.run("$ check")
+    assert "no issues" in output
+    assert among(modules - ERASURE_HOOKS - DURABLE_CHECKS, FEATURES | PAGES) == []
+    assert count_ours(modules) <= MOST_MODULES["checks"]
+
+
+@pytest.mark.slow
+def test_enqueuing_with_celery_and_encryption_imports_no_other_feature(
+    main_design: Project,
+) -> None:
+    _, modules = main_design.run("$ makemigrations shop", "$ migrate")
+    assert among(modules, PAGES) == []  # Every test run of the project migrates.
+    _, modules = main_design.run(SAVE_CUSTOMER, ENQUEUE)
+    assert among(modules - ERASURE_HOOKS, FEATURES | PAGES) == []
+    assert count_ours(modules) <= MOST_MODULES["enqueuing"]
+
+
 def test_every_function_that_is_imported_on_use_exists() -> None:
     calls = [
         node

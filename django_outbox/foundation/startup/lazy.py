@@ -51,6 +51,8 @@ def on_use(path: str) -> Callable[..., Any]:
 
     Use it to register a system check, a view or a signal receiver at start-up. The same path always
     gives the same object, so registering it twice has no effect, and a weak reference stays valid.
+    It belongs in the apps' configurations, the list of checks and the admin's URLs. Other code
+    imports inside the function that needs it.
 
     :param path: The function's dotted path below ``django_outbox``, such as ``"mail.checks.check_backends"``.
     """
