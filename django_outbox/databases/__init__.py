@@ -105,11 +105,6 @@ def is_secondary(alias: str) -> bool:
     return bool(outbox_settings().databases) and alias != main_alias()
 
 
-def describe_database(alias: str) -> str:
-    """Return "database" for a log line, followed by the alias if several outboxes are listed."""
-    return f"database {alias!r}" if len(outbox_settings().databases) > 1 else "database"
-
-
 def current_outbox() -> str | None:
     """Return the alias of the outbox that the running code works for, or None.
 

@@ -12,6 +12,7 @@ from django.db import Error as DatabaseError
 from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from django_outbox.conf import outbox_settings
 from django_outbox.databases import compat
 from django_outbox.databases.event_loops import uses_greenlets
 from django_outbox.databases.sessions import SESSIONS
@@ -177,3 +178,8 @@ def refresh_all() -> None:
     """
     for connection in connections.all(initialized_only=True):
         refresh(connection)
+
+
+def describe_database(alias: str) -> str:
+    """Return "database" for a log line, followed by the alias if several outboxes are listed."""
+    return f"database {alias!r}" if len(outbox_settings().databases) > 1 else "database"

@@ -21,8 +21,7 @@ from typing import Any
 from django.db import DatabaseError, InterfaceError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from django_outbox.databases import describe_database
-from django_outbox.databases.connecting import leads_to_server, own_connection
+from django_outbox.databases.connecting import describe_database, leads_to_server, own_connection
 from django_outbox.databases.errors import ReadOnlyServer, is_transient
 from django_outbox.databases.round_trip import run_together
 from django_outbox.foundation.logs.safety import get_logger

@@ -7,7 +7,7 @@ from time import monotonic
 
 from django.db import Error as DatabaseError
 
-from django_outbox.databases import describe_database
+from django_outbox.databases.connecting import describe_database
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.relay.breakers import Breakers
 from django_outbox.relay.health import Condition, Heartbeat, Watcher

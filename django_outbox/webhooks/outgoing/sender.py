@@ -22,8 +22,9 @@ from django_outbox.consumers.activity import SENDER, Activity
 from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.history.figures import TOTAL
 from django_outbox.consumers.history.recorder import count_attempts
-from django_outbox.databases import describe_database, outbox_alias, serving
+from django_outbox.databases import outbox_alias, serving
 from django_outbox.databases.claims import Lease
+from django_outbox.databases.connecting import describe_database
 from django_outbox.databases.errors import is_transient
 from django_outbox.databases.listening import WorkListener
 from django_outbox.databases.rows import chunks
