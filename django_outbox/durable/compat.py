@@ -207,6 +207,37 @@ def ask_for_messages_only_if(consumer: Any, condition: Callable[[], bool]) -> No
     limit.can_consume = lambda: has_room() and condition()
 
 
+def before_each_ack(reader: Any, hook: Callable[[], None]) -> None:
+    """Call ``hook`` before a message is acknowledged on the channel of this consumer of kombu."""
+    ack = reader.channel.basic_ack
+
+    def call_hook_and_ack(*args: Any, **kwargs: Any) -> Any:
+        hook()
+        return ack(*args, **kwargs)
+
+    reader.channel.basic_ack = call_hook_and_ack
+
+
+def adjust_channel_limit(reader: Any, adjust: Callable[[int], int]) -> None:
+    """Pass each prefetch limit that Celery sets for the whole channel through ``adjust``."""
+    set_limit = reader.qos
+
+    def set_adjusted_limit(
+        prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False
+    ) -> Any:
+        if apply_global and prefetch_count:  # 0 means that there is no limit.
+            prefetch_count = adjust(prefetch_count)
+        return set_limit(prefetch_size, prefetch_count, apply_global)
+
+    reader.qos = set_adjusted_limit
+
+
+def send_prefetch_limit(limit: Any) -> None:
+    """Send the worker's prefetch limit to the broker, although Celery has not changed it."""
+    if limit.value <= 0xFFFF:  # Above the largest number that AMQP allows, Celery sets no limit.
+        limit.callback(prefetch_count=limit.value)
+
+
 def count_by_priority(connection: Any, queue: str, priority: int) -> tuple[int, int]:
     """Return how many of the queue's messages have a higher priority than this one, and how many the same.
 

@@ -129,7 +129,7 @@ def test_limited_and_ordered_calls_respect_celerys_scheduling(tmp_path, options)
 
     assert result["violations"] == {}
     assert "priority-backlog" in result["scenes"]
-    assert ("prefetch-successor" in result["scenes"]) == (options["prefetch"] == "late")
+    assert ("direct-backlog" in result["scenes"]) == (options["prefetch"] == "late")
 
 
 @pytest.mark.deep

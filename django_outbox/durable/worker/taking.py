@@ -187,7 +187,7 @@ class Taking:
             self._tickets.await_share(self._ticket_for(lane))
             if backlog is Backlog.MIXED and len(taken) < len(tickets):
                 return Ways(taken, left, WakeUps.AHEAD)
-        # A wake-up is replaced, in case no task that ends can hand over its share.
+        # A wake-up is replaced, in case this worker's tasks are long and another worker is idle.
         return Ways(taken, left, WakeUps.AT_ONCE if wake_ups else WakeUps.SLOWLY)
 
     def _may_pass(self, lane: Lane, backlog: Backlog) -> bool:

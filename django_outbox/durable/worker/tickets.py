@@ -81,11 +81,7 @@ class Tickets:
         """
         ticket.is_wake_up = True
         ticket.place.sent_at = sent_at
-        ticket.share = self.prefetch.reserve()
-        if ticket.share:
-            ack()
-        else:
-            ticket.share = Share(ack, monotonic())
+        ticket.share = self.prefetch.share_of_wake_up(ack)
         self._enter(ticket, self._line.join)
 
     def go_ahead(self, ticket: Ticket) -> None:
@@ -126,9 +122,7 @@ class Tickets:
         """Add a ticket in place of the broker's next message and return True, if that is allowed now."""
         if not self._line.has_slot_for_ticket() or self._line.must_yield():
             return False
-        ticket.share = self.prefetch.reserve() or get_share()
-        if ticket.share is None:
-            return False
+        ticket.share = self.prefetch.share_after_task(get_share)
         self._enter(ticket, self._line.join)
         return True
 

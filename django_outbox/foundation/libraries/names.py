@@ -195,11 +195,12 @@ DURABLE_RUNS: Final = Feature(
         "billiard.pool:Pool": "_cache _pool",
         "billiard.pool:ApplyResult": "ready worker_pids",
         "kombu.transport.virtual.base:QoS": "can_consume",
+        "kombu.common:QoS": "callback value",
         "celery.worker.strategy": "default hybrid_to_proto2",
         "kombu.serialization": "prepare_accept_content",
         _CONSUMER: (
             "pool hub timer disable_rate_limits event_dispatcher on_task_request on_task_message"
-            " task_consumer prefetch_multiplier"
+            " task_consumer prefetch_multiplier qos"
         ),
     },
     is_essential=True,

@@ -191,6 +191,6 @@ def _with_scheduling(chosen, dice, overrides):
         replaced=replaced,
         tie=ties[chosen.seed % len(ties)],
         has_room=dice.random() < 0.5,
-        durable_backlog=dice.random() < 0.5 or not is_redis,
+        durable_backlog=dice.random() < 0.5,
         priorities=dice.random() < 0.5 or is_redis,
     )

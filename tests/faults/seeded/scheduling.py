@@ -20,6 +20,8 @@ from tests.faults.seeded.scene import Call, Scene, Standstill
 _MULTIPLIER = 4
 #: How many tasks a process runs before it is replaced, except in the worker ``busy``.
 _TASKS_PER_PROCESS = 25
+#: The length of the queue in the scene ``direct-backlog``. It takes at least four seconds.
+_DIRECT_BACKLOG = 80
 
 
 def _calls(name, count, **fields):
@@ -66,6 +68,7 @@ class Scheduling:
             if not self._options.prefetches:
                 self._check_prefetch("prefetch-first", predecessors=0, backlog=0)
                 self._check_prefetch("prefetch-successor", predecessors=3, backlog=4)
+                self._check_direct_backlog()
         except Standstill as error:
             self._deployment.report("standstill", error)
             return figures
@@ -120,6 +123,29 @@ class Scheduling:
             ordinary = [*_calls("durable", 4), *_calls("direct", 4, task="direct")]
             scene.send(ordinary)
             scene.expect_to_end([*standing, *ordinary], "scheduling_prefetch")
+
+    def _check_direct_backlog(self):
+        """Rules 2 and 4: a tied call needs a slot that serves tasks which are not durable."""
+        with self._scene("direct-backlog") as scene:
+            holders = _calls("long", self._options.slots - 1, is_long=True)
+            self._hold(scene, holders)
+            standing = _calls("standing", _DIRECT_BACKLOG, task="direct", is_standing=True)
+            # After the quick call, the rate makes the series give up its slot.
+            opener, quick, tied = _calls("tied", 3, task="slow_rate", order_key="series")
+            opener = replace(opener, is_long=True)
+            tied = replace(tied, is_long=True)
+            scene.send([opener, quick, tied])
+            scene.wait_until_all("started", [opener])
+            scene.send(standing)
+            scene.open([opener])
+            scene.wait_until_all("started", [tied])
+            starts = [each.call for each in scene.steps() if each.what == "started"]
+            between = starts.index(tied.name) - starts.index(opener.name)
+            if between >= _DIRECT_BACKLOG:
+                scene.report("progress_queued_again", f"{between} calls have started in between")
+            scene.open(standing)
+            scene.open(each for each in holders if scene.worker_of(each) != scene.worker_of(tied))
+            scene.expect_to_end(standing, "scheduling_prefetch")
 
     def _check_overtaking(self, what, has_backlog, **route):
         """Rule 3: a message arrives while a tied call holds the only slot, and later ones must not pass it."""

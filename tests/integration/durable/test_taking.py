@@ -255,10 +255,14 @@ class CarefulWorker(LinedWorker):
 
     def fetch(self):
         queues = self.consumer.task_consumer.queues
-        while self.received == len(self.acknowledged) and (message := self._next_in(queues)):
+        while self._has_room() and (message := self._next_in(queues)):
             self.received += 1
             self.receive(message)
         assert not self.line.is_busy
+
+    def _has_room(self):
+        is_reserved = self.main.reception.tickets.prefetch.count_reserved() > 0
+        return self.received == len(self.acknowledged) and not is_reserved
 
     def _next_in(self, queues):
         flush_wake_ups()
@@ -351,11 +355,10 @@ def test_a_call_can_end_after_its_pool_has_stopped(durable, worker, call):
 
 
 def test_an_old_envelope_is_acknowledged_instead_of_being_handed_on(
-    durable, careful, late, clock, monkeypatch
+    durable, careful, late, monkeypatch
 ):
     monkeypatch.setattr(held, "_OLDEST_SHARE", 0)
     call_together(1, 2, task=paying(durable, max_concurrency=1, acks_late=True))
     late(10, 11), careful.fetch(), careful.step()
-    clock.now += 3
-    careful.run_jobs(within=1)  # The call that is left gets a wake-up.
-    assert careful.finish() == [1, 10, 11, 2]
+    assert len(careful.acknowledged) == careful.received
+    assert careful.finish() == [1, 2, 10, 11]

@@ -40,6 +40,7 @@ TASKS = {
     "order": app.task(work, name="gated.ordered"),
     "max_concurrency": app.task(work, name="gated.alone", max_concurrency=1),
     "max_rate": app.task(work, name="gated.paced", max_rate="10/s"),
+    "slow_rate": app.task(work, name="gated.slow", max_rate="1/s"),
     "rate_limit": app.task(work, name="gated.rate_limited", rate_limit="10/s"),
 }
 
