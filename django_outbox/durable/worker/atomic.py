@@ -28,7 +28,8 @@ class TaskTransaction:
     """Commits a task's changes together with its inbox row, and with what a crash must not lose."""
 
     def __init__(self, database: Database, message: Message) -> None:
-        self._database, self._message = database, message
+        self._database = database
+        self._message = message
         self.has_begun = False
         """Whether the function has been called."""
         self.is_committed = False
@@ -39,14 +40,17 @@ class TaskTransaction:
     def call(self, run: Run, function: Callable[[], Any]) -> Any:
         """Return ``function()``, once its transaction has committed."""
         __traceback_hide__ = True
-        database, message, savepoint = self._database, self._message, None
+        database = self._database
+        message = self._message
+        savepoint = None
 
         def effect() -> Any:
             __traceback_hide__ = True
             nonlocal savepoint
             if not record(database, message):
                 raise MessageInProgress
-            savepoint, self.has_begun = database.begin_effect(), True
+            savepoint = database.begin_effect()
+            self.has_begun = True
             with set_to(uncommitted_consumer, run.task.name):
                 returned = function()
             if run.owed:
@@ -85,7 +89,8 @@ def encoded_result(run: Run, value: Any) -> list[str]:
 
 
 def _is_value_read(run: Run) -> bool:
-    fields, has_backend = run.request, not isinstance(run.task.backend, DisabledBackend)
+    fields = run.request
+    has_backend = not isinstance(run.task.backend, DisabledBackend)
     if fields.get("chord") or (has_backend and not fields.get("ignore_result")):
         return True
     # Celery keeps the rest of a chain in reverse order.

@@ -97,7 +97,8 @@ class DurableAttempt(Attempt):
         super().__init__(consumer, unscoped(message.identified()), lease)
         app = project_app()
         intercept_calls(app)  # This worker may lack the setting.
-        self.task, self._database = task_of(app, self.message.payload), lease.store.database
+        self.task = task_of(app, self.message.payload)
+        self._database = lease.store.database
         self.task_options = options_of_task(self.task)
         self.shared_connection: Callable[[], AbstractContextManager[object]] = nullcontext
         """Returns the block in which to use the database outside the task's own session."""
@@ -112,7 +113,8 @@ class DurableAttempt(Attempt):
     def execute(self, result: Result | None = None) -> Disposition:
         """Run and settle the call outside a Celery worker, as ``drain()`` does."""
         __traceback_hide__ = True
-        self.lease.delivery.may_have_run, plain = False, None
+        self.lease.delivery.may_have_run = False
+        plain = None
         try:
             ended = self.review()
             with suppress(Exception) if ended else nullcontext():
@@ -142,7 +144,8 @@ class DurableAttempt(Attempt):
 
     def review(self) -> Ended | None:
         """Return how the attempt ends if the task must not be called, and otherwise None."""
-        delivery, payload = self.lease.delivery, self.message.payload
+        delivery = self.lease.delivery
+        payload = self.message.payload
         if self.task is None:
             name = payload.get("task")
             return self.refuse(UnknownTask(f"the task {name!r} is not in this worker's code"))
@@ -166,7 +169,8 @@ class DurableAttempt(Attempt):
         """Return how the attempt ends after an error that came before the task was called."""
         if self.lease.delivery.was_interrupted:
             return self.lost(failures.INTERRUPTED)
-        failed, policy = self.fail(failures.as_malformed(error)), outbox_settings().consumers.retry
+        failed = self.fail(failures.as_malformed(error))
+        policy = outbox_settings().consumers.retry
         disposition = decide(failed, self._runs, policy)
         if failed.cause in UNKNOWN_CAUSES:
             disposition = wait_for_new_code(failed, self.lease.unknown_for, timedelta.max, policy)
@@ -200,7 +204,9 @@ class DurableAttempt(Attempt):
     def run(self, arguments: Sequence[Any]) -> Ended:
         """Call Celery's tracer with the pool's arguments. Raise only what ends the process."""
         __traceback_hide__ = True
-        message, fields, ended = self.message, arguments[2], None
+        message = self.message
+        fields = arguments[2]
+        ended = None
         fields["delivery_info"]["redelivered"] = self._runs > 1
         steps = list(message.payload.get(rows.STEPS) or ())
         revoked = set(message.payload.get(REVOKED_STEPS, ()))
@@ -326,7 +332,9 @@ class DurableAttempt(Attempt):
     def _ended(self, run: Run) -> Ended:
         """Describe the outcome of the run, with everything that must be stored for it."""
         __traceback_hide__ = True
-        outcome, error, transaction = self._outcome(run), run.error or run.fault, self._transaction
+        outcome = self._outcome(run)
+        error = run.error or run.fault
+        transaction = self._transaction
         if outcome is RunOutcome.SUCCEEDED or error is None:
             has_value = transaction.is_committed and transaction.has_value
             thrown = None if isinstance(run.error, Ignore | Retry) else run.error
@@ -356,15 +364,18 @@ class DurableAttempt(Attempt):
     def _after_returning(self, run: Run, outcome: RunOutcome, failed: Failed) -> Ended:
         """Describe a run whose function has succeeded. If possible, the next run only continues it."""
         __traceback_hide__ = True
-        returned, is_committed = None, self._transaction.is_committed
+        returned = None
+        is_committed = self._transaction.is_committed
         with suppress(EncodeError):
             returned = encoded_result(run, run.returned) if run.owed and not is_committed else None
         reason = f"{failed.reason} after the task had returned"
         if returned or is_committed:
             reason += ", so only its remaining steps are repeated"
         else:
-            outcome, reason = RunOutcome.FAILED, f"{reason}, so a requeue repeats its effects"
-        failed, steps = replace(failed, reason=reason), [*run.steps, *run.earlier_steps]
+            outcome = RunOutcome.FAILED
+            reason = f"{reason}, so a requeue repeats its effects"
+        failed = replace(failed, reason=reason)
+        steps = [*run.steps, *run.earlier_steps]
         return Ended(outcome, failed, self._backoff, None, run.take_calls(), steps, returned)
 
     def settle(self, ended: Ended) -> bool:

@@ -95,7 +95,8 @@ def pauses_of(outbox: OutboxTable) -> PauseWatch:
 
 def claim(offer: Offer, *, starts: bool = False) -> DurableAttempt | Refusal:
     """Lease the call and return its attempt, or return why that is not possible."""
-    store, seconds = store_for(offer.outbox.database), outbox_settings().lease.total_seconds()
+    store = store_for(offer.outbox.database)
+    seconds = outbox_settings().lease.total_seconds()
     lease = Lease(offer.token, seconds, f"{socket.gethostname()}:{os.getpid()}"[:LEASED_BY_LENGTH])
     with claiming():
         delivery, is_published = store.claim_call(
@@ -145,14 +146,19 @@ def withdraw(offer: Offer) -> None:
 
 def start(offer: Offer, attempt: DurableAttempt) -> Refusal | None:
     """Start the claimed call and return None, or release it and return why it must wait."""
-    leased, pauses, topic = attempt.lease, pauses_of(offer.outbox), attempt.message.topic
-    store, delivery, limiter = leased.store, leased.delivery, leased.limiter
+    leased = attempt.lease
+    pauses = pauses_of(offer.outbox)
+    topic = attempt.message.topic
+    store = leased.store
+    delivery = leased.delivery
+    limiter = leased.limiter
     if delivery.is_started and not delivery.may_be_held:
         return None
     if DURABLE_CONSUMER in pauses.paused.consumers or topic in pauses.paused.topics:
         pauses.forget()  # The keeper may have sent the envelope because the pause has just ended.
     pauses.current()
-    gate, lane = DeliveryGate(store, pauses), _lane_of(delivery)
+    gate = DeliveryGate(store, pauses)
+    lane = _lane_of(delivery)
     own = [delivery]
     if DURABLE_CONSUMER in pauses.paused.consumers or not gate.admit(lane, own):
         refusal = Refusal.PAUSED
@@ -175,7 +181,8 @@ def start(offer: Offer, attempt: DurableAttempt) -> Refusal | None:
 def settle(attempt: DurableAttempt, ended: Ended) -> bool:
     """Store the outcome, free the call's place under its limit, and return whether the outcome applies."""
     __traceback_hide__ = True
-    leased, result = attempt.lease, ended.result
+    leased = attempt.lease
+    result = ended.result
     applies = attempt.settle(ended)
     with suppress(DatabaseError):  # Places and probes are counted again anyway.
         leased.services.settled(leased.delivery, has_failed=isinstance(result, Failed))

@@ -18,7 +18,8 @@ def prepare_repeat(run: Run, *, trusts_result: bool) -> bool:
     ``trusts_result`` says whether a success in the result backend proves that the function is done.
     """
     __traceback_hide__ = True
-    task, conf = run.task, run.task.app.conf
+    task = run.task
+    conf = run.task.app.conf
     acks_late = task.acks_late or conf.task_acks_late
     if not (conf.worker_deduplicate_successful_tasks and acks_late and task.app.backend.persistent):
         return False
@@ -28,5 +29,6 @@ def prepare_repeat(run: Run, *, trusts_result: bool) -> bool:
     if trusts_result:
         stored = task.backend.get_task_meta(run.request["id"], cache=False)
         if stored["status"] == states.SUCCESS:
-            run.has_earlier_result, run.returned = True, stored["result"]
+            run.has_earlier_result = True
+            run.returned = stored["result"]
     return False

@@ -110,7 +110,8 @@ def _refusal_for(error: Exception) -> Refusal:
 
 def _keep_lease(offer: Offer) -> None:
     """Renew the lease even without a keeper, and interrupt this thread if an operator stops the call."""
-    thread, gevent = get_ident(), sys.modules["gevent"] if uses_greenlets() else None
+    thread = get_ident()
+    gevent = sys.modules["gevent"] if uses_greenlets() else None
     kill = partial(gevent.kill, gevent.getcurrent(), HandlerInterrupted) if gevent else None
 
     def stop(ids: object) -> None:
@@ -129,7 +130,8 @@ def _may_start_with_claim(name: str, fields: Mapping[str, Any]) -> bool:
 
 def _claim_patiently(offer: Offer, *, starts: bool) -> DurableAttempt | Refusal | PoolReport:
     """Return the started attempt, or why there is none. The time limits are running, so wait only briefly."""
-    began, is_in_doubt = monotonic(), False
+    began = monotonic()
+    is_in_doubt = False
     while True:
         is_last = monotonic() > began + BRIEFLY.total_seconds()
         try:
@@ -161,7 +163,8 @@ def _claim(offer: Offer, *, starts: bool) -> DurableAttempt | Refusal | PoolRepo
 def _run(offer: Offer, attempt: DurableAttempt, arguments: Any) -> PoolReport:
     __traceback_hide__ = True
     attempt.lease.limiter.wait()
-    began, delivery = monotonic(), attempt.lease.delivery
+    began = monotonic()
+    delivery = attempt.lease.delivery
     with offer.outbox.served():
         ended = attempt.run(arguments)
     seconds = monotonic() - began

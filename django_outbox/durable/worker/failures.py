@@ -74,7 +74,8 @@ def failure_in_task(error: BaseException, alias: str) -> Failed:
     is_waiting = failed.failure in (Failure.POSTPONED, Failure.UNAVAILABLE)
     if isinstance(error, PostponeMessage) or not is_waiting:
         return failed
-    details, report = error_message(error), report_of(error)
+    details = error_message(error)
+    report = report_of(error)
     own = Failed(Failure.RAISED, class_name(error), None, details, report=report)
     return replace(own, exception=type(error))
 

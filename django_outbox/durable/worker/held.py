@@ -93,8 +93,11 @@ class HeldCall:
     def __init__(
         self, reception: Holder, outbox: OutboxTable, envelope: Envelope, ack: Callable[[], Any]
     ) -> None:
-        self._reception, self._keeper, self._ack = reception, reception.keeper, ack
-        self.envelope, lane = envelope, (envelope.queue, envelope.niceness)
+        self._reception = reception
+        self._keeper = reception.keeper
+        self._ack = ack
+        self.envelope = envelope
+        lane = (envelope.queue, envelope.niceness)
         digest = digest_of(envelope.payload) if envelope.payload else ""
         self.offer = Offer(outbox, UUID(envelope.id), *lane, digest, envelope.requeues, uuid4())
         self.due_since = monotonic() + max(envelope.eta - time(), 0.0)
@@ -116,7 +119,8 @@ class HeldCall:
         envelope = self.envelope._replace(eta=0.0)
         held = HeldCall(self._reception, self.offer.outbox, envelope, self.acknowledge)
         held._received_at = self._received_at
-        held.is_in_broker, held.tries = self.is_in_broker, self.tries + 1
+        held.is_in_broker = self.is_in_broker
+        held.tries = self.tries + 1
         return held
 
     def pass_on(self) -> None:
@@ -135,7 +139,8 @@ class HeldCall:
         Do this last. After a reconnect, Celery also restores its prefetch limit here, which can raise.
         """
         if not self._is_acknowledged:
-            self._is_acknowledged, self.is_in_broker = True, False
+            self._is_acknowledged = True
+            self.is_in_broker = False
             self._ack()
 
     def use_share(self, share: Share | None) -> None:
@@ -293,7 +298,8 @@ class HeldCall:
     # The end.
 
     def _end(self, request: Any) -> None:
-        self._has_ended, self.request = True, None
+        self._has_ended = True
+        self.request = None
         if request is not None:
             compat.forget(request)
         self._reception.remove(self)
@@ -382,9 +388,8 @@ class HeldCall:
     def _report(self, request: Any, report: PoolReport) -> None:
         """Tell Celery and the dashboard how the call has ended, and offer the calls that waited for that."""
         cause = report.cause
-        has_ticket = self._reception.pass_slot_on(
-            self
-        )  # Celery's report would acknowledge the envelope.
+        # This comes first, because Celery's report would acknowledge the envelope.
+        has_ticket = self._reception.pass_slot_on(self)
         if request is not None:
             self._tell_celery_in_tenant(request, report)
         self._end(request)

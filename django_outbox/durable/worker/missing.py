@@ -39,7 +39,8 @@ class MissingCalls:
     """Only the keeper's thread for the outbox's database may use this object."""
 
     def __init__(self, keeper: Keeper, outbox: OutboxTable) -> None:
-        self._keeper, self._outbox = keeper, outbox
+        self._keeper = keeper
+        self._outbox = outbox
         self._unwritten = Counter[str]()
 
     def look_for(self, calls: Sequence[NamedCall]) -> None:

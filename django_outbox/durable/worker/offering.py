@@ -61,7 +61,9 @@ class Offering:
         self, outbox: OutboxTable, pauses: PauseWatch, taking: Taking | None = None
     ) -> None:
         self._taking = taking
-        self._outbox, self._pauses, self._store = outbox, pauses, store_for(outbox.database)
+        self._outbox = outbox
+        self._pauses = pauses
+        self._store = store_for(outbox.database)
         self._rows = Delivery.objects.using(outbox.database)
         self._messages = OutboxMessage.objects.using(outbox.database)
 
@@ -77,7 +79,8 @@ class Offering:
 
         Return the lane if there is more to do before the next tick. Its ``due_in`` says when.
         """
-        paused, tick = self._pauses.current(), outbox_settings().celery.tick
+        paused = self._pauses.current()
+        tick = outbox_settings().celery.tick
         if DURABLE_CONSUMER in paused.consumers:
             return None
         if is_behind():
@@ -91,7 +94,8 @@ class Offering:
         ):
             return lane._replace(due_in=0.0)
         due = [pk for pk, at, topic in found if at <= now and topic not in paused.topics]
-        allowed, wait = _BATCH, 0.0
+        allowed = _BATCH
+        wait = 0.0
         if due and offset_of(lane):
             allowed, wait = self._allowance(lane, now)
         sent, left = self._hand_out(lane, due[:allowed])
@@ -116,7 +120,8 @@ class Offering:
         quotas = Quota.objects.using(self._outbox.database).filter(
             destination_id=lane.destination_id
         )
-        quota, recount = quotas.filter(lane_offset=offset_of(lane)).first(), RECOUNT.total_seconds()
+        quota = quotas.filter(lane_offset=offset_of(lane)).first()
+        recount = RECOUNT.total_seconds()
         if quota is None:
             return _Allowance(1, recount)
         if (wait := (self.moment(quota.not_before) - now).total_seconds()) > 0:
@@ -183,7 +188,8 @@ class Offering:
         """
         if not ids:
             return 0
-        rows, unoffered = self._rows.filter(id__in=ids), Q(MAY_START, offered_at=None)
+        rows = self._rows.filter(id__in=ids)
+        unoffered = Q(MAY_START, offered_at=None)
         marked = self._store.update_unlocked(rows, unoffered, offered_at=DatabaseNow())
         for pk, envelope, size, group in self._envelopes(lane, marked):
             if not (self._taking and pk in tickets and self._taking.take(tickets[pk], envelope)):

@@ -88,7 +88,8 @@ class Opener:
 
     def _hand_over(self, held: HeldCall, message: CallMessage, callbacks: Any) -> None:
         __traceback_hide__ = True
-        consumer, task = self._keeper.consumer, held.task
+        consumer = self._keeper.consumer
+        task = held.task
         if consumer is None or held not in self._calls:
             return  # The connection was lost, so the broker delivers the envelope again.
         self._waits.end(held)
@@ -116,7 +117,8 @@ class Opener:
 
     def _on_request(self, consumer: Any, request: Any) -> None:
         held = request.message.held
-        held.is_ready, held.place.start = True, partial(self._start, consumer, request)
+        held.is_ready = True
+        held.place.start = partial(self._start, consumer, request)
         if held.envelope.eta:  # The call itself has none, so Celery has set no timer.
             self._line.join(held.place)
 

@@ -31,7 +31,8 @@ class Orphans:
     """Only the keeper's thread for the outbox's database may use this object."""
 
     def __init__(self, reception: Reception, outbox: OutboxTable) -> None:
-        self._reception, self._outbox = reception, outbox
+        self._reception = reception
+        self._outbox = outbox
         self._unknown: set[UUID | None] = set()
         """The lease tokens of the calls that were logged because this worker lacks their task."""
         self._waiting: set[int] = set()

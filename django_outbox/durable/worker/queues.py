@@ -99,9 +99,8 @@ class Queues:
             self._used_at = monotonic()
             try:
                 return self._measure(route)
-            except (
-                Exception
-            ):  # The broker is down, the queue is missing, or the user lacks the permission.
+            except Exception:
+                # The broker is down, the queue is missing, or the user lacks the permission.
                 self._disconnect()
                 return Backlog.NONE
 

@@ -74,7 +74,8 @@ class Reception:
     def unknown(self, outbox: OutboxTable) -> UnknownTasks:
         """Return the outbox's ``UnknownTasks``. Call this only in a job of the keeper."""
         if outbox not in self._unknown:
-            recovery, missing = self.recovery(outbox), self.missing(outbox)
+            recovery = self.recovery(outbox)
+            missing = self.missing(outbox)
             self._unknown[outbox] = UnknownTasks(self.keeper, outbox, recovery, missing)
         return self._unknown[outbox]
 
@@ -137,7 +138,8 @@ class Reception:
 
     def put_back(self, failed: HeldCall) -> bool:
         """Return a call that could not be claimed to the front, or return False if it has waited for too long."""
-        held, outbox = failed.next_try(), failed.offer.outbox
+        held = failed.next_try()
+        outbox = failed.offer.outbox
         with self._calls.lock:
             if (
                 self.keeper.consumer is None

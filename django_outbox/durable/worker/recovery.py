@@ -49,7 +49,8 @@ class Recovery:
     """Only the keeper's thread for the outbox's database may use this object."""
 
     def __init__(self, reception: Taker, outbox: OutboxTable) -> None:
-        self._outbox, self._store = outbox, store_for(outbox.database)
+        self._outbox = outbox
+        self._store = store_for(outbox.database)
         self._rows = Delivery.objects.using(outbox.database)
         self._later = partial(reception.keeper.run_in_outbox, outbox)
         self._pauses = PauseWatch(outbox.database)
@@ -115,7 +116,8 @@ class Recovery:
                 self._later(job, 0, ("suspect", lane.key))
 
     def _suspect(self, lane: Lane, now: datetime, age: timedelta, offers: int) -> None:
-        tick, length = outbox_settings().celery.tick, length_of(lane.queue)
+        tick = outbox_settings().celery.tick
+        length = length_of(lane.queue)
         if length == 0:
             # If the same call is lost again and again, something swallows the envelopes.
             repeats = min(max(self._losses.get(lane.key, (0, 0))[1] - 2, 0), 10)

@@ -43,9 +43,12 @@ class CallMessage(KombuMessage):
         :raises EncryptionError: The call cannot be decrypted.
         """
         __traceback_hide__ = True
-        payload, attempts, requeues = envelope.payload or {}, envelope.attempts, envelope.requeues
+        payload = envelope.payload or {}
+        attempts = envelope.attempts
+        requeues = envelope.requeues
         call = read_call(payload, envelope.headers, envelope.topic, UUID(envelope.id))
-        headers, self.sent_event = call.headers, call.sent_event
+        headers = call.headers
+        self.sent_event = call.sent_event
         if has_old_retries := rows.has_old_retries(payload, attempts):
             headers |= {"retries": 0, "eta": None}
         self.is_wanted = bool(

@@ -109,7 +109,8 @@ def store_outcome(lease: LeasedDelivery, message: Message, ended: Ended) -> bool
     If another worker has taken the call over, only a success applies.
     """
     __traceback_hide__ = True
-    store, database = lease.store, lease.store.database
+    store = lease.store
+    database = store.database
     if isinstance(ended.result, Failed):
         with database.atomic():
             return _store_failure(lease, message, ended, ended.result)
@@ -140,13 +141,16 @@ def _store_success(lease: LeasedDelivery, message: Message, ended: Ended, is_fir
         is_first &= store.finish_late(lease.delivery) or not ended.is_recorded or ended.has_progress
     if ended.expected and is_first:
         store.note_expected(lease.delivery, ended.expected)
-    for each in ended.calls if is_first else ():
-        each.new.write(store.database)
+    if is_first:
+        for call in ended.calls:
+            call.new.write(store.database)
 
 
 def _store_failure(lease: LeasedDelivery, message: Message, ended: Ended, failed: Failed) -> bool:
     __traceback_hide__ = True
-    store, delivery, database = lease.store, lease.delivery, lease.store.database
+    store = lease.store
+    delivery = lease.delivery
+    database = store.database
     row = CallRow(database, message.id) if ended.retry or ended.steps or ended.returned else None
     if not store.still_leased([delivery], lock=True):
         return False
@@ -158,9 +162,10 @@ def _store_failure(lease: LeasedDelivery, message: Message, ended: Ended, failed
         row.keep_steps(ended.steps)
     if row and ended.returned and record(database, message):
         row.keep_returned(ended.returned)
-    for each in ended.calls:
-        each.new.write(database)
-    reason, cause = failed.full_reason, failed.cause
+    for call in ended.calls:
+        call.new.write(database)
+    reason = failed.full_reason
+    cause = failed.cause
     if ended.outcome is RunOutcome.FAILED:
         status = DeliveryStatus.DISCARDED if cause in DISCARDING else DeliveryStatus.DEAD
         return store.end(delivery, status, attempts, reason, cause)
@@ -171,7 +176,9 @@ def _store_failure(lease: LeasedDelivery, message: Message, ended: Ended, failed
 
 def _replace_message(lease: LeasedDelivery, row: CallRow, retry: NextCall, attempts: int) -> None:
     __traceback_hide__ = True
-    store, delivery, lane = lease.store, lease.delivery, retry.new.payload
+    store = lease.store
+    delivery = lease.delivery
+    lane = retry.new.payload
     if any(row.payload[each] != lane[each] for each in ("queue_name", "priority")):
         store.change_lane(delivery, lane["queue_name"], niceness_of(lane))
     row.replace(retry, attempts)

@@ -153,7 +153,8 @@ class Taking:
 
     def _queued(self, lane: Lane, calls: Sequence[TiedCall]) -> list[int]:
         """Return the ids of the calls that have waited for their queue."""
-        route, progress = route_of(lane), self._line.progress
+        route = route_of(lane)
+        progress = self._line.progress
         if max(each.made_at for each in calls) > progress.reached(route):
             progress.reach(route, read_progress(self._outbox.database, route.queue, route.priority))
         return [each.pk for each in calls if each.made_at <= progress.reached(route)]

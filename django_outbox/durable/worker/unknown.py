@@ -66,9 +66,12 @@ class UnknownTasks:
     def __init__(
         self, keeper: Keeper, outbox: OutboxTable, recovery: Recovery, missing: MissingCalls
     ) -> None:
-        self._alias, self._store = outbox.database, store_for(outbox.database)
-        self._recovery, self._missing = recovery, missing
-        self._keeper, self._outbox = keeper, outbox
+        self._alias = outbox.database
+        self._store = store_for(outbox.database)
+        self._recovery = recovery
+        self._missing = missing
+        self._keeper = keeper
+        self._outbox = outbox
         self._rows = Delivery.objects.using(self._alias).filter(destination__name=DURABLE_CONSUMER)
         self._received = defaultdict[_QueuedTask, dict[UUID, tuple[Offer, Envelope]]](dict)
         self._held: set[_QueuedTask] = set()
@@ -153,7 +156,8 @@ class UnknownTasks:
 
     def _review(self, task: _QueuedTask) -> float | None:
         """End or renew the hold. Return the seconds until the next review, if one is needed."""
-        name, again = f"{task.topic} {task.queue}", _LOOK_EVERY.total_seconds()
+        name = f"{task.topic} {task.queue}"
+        again = _LOOK_EVERY.total_seconds()
         if not take_turn(self._alias, f"review hold {name}", _LOOK_EVERY * 0.9):
             return again
         waiting = self._rows.filter(WAITS_FOR_CODE, queue=task.queue, topic=task.topic)

@@ -30,8 +30,9 @@ def vouch_for(outbox: OutboxTable, calls: list[HeldCall]) -> None:
         stored = store_for(outbox.database).update_unlocked(
             rows, is_offered, offered_at=DatabaseNow() + ahead
         )
-        for each in some if len(stored) == len(some) else ():
-            each.vouched_until = now + ahead.total_seconds()
+        if len(stored) == len(some):
+            for call in some:
+                call.vouched_until = now + ahead.total_seconds()
 
 
 def vouching_interval() -> float:

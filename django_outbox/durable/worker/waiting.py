@@ -40,9 +40,11 @@ class DatabaseWaits:
         self._since.pop(held, None)
 
     def _end_long_waits(self) -> float | None:
-        waiting, long_ago = self._since.copy(), monotonic() - PATIENCE
+        waiting = self._since.copy()
+        long_ago = monotonic() - PATIENCE
         for held, since in waiting.items():  # The longest wait comes first.
-            outbox, alias = held.offer.outbox, held.offer.outbox.database
+            outbox = held.offer.outbox
+            alias = held.offer.outbox.database
             if since <= long_ago and alias not in self.down:
                 self.down.add(alias)
                 self._keeper.run_in_outbox(
