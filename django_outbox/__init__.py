@@ -5,17 +5,19 @@ The core is the way of a message (``messages``). ``producer`` stores it in the o
 stores it in ``deliveries``. A worker from ``transports`` receives it, and ``consumers`` handles it
 once. The core relies on ``runtime`` and ``foundation``.
 
-These folders are optional. Each serves a feature that a project may never use:
+The core also has what runs and operates that way: ``brokers`` for Celery and RabbitMQ,
+``celery_workers``, ``operations``, ``checks``, ``management``, and ``admin`` with its templates.
 
-* ``brokers`` has Celery, RabbitMQ and Kafka. ``celery_workers`` runs the core in
-  Celery's workers.
-* ``encryption`` has the encrypted fields, and also works without the outbox.
-* ``event_types``, ``durable``, ``django_tasks``, ``schedules``, ``mail``, ``webhooks`` and ``idempotency`` add
-  kinds of messages and requests.
-* ``mongodb`` and ``contrib`` connect other packages, and ``testing`` has helpers for tests.
+``encryption`` has the encrypted fields, and also works without the outbox. ``event_types`` uses it
+for the personal fields of a payload.
 
-The remaining folders are for operating all of this: ``operations``, ``checks``,
-``management``, and ``admin`` with its templates.
+The other packages are optional features, which the core does not import. apps.py registers them:
+
+* ``durable``, ``django_tasks``, ``schedules``, ``mail``, ``webhooks`` and ``idempotency`` add kinds
+  of messages and requests.
+* ``encryption.erasure`` erases persons.
+* ``brokers.kafka``, ``brokers.debezium``, ``mongodb`` and ``contrib`` connect other systems.
+* ``testing`` has helpers for tests.
 
 The public names are imported on first use (PEP 562), so that Django can load this package as an app
 before its models are ready.
