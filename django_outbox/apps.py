@@ -228,12 +228,10 @@ def _connect_encryption() -> None:
 def _connect_erasure() -> None:
     """Include the outbox in every erasure and export, and announce erasures to other services."""
     from django_outbox.encryption import erasure, hooks
-    from django_outbox.encryption.subjects import topic_subjects
 
     erasure.registered_places.add_finder(on_use("encryption.erasure.outbox.messages.places"))
     erasure.registered_unreached.add_finder(on_use("encryption.erasure.outbox.messages.unreached"))
-    if topic_subjects:
-        hooks.sources.add_finder(on_use("encryption.erasure.outbox.messages.sources"))
+    hooks.sources.add_finder(_leftover_sources)
     # Parsing caches the settings, which a project without the events may still want to replace.
     given = getattr(settings, "OUTBOX", None)
     if isinstance(given, Mapping) and ("ERASURE_TOPIC" in given or "BEGIN_ANEW_TOPIC" in given):
@@ -244,6 +242,17 @@ def _connect_erasure() -> None:
     erasure.subject_began_anew.connect(
         on_use("encryption.erasure.outbox.announcements.send_begin_anew_event")
     )
+
+
+def _leftover_sources() -> Mapping[str, Any]:
+    """Return what erases the leftovers of persons in events. Event types are discovered after it is registered."""
+    from django_outbox.encryption.subjects import topic_subjects
+
+    if not topic_subjects:
+        return {}
+    from django_outbox.encryption.erasure.outbox.messages import sources
+
+    return sources()
 
 
 def _autodiscover() -> None:

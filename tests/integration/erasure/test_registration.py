@@ -36,6 +36,14 @@ class Entry(models.Model):
     name = EncryptedCharField(max_length=20, subject={subject})
     name_index = BlindIndexField("name")
 """
+EVENTS = """
+from django_outbox.event_types import event_type
+
+
+@event_type("customer.registered", subject=("customer", "/uid"))
+class CustomerRegistered:
+    schema = {"type": "object", "properties": {"uid": {"type": "string"}}, "required": ["uid"]}
+"""
 MIGRATE = "call_command('migrate', run_syncdb=True, skip_checks=False, verbosity=0)"
 SAVE = "from shop.models import Entry; Entry.objects.create(owner=7, name='Ada')"
 KEYS = {
@@ -123,6 +131,21 @@ def test_persons_keys_are_read_and_counted_after_the_subject_was_removed(project
     assert totals["shop.entry.name"] == 1
     assert totals["django_outbox_encryption.subjectkey.wrapped"] == 1
     assert "django_outbox.outboxmessage.payload" in totals
+
+
+def test_rotation_erases_leftovers_if_a_discovered_module_names_the_subject(
+    project: Project,
+) -> None:
+    project.configure(subject=None, has_keyring=True)
+    (project.directory / "shop/events.py").write_text(EVENTS)
+    classes = project.run(
+        MIGRATE,
+        "call_command('outbox_reencrypt', verbosity=0)",
+        "call_command('outbox_keys', 'status', verbosity=0)",
+        "from django_outbox.encryption.rotation import sources",
+        result="[type(source).__name__ for source in sources()]",
+    )
+    assert {"LeftoverSource", "LeftoverDeadLetters"} <= set(classes)
 
 
 def test_a_person_is_erased_without_the_outbox_app(project: Project) -> None:
