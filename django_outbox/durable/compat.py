@@ -218,15 +218,15 @@ def before_each_ack(reader: Any, hook: Callable[[], None]) -> None:
     reader.channel.basic_ack = call_hook_and_ack
 
 
-def adjust_channel_limit(reader: Any, adjust: Callable[[int], int]) -> None:
-    """Pass each prefetch limit that Celery sets for the whole channel through ``adjust``."""
+def adjust_prefetch_limit(reader: Any, adjust: Callable[[int, bool], int]) -> None:
+    """Pass each prefetch limit that Celery sets through ``adjust``, and whether it is the channel's."""
     set_limit = reader.qos
 
     def set_adjusted_limit(
         prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False
     ) -> Any:
-        if apply_global and prefetch_count:  # 0 means that there is no limit.
-            prefetch_count = adjust(prefetch_count)
+        if prefetch_count:  # 0 means that there is no limit.
+            prefetch_count = adjust(prefetch_count, apply_global)
         return set_limit(prefetch_size, prefetch_count, apply_global)
 
     reader.qos = set_adjusted_limit

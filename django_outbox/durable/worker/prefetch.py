@@ -57,6 +57,10 @@ class Prefetch:
         elif driver == "amqp" and self._is_minimal and consumer.hub:
             self._subscription = Subscription(consumer, self._line.slots, self.count_reserved)
 
+    def disconnect(self) -> None:
+        """Note that the worker has lost its broker."""
+        self._subscription = None
+
     def needs_share(self, task: Any) -> bool:
         """Return whether Celery would let no message wait behind a call of this task."""
         return self._is_disabled or (self._is_minimal and getattr(task, "acks_late", False))

@@ -3,7 +3,7 @@
 RabbitMQ sends the next message as soon as the worker acknowledges one, so the request must come first.
 
 - If Celery's prefetch limit applies to the channel, it is lowered by the number of reserved slots.
-- A limit cannot be 0, so the worker unsubscribes while all of its slots are reserved.
+- A limit cannot be 0, so the worker unsubscribes while all of its slots are reserved, if that does no harm.
 
 A limit that applies to each subscription cannot be changed. Celery uses one with quorum queues and with
 RabbitMQ 4. For each reserved slot, one message then waits for the worker's next free slot.
@@ -16,44 +16,60 @@ from typing import Any
 
 from django_outbox.durable import compat
 from django_outbox.durable.worker.slots import Slots
+from django_outbox.parts import has_celery_publisher
 
 
 class Subscription:
     """A worker's subscription to its queues, until it reconnects. Only its event loop may use it."""
 
     def __init__(self, consumer: Any, slots: Slots, count_reserved: Callable[[], int]) -> None:
-        self._pool = consumer.pool
+        self._consumer = consumer
         self._reader = consumer.task_consumer
         self._limit = consumer.qos
         self._slots = slots
         self._count_reserved = count_reserved
         self._reserved = 0
         """The number of reserved slots that the broker's settings reflect."""
+        self._is_updating = False
         self._is_suspended = False
         compat.before_each_ack(self._reader, self.update)
-        compat.adjust_channel_limit(self._reader, self._lowered)
+        compat.adjust_prefetch_limit(self._reader, self._adjusted)
 
     def update(self) -> None:
         """Tell the broker if the number of reserved slots has changed."""
-        reserved = self._count_reserved()
-        if reserved == self._reserved:
+        # While the worker waits for an answer, it receives messages and may acknowledge them.
+        if self._is_updating:
             return
-        self._reserved = reserved
+        self._is_updating = True
+        try:
+            # A worker that is stopping ends its subscription itself, and may have lost its broker.
+            while self._reserved != self._count_reserved() and self._slots.is_open():
+                self._reserved = self._count_reserved()
+                self._tell_broker()
+        finally:
+            self._is_updating = False
+
+    def _tell_broker(self) -> None:
         compat.send_prefetch_limit(self._limit)
-        if not self._slots.is_open():  # Celery ends the subscription itself.
-            return
-        if reserved >= compat.pool_size(self._pool) + self._slots.growth():
-            self._suspend()
-        else:
+        all_slots = compat.pool_size(self._consumer.pool) + self._slots.growth()
+        if self._reserved < all_slots:
             self._resume()
-
-    def _lowered(self, limit: int) -> int:
-        return max(limit - self._reserved, 1)
-
-    def _suspend(self) -> None:
-        if not any(_is_deleted_if_unused(queue) for queue in self._reader.queues):
+        elif self._may_suspend():
             self._is_suspended = True
             self._reader.cancel()
+
+    def _adjusted(self, limit: int, is_per_channel: bool) -> int:
+        if is_per_channel:
+            return max(limit - self._reserved, 1)
+        if self._is_suspended:
+            # The next subscription keeps its limit, so that must not include messages with an ETA.
+            return int(self._consumer.initial_prefetch_count)
+        return limit
+
+    def _may_suspend(self) -> bool:
+        if has_celery_publisher():  # The status would report that nobody consumes the events.
+            return False
+        return not any(_needs_its_consumer(queue) for queue in self._reader.queues)
 
     def _resume(self) -> None:
         if self._is_suspended:
@@ -61,6 +77,11 @@ class Subscription:
             self._reader.consume()
 
 
-def _is_deleted_if_unused(queue: Any) -> bool:
+def _needs_its_consumer(queue: Any) -> bool:
+    """Return whether the queue could be deleted without its consumer, or pass its order to another."""
+    if queue.no_declare:  # Its arguments are unknown. The queues of events are declared elsewhere.
+        return True
     arguments = queue.queue_arguments or {}
-    return bool(queue.auto_delete or queue.expires or arguments.get("x-expires"))
+    if arguments.get("x-expires") or arguments.get("x-single-active-consumer"):
+        return True
+    return bool(queue.auto_delete or queue.expires)

@@ -208,6 +208,7 @@ class Tickets:
 
     def disconnect(self) -> None:
         """Forget all tickets. The search after the next connect finds their calls."""
+        self.prefetch.disconnect()
         with self._lock:
             self._without_share.clear()
             self._in_line.clear()

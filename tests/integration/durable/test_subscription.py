@@ -126,17 +126,57 @@ def test_a_new_subscription_has_the_full_limit_because_it_cannot_be_raised_later
     assert worker.left() == (BACKLOG - 4, 1)
 
 
-def test_a_worker_that_is_stopping_does_not_subscribe_again(worker_of):
+def test_a_worker_that_is_stopping_asks_nothing_of_its_broker(worker_of):
     worker = worker_of(1, is_per_channel=False)
     worker.reserve_after(0)
     worker.is_open = lambda: False
+    worker.consumer.qos.callback = None
     worker.free_one()
     assert worker.left() == (BACKLOG - 1, 0)
 
 
-@pytest.mark.parametrize("options", [{"auto_delete": True}, {"expires": 600}])
-def test_a_worker_stays_with_a_queue_that_would_be_deleted_without_it(worker_of, options):
+def test_a_slot_that_is_freed_during_an_update_gets_a_message(worker_of):
+    worker = worker_of(1, is_per_channel=False)
+    send_limit = worker.consumer.qos.callback
+
+    def free_and_send(prefetch_count):
+        if worker.reserved:
+            worker.free_one()
+        send_limit(prefetch_count=prefetch_count)
+
+    worker.consumer.qos.callback = free_and_send
+    worker.reserve_after(0)
+    worker.wait_for(2)
+    assert worker.left() == (BACKLOG - 2, 1)
+
+
+def test_a_new_subscription_does_not_keep_the_room_for_messages_with_an_eta(worker_of):
+    worker = worker_of(1, is_per_channel=False)
+    worker.consumer.qos.increment_eventually(3)
+    worker.reserve_after(0)
+    worker.free_one()
+    worker.wait_for(2)
+    assert worker.left() == (BACKLOG - 2, 1)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"auto_delete": True},
+        {"expires": 600},
+        {"queue_arguments": {"x-single-active-consumer": True}},
+    ],
+)
+def test_a_worker_stays_with_a_queue_that_needs_its_consumer(worker_of, options):
     worker = worker_of(1, is_per_channel=False, **options)
+    worker.reserve_after(0)
+    worker.wait_for(2)
+    assert worker.left() == (BACKLOG - 2, 1)
+
+
+def test_a_worker_stays_with_a_queue_that_is_declared_elsewhere(worker_of):
+    worker = worker_of(1, is_per_channel=False)
+    worker.consumer.task_consumer.queues[0].no_declare = True
     worker.reserve_after(0)
     worker.wait_for(2)
     assert worker.left() == (BACKLOG - 2, 1)
