@@ -11,7 +11,8 @@ The core also has what runs and operates that way: ``brokers`` for Celery and Ra
 ``encryption`` has the encrypted fields, and also works without the outbox. ``event_types`` uses it
 for the personal fields of a payload.
 
-The other packages are optional features, which the core does not import. apps.py registers them:
+The other packages are optional features, which apps.py registers. The core imports them only in the few
+places that pyproject.toml lists, such as where ``durable`` extends the main process of a Celery worker:
 
 * ``durable``, ``django_tasks``, ``schedules``, ``mail``, ``webhooks`` and ``idempotency`` add kinds
   of messages and requests.

@@ -51,6 +51,7 @@ def apply_once(
 
     Return the outcome of each message. If ``effect`` is None, the messages are about an erased
     person and are only recorded. ``max_wait`` is the seconds to wait for another worker.
+    ``before_commit`` runs last in the transaction. A worker uses it to mark the delivery as done.
     """
     __traceback_hide__ = True
     database = database_for(inbox_alias(consumer))

@@ -7,6 +7,9 @@
                 |        |          |-----> discarded (stop, deadline)
                 |--------'          '-----> dead -> due (requeue)
 
+The stored status of a delivery is ``pending`` from due until it ends. A claim may also lease the blocked
+deliveries that follow a claimed one. They stay ``blocked``, and the same worker runs them in order.
+
 Workers, relays that forward and webhook senders choose what to claim next, but only this module
 changes a delivery. It keeps these rules:
 

@@ -187,7 +187,7 @@ def _refuse_received_ids(database: Database, duplicates: Sequence[NewMessage]) -
 
 def send_enqueued(database: Database, written: list[OutboxMessage]) -> None:
     """Send ``message_enqueued``, and raise ``EffectUndone`` if a receiver broke the transaction."""
-    # Most projects have no receivers, and checking the list is cheaper than sending the signal.
+    # Without receivers, checking the list is cheaper than sending the signal.
     if not written or not message_enqueued.receivers:
         return
     answers = message_enqueued.send_robust(sender=OutboxMessage, messages=written)

@@ -4,7 +4,13 @@ The classes here call the task as Celery would, and turn ``self.retry()``, ``Rej
 into the results of consumers/policy.py. For a delivery, start with ``EventAttempt.apply()``.
 
 The project's own ``__call__`` surrounds the whole attempt, including its commit, so it can take a lock
-or close connections as it does for other tasks. The transaction begins when it calls ``run``.
+or close connections as it does for other tasks. The transaction begins when it calls ``run``, which
+``intercept_run()`` in hooks.py has replaced. So an event takes this way:
+
+1. ``CeleryAttempt.apply()`` calls the task, outside the transaction.
+2. The task's ``__call__`` calls ``run``, which leads back to ``CeleryAttempt.handle()``.
+3. That calls ``Attempt.apply()`` of consumers/attempt.py, which records the message in the inbox, runs
+   the task's function, and commits.
 """
 
 from __future__ import annotations
@@ -105,7 +111,7 @@ class CeleryAttempt(Attempt):
         self._transactions = open_transactions()
         try:
             with self._in_request():
-                self._call(message)
+                self._call(message)  # Its call of run() continues in handle().
         except Exception as error:
             self._confirm_commit()
             if self.ending is None:

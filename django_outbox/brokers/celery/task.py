@@ -225,7 +225,7 @@ class ConsumerMixin:
 
     @property
     def declared(self) -> Consumer:
-        """The released name of ``outbox_consumer``."""
+        """An alias of ``outbox_consumer``, which is kept for backward compatibility."""
         return self.outbox_consumer
 
     @cached_property

@@ -10,6 +10,9 @@ A *job* is one kind of work on one outbox, such as the relay or a consumer. A *w
 message that names a job, and a *route* is its queue, priority and time limits. The worker answers with a
 *pass*, which ends when nothing is due or its *slice* of time is over, usually after half a second.
 
+A route in this sense has nothing to do with ``OUTBOX["ROUTES"]``, which chooses a topic's publisher. A
+*lane* is the pending deliveries of one consumer. Tasks have one for each queue and priority.
+
 A wake-up carries *hints* about where its work is, and a process remembers where it has left off. So only
 the tick searches, which a worker's main process does (searching.py).
 Everything that must not be lost stays in the database.

@@ -1,5 +1,8 @@
 """What a worker's process does for one wake-up. Start with ``Passes._make_pass()``.
 
+Without a backlog, a pass publishes the new messages, which gives them deliveries, and then runs the
+handlers of those deliveries. The rest of this module is for work that does not fit into one pass.
+
 The relay and the workers are kept from one pass to the next, because they have measured how fast their
 publishers and handlers are, and know where they have left off.
 """
@@ -81,7 +84,7 @@ class Passes:
 
     def _make_pass(self, wake_up: WakeUp, budget: Budget) -> None:
         """Publish, wake the other routes, handle the deliveries of this one, and pass on the rest."""
-        if wake_up.hints.since is not None:
+        if wake_up.hints.asks_for_relay:
             self._relays_on.add(wake_up.route)
         created = self._publish(self._relay, wake_up, budget.seconds / 2)
         share = self._share_out(wake_up, created)
@@ -127,7 +130,7 @@ class Passes:
 
     def _publish(self, job: Job, wake_up: WakeUp, seconds: float) -> list[Lane]:
         """Publish if the wake-up asks for that, and return the lanes that have got deliveries."""
-        if wake_up.hints.since is None:
+        if not wake_up.hints.asks_for_relay:
             return []
         publishing = self._publishing[job]
         work = (job, wake_up.route)

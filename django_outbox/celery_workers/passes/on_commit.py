@@ -34,7 +34,7 @@ def wake_on_commit(messages: Sequence[OutboxMessage], **kwargs: Any) -> None:
     if len(messages) <= MOST_IDS and isinstance(first.pk, int):
         ids = [message.pk for message in messages]
     created_at = as_moment(first.created_at, connections[alias])
-    hints = Hints(as_microseconds(created_at), ids)
+    hints = Hints(since=as_microseconds(created_at), ids=ids)
     send = partial(wake_for_commit, job, hints)
     if first.kind == Kind.DURABLE_TASK:  # It is always enqueued alone.
         from django_outbox.durable.waking import due_time_of, wake_for_call

@@ -138,6 +138,11 @@ class Hints:
     calls: Sequence[NamedCall] = ()
     """The new durable calls that have no envelope yet, so that a worker can report those that are missing."""
 
+    @property
+    def asks_for_relay(self) -> bool:
+        """Whether the pass must publish outbox messages before it handles deliveries."""
+        return self.since is not None
+
     def merged(self, newer: Hints) -> Hints:
         """Return the hints of one wake-up that replaces two of the same job."""
         # Of two entries for one lane, the one with the earlier time comes last, and is kept.
