@@ -45,7 +45,7 @@ def claim(message, *, starts=True):
 
 
 CHANGES = {
-    "change_track": lambda store, call: store.change_track(call, "other", 1),
+    "change_lane": lambda store, call: store.change_lane(call, "other", 1),
     "end": lambda store, call: store.end(call, DeliveryStatus.DEAD, 1, "failed"),
     "release": lambda store, call: store.release([call]),
     "renew": lambda store, call: store.renew(Delivery.objects.all(), [call.token], MINUTE * 2),
