@@ -42,7 +42,7 @@ __version__ = "0.8.0"
 
 _HOMES = {
     "Cancellation": "django_outbox.keys",
-    "Event": "django_outbox.producer",
+    "Event": "django_outbox.producer.event",
     "KeyOutcome": "django_outbox.keys",
     "Message": "django_outbox.messages",
     "Replace": "django_outbox.keys",
@@ -51,8 +51,8 @@ _HOMES = {
     "cancel": "django_outbox.producer.cancelling",
     "current_context": "django_outbox.context",
     "current_outbox": "django_outbox.databases",
-    "enqueue": "django_outbox.producer",
-    "enqueue_many": "django_outbox.producer",
+    "enqueue": "django_outbox.producer.enqueuing",
+    "enqueue_many": "django_outbox.producer.enqueuing",
     "using_outbox": "django_outbox.producer.placement",
 }
 

@@ -100,6 +100,11 @@ PROCESSES = ours(
     "consumers.inbox deliveries.source operations.audit operations.prune relay.loop"
     " runtime.supervisor transports"
 )
+#: The packages that may import their own modules, because no two threads are the first to import them.
+ALWAYS_AT_START_UP = ours("admin encryption event_types models")
+AT_START_UP_IF_USED = ours("contrib.sentry django_tasks schedules testing webhooks.incoming")
+#: The settings name this package, and not its modules, so Python locks it first.
+USED_ONLY_AS_A_WHOLE = ours("encryption.kms")
 
 
 class Project:
@@ -144,6 +149,7 @@ def among(modules: set[str], parts: set[str]) -> list[str]:
 def test_start_up_imports_little_more_than_the_models(project: Project) -> None:
     _, modules = project.run()
     assert "django_outbox.admin.messages" in modules
+    assert modules >= ALWAYS_AT_START_UP
     later = ours("checks.settings databases.base databases.lifecycle keys producer")
     assert among(modules, OPTIONAL | PAGES | PROCESSES | later) == []
 
@@ -161,6 +167,8 @@ def test_enqueuing_and_consuming_import_no_optional_part(project: Project) -> No
     output, modules = project.run(ENQUEUE, "$ outbox_relay --once", "$ outbox_consume --once")
     assert "handled 7" in output
     assert among(modules, OPTIONAL | PAGES) == []
+    _, modules = project.run("$ outbox_consume --once")
+    assert "django_outbox.producer.enqueuing" in modules  # A handler need not import it.
 
 
 @pytest.mark.slow
@@ -293,6 +301,23 @@ def test_every_function_that_is_imported_on_use_exists() -> None:
     assert len(paths) > 50
     for path in paths:
         assert callable(pkgutil.resolve_name(f"django_outbox.{path}")), path
+
+
+def imports_own_modules(package: str, file: Path) -> bool:
+    for node in ast.parse(file.read_text("utf-8")).body:
+        if isinstance(node, ast.ImportFrom) and f"{node.module}.".startswith(f"{package}."):
+            return True
+    return False
+
+
+def test_a_package_that_is_imported_late_does_not_import_its_own_modules() -> None:
+    """Two threads that first use such a package at once can fail with ``_DeadlockError``."""
+    found = set()
+    for file in PACKAGE.rglob("__init__.py"):
+        package = ".".join(file.parent.relative_to(PACKAGE.parent).parts)
+        if imports_own_modules(package, file):
+            found.add(package)
+    assert found == ALWAYS_AT_START_UP | AT_START_UP_IF_USED | USED_ONLY_AS_A_WHOLE
 
 
 AT_ONCE = """

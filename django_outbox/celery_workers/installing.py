@@ -141,6 +141,7 @@ class KeepsWork(bootsteps.StartStopStep):
         worker.outbox_main = main
         main.open()
         worker.steps.insert(0, self)
+        _import_for_pool()
         return True
 
     def start(self, worker: Any) -> None:
@@ -151,6 +152,19 @@ class KeepsWork(bootsteps.StartStopStep):
 
     def terminate(self, worker: Any) -> None:
         worker.outbox_main.stop(is_warm=False)
+
+
+def _import_for_pool() -> None:
+    """Import what ordinary work imports on first use, so that the pool's processes inherit it.
+
+    Each new process would otherwise spend time and memory on it, partly within a task's time limit.
+    """
+    import django_outbox.celery_workers.passes.on_commit
+    import django_outbox.durable.operations.kind
+    import django_outbox.durable.storing
+    import django_outbox.operations.bulk
+    import django_outbox.operations.dead_letters.table
+    import django_outbox.producer.enqueuing  # noqa: F401 - only imported
 
 
 def _is_in_project() -> bool:

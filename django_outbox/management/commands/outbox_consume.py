@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from django.core.management.base import CommandError
 
+import django_outbox.producer.enqueuing  # noqa: F401 - handlers need it, within their time limits
 from django_outbox import __version__
 from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, consumer_named

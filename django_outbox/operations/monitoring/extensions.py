@@ -119,7 +119,7 @@ def add_condition(
 ) -> None:
     """Register a function that detects one of a feature's problems.
 
-    :param before: The name of the function in ``diagnoses.CONDITIONS`` whose problems are listed next.
+    :param before: The name of the function in ``diagnoses.conditions.CONDITIONS`` whose problems are listed next.
     :param only_if: If it returns something false, ``condition`` is not called, and so is not imported.
     """
     added_conditions[condition] = AddedCondition(condition, before, only_if)

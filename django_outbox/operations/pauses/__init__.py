@@ -18,7 +18,6 @@ from django_outbox.foundation.logs.times import with_zone
 from django_outbox.models import Pause, PauseKind, PauseQuerySet, RelayProcess
 from django_outbox.models.paused import delete_pauses
 from django_outbox.operations.audit import Actor, audited
-from django_outbox.operations.pauses.targets import held_topics
 
 __all__ = ["active_pauses", "pause", "resume"]
 
@@ -53,6 +52,9 @@ def pause(
     :raises TypeError: If not exactly one of ``topic``, ``consumer`` and ``queue`` is given.
     :raises PauseRefused: If the target is unknown or cannot be paused, or another argument is invalid.
     """
+    # At the top of the file, this could fail in threads. See docs/decisions/start-up.md.
+    from django_outbox.operations.pauses.targets import held_topics
+
     kind, name = _target(topic=topic, consumer=consumer, queue=queue)
     actor, reason = _actor(by), _text("reason", reason)
     alias = outbox_alias()
