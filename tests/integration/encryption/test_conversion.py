@@ -12,8 +12,8 @@ from django.db import IntegrityError, connection, models, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_outbox import encryption
-from django_outbox.encryption import blind_index, rotation
-from django_outbox.encryption.conversion import checks, samples
+from django_outbox.encryption import rotation
+from django_outbox.encryption.conversion import checks, samples, spellings
 from django_outbox.encryption.conversion.decryption import DecryptingSource
 from django_outbox.encryption.scanning.row_writer import RowWriter
 from tests.encryptionapp.models import Customer, Everything
@@ -109,15 +109,16 @@ def test_a_row_that_was_a_duplicate_in_plaintext_can_be_saved_unchanged(rings, s
 
 
 def test_a_lookup_finds_a_value_that_is_decrypted_between_its_two_queries(rings, monkeypatch):
-    row, spellings = Customer.objects.create(tax_id="12-3"), blind_index.stored_spellings
+    row = Customer.objects.create(tax_id="12-3")
+    stored_spellings = spellings.stored_spellings
     rings(WRITE_PLAINTEXT=COLUMNS)
 
     def then_decrypt(*arguments):
-        found = spellings(*arguments)
+        found = stored_spellings(*arguments)
         put_stored(row, "tax_id", "12-3")
         return found
 
-    monkeypatch.setattr(blind_index, "stored_spellings", then_decrypt)
+    monkeypatch.setattr(spellings, "stored_spellings", then_decrypt)
     assert Customer.objects.get(tax_id="123") == row
 
 
