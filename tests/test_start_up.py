@@ -236,7 +236,7 @@ ERASURE_HOOKS = ours("encryption.erasure")
 DURABLE_CHECKS = ours("durable durable.checks")
 #: How many of our modules that project may load. Each number is about a tenth above what it does load.
 #: Before you raise one, look for an import that pulls in more than it needs.
-MOST_MODULES = {"start-up": 195, "checks": 305, "enqueuing": 245}
+MOST_MODULES = {"start-up": 195, "checks": 260, "enqueuing": 245}
 
 
 @pytest.fixture
@@ -279,8 +279,9 @@ def test_the_checks_with_celery_and_encryption_import_no_other_feature(
 def test_enqueuing_with_celery_and_encryption_imports_no_other_feature(
     main_design: Project,
 ) -> None:
-    _, modules = main_design.run("$ makemigrations shop", "$ migrate")
-    assert among(modules, PAGES) == []  # Every test run of the project migrates.
+    _, modules = main_design.run("$ makemigrations shop", "$ migrate", "$ check --database default")
+    # Every test run of the project migrates, and then checks its database.
+    assert among(modules, PAGES | PROCESSES | ours("deliveries.fan_out producer")) == []
     _, modules = main_design.run(SAVE_CUSTOMER, ENQUEUE)
     assert among(modules - ERASURE_HOOKS, FEATURES | PAGES) == []
     assert count_ours(modules) <= MOST_MODULES["enqueuing"]

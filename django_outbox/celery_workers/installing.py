@@ -159,6 +159,7 @@ def _import_for_pool() -> None:
 
     Each new process would otherwise spend time and memory on it, partly within a task's time limit.
     """
+    import django_outbox.brokers.celery.attempt
     import django_outbox.celery_workers.passes.on_commit
     import django_outbox.durable.operations.kind
     import django_outbox.durable.storing

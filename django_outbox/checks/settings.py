@@ -107,6 +107,8 @@ def check_lease(**kwargs: Any) -> Iterator[CheckMessage]:
 
 def check_archive(**kwargs: Any) -> Iterator[CheckMessage]:
     """Check that ``OUTBOX["ARCHIVE"]``, which receives messages before they are pruned, is usable."""
+    if outbox_settings().archive is None:
+        return
     from django_outbox.operations.archive import configured_archive
 
     try:

@@ -16,7 +16,6 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from django_outbox.databases import compat
-from django_outbox.databases.listening import SLEEP_LOCK, channel_of, lock_key
 
 
 class OnPostgreSQL(Operation):
@@ -118,6 +117,9 @@ class WakeSleepingRelays(OnPostgreSQL):
     """
 
     def forwards(self, table: str) -> list[str]:
+        # Every test run loads the migrations, but only PostgreSQL needs this module.
+        from django_outbox.databases.listening import SLEEP_LOCK, channel_of, lock_key
+
         function = f'{table[:-1]}_wake"'
         trigger = '"django_outbox_wake"'
         key = lock_key(f"'{table}'::regclass::oid", SLEEP_LOCK)

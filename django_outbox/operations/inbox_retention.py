@@ -13,10 +13,7 @@ from enum import Enum, auto
 from typing import Any
 from uuid import UUID
 
-from django.apps.registry import Apps
-from django.core.exceptions import FieldDoesNotExist
-from django.db import router
-from django.db.models import Max, Q, QuerySet
+from django.db.models import Q, QuerySet
 
 from django_outbox.conf import has_receive_setting, outbox_settings
 from django_outbox.consumers.inbox import InboxCache, inbox_alias, inbox_for, remembered
@@ -29,19 +26,14 @@ from django_outbox.messages import Message, event_identity
 from django_outbox.messages.received import spare_id
 from django_outbox.models import (
     AuditedMessage,
-    ConsumerProcess,
     DeadLetterStatus,
     ExternalCall,
     OutboxMessage,
     ProcessedMessage,
-    RelayProcess,
     StoredDeadLetter,
 )
 from django_outbox.operations.audit_trail import REQUEUES
 from django_outbox.tenants import current_tenant, scoped_name
-
-#: The versions whose pruning ignores the table of dead letters.
-_OLDER_VERSIONS = r"^0\.[0-7]\."
 
 
 class Memory(Enum):
@@ -120,32 +112,6 @@ def returnable_letters(alias: str) -> QuerySet[StoredDeadLetter]:
     """Return the stored dead letters that can be requeued, or may still be on their way after a requeue."""
     requeued = Q(_is_recent(), status=DeadLetterStatus.REQUEUED)
     return StoredDeadLetter.objects.using(alias).filter(requeued | Q(status=DeadLetterStatus.DEAD))
-
-
-def note_older_releases(alias: str) -> None:
-    """End the protection of the dead letters whose inbox rows an older release may have pruned.
-
-    That happens after a rollback or during a long deployment. The evidence is a heartbeat, which stays for a day.
-    """
-    letters = StoredDeadLetter.objects.using(alias).filter(protects_inbox=True)
-    for model in (RelayProcess, ConsumerProcess):
-        if not has_table(model, alias):
-            continue
-        older = model.objects.using(alias).filter(version__regex=_OLDER_VERSIONS)
-        seen_at = older.aggregate(last=Max("seen_at"))["last"]
-        if seen_at and has_table(StoredDeadLetter, alias):
-            letters.filter(changed_at__lte=seen_at).update(protects_inbox=False)
-
-
-def note_after_migrate(*, using: str, apps: Apps | None = None, **kwargs: Any) -> None:
-    """Call ``note_older_releases()`` before an upgrade's first requeue. This is a ``post_migrate`` receiver."""
-    if apps is None or not router.allow_migrate_model(using, StoredDeadLetter):
-        return  # The sender is flush, or the table is elsewhere.
-    try:
-        apps.get_model(StoredDeadLetter._meta.label)._meta.get_field("protects_inbox")
-    except (LookupError, FieldDoesNotExist):
-        return
-    note_older_releases(using)
 
 
 def _is_recent() -> Q:

@@ -57,11 +57,11 @@ from django_outbox.models import (
 from django_outbox.operations import prunable
 from django_outbox.operations.archive import ArchiveInUse, configured_archive
 from django_outbox.operations.inbox_retention import (
-    note_older_releases,
     outboxes_of_inbox,
     unneeded_among,
 )
 from django_outbox.operations.messages.task_names import patterns_of_task
+from django_outbox.operations.older_releases import note_older_releases
 from django_outbox.operations.walking import Walk, read_in_order
 from django_outbox.signals import send_messages_pruned
 from django_outbox.tenants import current_tenant

@@ -2,6 +2,8 @@
 
 It creates a delivery for each consumer that handles a message's topic. Celery's workers or
 ``outbox_consume`` then run these deliveries. It is the default if ``OUTBOX["CELERY"]["APP"]`` is set.
+
+The system checks of every command import this class, so its methods import the code for deliveries.
 """
 
 from __future__ import annotations
@@ -15,8 +17,6 @@ from django.db import IntegrityError
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.databases.errors import is_unmigrated
 from django_outbox.deliveries.destinations import store_destinations
-from django_outbox.deliveries.fan_out import fan_out, fan_out_alias, note_lanes
-from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.logs import class_name
 from django_outbox.messages import Message
@@ -46,6 +46,8 @@ class DatabasePublisher(ConsumersPublisher):
         The deliveries keep the order of the messages. If they cannot be written, every receipt has
         the outcome ``BROKER_DOWN``.
         """
+        from django_outbox.deliveries.fan_out import fan_out, note_lanes
+
         try:
             by_topic = self._consumers_by_topic({message.topic for message in messages})
             rows = fan_out((message, by_topic[message.topic]) for message in messages)
@@ -60,9 +62,14 @@ class DatabasePublisher(ConsumersPublisher):
     @classmethod
     def destinations_of(cls, message: OutboxMessage, using: str) -> list[int]:
         """Return the ids of the consumers that would get the message if it were published now."""
+        from django_outbox.deliveries.vendors import store_for
+
         return list(store_for(using).subscribers(DestinationKind.CONSUMER)(message.topic))
 
     def _consumers_by_topic(self, topics: set[str]) -> dict[str, Mapping[int, str]]:
+        from django_outbox.deliveries.fan_out import fan_out_alias
+        from django_outbox.deliveries.vendors import store_for
+
         store = store_for(fan_out_alias())
         kind = DestinationKind.CONSUMER
         consumers_of = store.subscribers(kind)

@@ -200,8 +200,6 @@ class ConsumerMixin:
     @cached_property
     def outbox_consumer(self) -> Consumer:
         """The ``Consumer`` that represents this task, with ``run`` as its handler."""
-        from django_outbox.brokers.celery.attempt import EventAttempt
-
         name = self.consumer_name or self.name
         topics = cast("object", self.topics)
         if not isinstance(topics, Iterable):
@@ -220,7 +218,7 @@ class ConsumerMixin:
             retry_on=self.retry_on,
             fail_on=self.fail_on,
             outage_on=self.outage_on,
-            attempt_class=partial(EventAttempt, self),
+            attempt_class=partial(_create_attempt, self),
         )
 
     @property
@@ -436,6 +434,13 @@ def consumer_tasks(app_path: str) -> list[ConsumerMixin]:
 
 def _may_get_deliveries(task: type[ConsumerMixin]) -> bool:
     return bool(task.topics and celery_app_path()) or has_durable_inbox()
+
+
+def _create_attempt(task: ConsumerMixin, *args: Any) -> Any:
+    """Return an ``EventAttempt``. Checks and ``migrate`` list the consumers, but need not import it."""
+    from django_outbox.brokers.celery.attempt import EventAttempt
+
+    return EventAttempt(task, *args)
 
 
 def _handler_for(run: Any) -> Handler:

@@ -9,13 +9,15 @@ import re
 import zlib
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from django_outbox.brokers.celery.events.format import decompressed
 from django_outbox.consumers.failures import has_keyring
 from django_outbox.models import StoredDeadLetter
 from django_outbox.models.encrypted_json import Binding, token_in
-from django_outbox.transports.dead_letters import RawLetter
+
+if TYPE_CHECKING:
+    from django_outbox.transports.dead_letters import RawLetter
 
 #: A compact JWE. Its first part is a JSON object in Base64.
 _TOKEN: Final = re.compile(rb"eyJ[\w-]{1,8192}+(?:\.[\w-]++){4}")

@@ -12,16 +12,17 @@ from datetime import timedelta
 from difflib import SequenceMatcher
 from itertools import product
 from operator import attrgetter
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from django_outbox.consumers.inbox import inbox_alias
 from django_outbox.consumers.registry import REACTION_SUFFIX, Consumer, is_registered
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import routed_consumers, stored_consumers
 from django_outbox.foundation.orm.tables import has_table
 from django_outbox.messages.routing import TASK_CONSUMERS, overlap
 from django_outbox.models import Delivery, Destination, ProcessedMessage
-from django_outbox.operations.monitoring.flow import ConsumerSeen, consumer_processes
+
+if TYPE_CHECKING:
+    from django_outbox.operations.monitoring.flow import ConsumerSeen
 
 #: A consumer that was stored longer ago than this is not taken for the new name of another.
 _RECENT: Final = timedelta(days=7)
@@ -49,6 +50,10 @@ def likely_renames(alias: str, names: Sequence[str]) -> tuple[Rename, ...]:
     gone = [it for it in names if not it.endswith(REACTION_SUFFIX) and not is_registered(it)]
     if not gone:
         return ()
+    # Every migrate calls this function, and most runs end above.
+    from django_outbox.consumers.inbox import inbox_alias
+    from django_outbox.operations.monitoring.flow import consumer_processes
+
     rows, processes = stored_consumers(alias), consumer_processes(alias)
     stored = {each.name: each for each in rows}
     recent = set(rows.filter(created_at__gt=DatabaseNow() - _RECENT))

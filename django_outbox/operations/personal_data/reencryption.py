@@ -70,7 +70,6 @@ from django_outbox.operations.personal_data.tokens import (
     kid_of,
     renewed,
 )
-from django_outbox.producer.validation import byte_length, json_text
 
 _PENDING_OR_DEAD = Q(status__in=(Status.PENDING, Status.DEAD))
 #: The number of rows read per query in a full scan. It is small because payloads can be large.
@@ -203,6 +202,9 @@ def _reencrypt_message(
     message: OutboxMessage, task: Task, contents: Contents, *, is_unfinished: bool
 ) -> None:
     __traceback_hide__ = True
+    # The checks of every migrate import this module, but write nothing.
+    from django_outbox.producer.validation import byte_length, json_text
+
     payload, topic = message.payload, message.topic
     before = byte_length(json_text(topic, payload))
     is_own = message.kind != Kind.RECEIVED

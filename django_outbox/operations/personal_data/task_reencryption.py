@@ -33,8 +33,6 @@ from django_outbox.messages.routing import (
 from django_outbox.messages.task_kinds import task_kind
 from django_outbox.models import OutboxMessage, TaskRun
 from django_outbox.operations.personal_data.tokens import can_renew, kid_of, renewed
-from django_outbox.producer.packed import refuse_unstorable
-from django_outbox.producer.validation import write_json
 
 #: The number of results that one query reads. It is small because they can be large.
 _CHUNK = 200
@@ -93,6 +91,10 @@ def encrypted_content(value: Any, name: str, topic: str, message_id: UUID, using
     :raises MessageTooLarge: If the database cannot store the ciphertext, which is a third larger.
     """
     __traceback_hide__ = True
+    # The checks of every migrate import this module, but write nothing.
+    from django_outbox.producer.packed import refuse_unstorable
+    from django_outbox.producer.validation import write_json
+
     text = value if name == CONTENT else write_json(value)  # A mail is JSON text already.
     token = seal_member(
         text, keyring=keyring(), topic=topic, message_id=message_id, pointer=f"/{name}"
