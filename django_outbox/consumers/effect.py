@@ -27,13 +27,12 @@ from django_outbox.consumers.other_databases import in_database
 from django_outbox.consumers.policy import Processed
 from django_outbox.consumers.registry import Consumer, Mode
 from django_outbox.context import HandlingContext, InContext, context, uncommitted_consumer
-from django_outbox.databases import Database, database_for
+from django_outbox.databases import database_for, set_to
 from django_outbox.databases.transactions import INBOX_LOCK_TIMEOUT
 from django_outbox.encryption.exceptions import is_about_erased
 from django_outbox.event_types.reading import read_message
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
-from django_outbox.runtime.limits import Call
 from django_outbox.tenants import restoring_tenant
 
 logger = get_logger("django_outbox.consumers")
@@ -42,123 +41,139 @@ logger = get_logger("django_outbox.consumers")
 def apply_once(
     consumer: Consumer,
     messages: Sequence[Message],
-    effect: Effect | None,
+    effect: Effect,
     max_wait: float = INBOX_LOCK_TIMEOUT,
     *,
     before_commit: BeforeCommit | None = None,
 ) -> list[Processed]:
     """Record the messages in the inbox and handle the new ones, in one transaction.
 
-    Return the outcome of each message. If ``effect`` is None, the messages are about an erased
-    person and are only recorded. ``max_wait`` is the seconds to wait for another worker.
+    Return the outcome of each message. ``max_wait`` is the seconds to wait for another worker.
     ``before_commit`` runs last in the transaction. A worker uses it to mark the delivery as done.
     """
     __traceback_hide__ = True
-    database = database_for(inbox_alias(consumer))
-    database.notice_lost_client()
-    known = processed_unbound(database.alias, inbox_name(consumer), messages)
-    if len(known) == len(messages):
+    transaction = _InboxTransaction(consumer, messages, max_wait, before_commit)
+    if transaction.is_redundant:
         return [Processed.DUPLICATE] * len(messages)
-    transaction = _InboxTransaction(database, consumer, messages, before_commit)
-    try:
-        with RefusingUndoneErasure():
-            while True:  # The transaction is repeated after a deadlock.
-                with transaction.retrying_conflicts, transaction.atomic() as handled:
-                    outcomes = record(database, consumer, messages, known, max_wait)
-                    new = _new_messages(messages, outcomes)
-                    if effect is None or not new:
-                        return _as_erased(outcomes)
-                    with transaction.applying(effect, new, handled) as handler:
-                        with transaction.guarding_handler(effect, new) as call:
-                            returned = call.invoke(handler)
-                        effect.store(returned)
-                    return outcomes
-    except Exception as error:
-        # A batch is split first, to find the message about the erased person.
-        if effect is None or len(messages) > 1 or not is_about_erased(error):
-            raise
-    return apply_once(consumer, messages, None, max_wait, before_commit=before_commit)
+    with _StoppingIfErased(messages), RefusingUndoneErasure():
+        while True:  # The transaction is repeated after a deadlock.
+            with transaction.retrying_conflicts, transaction.atomic():
+                if transaction.record_in_inbox():
+                    with transaction.guarding_handler(effect) as handler:
+                        transaction.returned = handler()
+                return transaction.outcomes
+    return _record_as_erased(consumer, messages, max_wait, before_commit)
 
 
 class _InboxTransaction:
-    """The blocks of ``apply_once()``, from the outermost to the innermost."""
+    """The steps of ``apply_once()``, in their order."""
 
     def __init__(
         self,
-        database: Database,
         consumer: Consumer,
         messages: Sequence[Message],
+        max_wait: float,
         before_commit: BeforeCommit | None,
     ) -> None:
-        self._database = database
         self._consumer = consumer
         self._messages = messages
+        self._max_wait = max_wait
         self._before_commit = before_commit
+        self._database = database_for(inbox_alias(consumer))
+        self._database.notice_lost_client()
+        self._known = processed_unbound(self._database.alias, inbox_name(consumer), messages)
+        self._new: list[Message] = []
+        self._handled: list[Message] = []
         # This must stay a block of its own around atomic(). If one context manager both committed
         # and suppressed a conflict of the commit, the block's return statement would still succeed.
-        self.retrying_conflicts = RetryingConflicts(database, consumer, messages)
+        self.retrying_conflicts = RetryingConflicts(self._database, consumer, messages)
+        self.outcomes: list[Processed] = []
+        """The outcome of each message, if the transaction commits."""
+        self.returned: object = None
+        """The handler's return value, which ``Effect.store()`` gets."""
 
-    def atomic(self) -> AbstractContextManager[list[Message]]:
-        """Return the transaction. It yields the list of handled messages, which ``applying()`` fills."""
-        return effect_transaction(
-            self._database, self._consumer, self._messages, self._before_commit
-        )
+    @property
+    def is_redundant(self) -> bool:
+        """Whether all messages are already known as duplicates, so that no transaction is needed."""
+        return len(self._known) == len(self._messages)
 
     @contextmanager
-    def applying(
-        self, effect: Effect, new: list[Message], handled: list[Message]
-    ) -> Iterator[Callable[[], object]]:
-        """Yield the handler for the new messages, and afterwards check that its changes can commit.
+    def atomic(self) -> Iterator[None]:
+        """Open the database transaction. At its end, it calls ``before_commit``."""
+        __traceback_hide__ = True
+        with effect_transaction(
+            self._database, self._consumer, self._messages, self._before_commit
+        ) as handled:
+            self._handled = handled
+            yield
 
-        A database connection that is lost in the block is counted against the messages.
+    def record_in_inbox(self) -> bool:
+        """Insert the inbox rows, and return whether any message is neither a duplicate nor stale."""
+        self.outcomes = record(
+            self._database, self._consumer, self._messages, self._known, self._max_wait
+        )
+        self._new = []
+        for message, outcome in zip(self._messages, self.outcomes, strict=True):
+            if outcome is Processed.HANDLED:
+                self._new.append(message)
+        return bool(self._new)
+
+    @contextmanager
+    def guarding_handler(self, effect: Effect) -> Iterator[Callable[[], object]]:
+        """Yield a function that calls the handler for the new messages, with its time limit.
+
+        Afterwards, restore the thread's state, store the result, and check that the handler's changes can
+        commit. A database connection that is lost in the block is counted against the messages.
         """
         __traceback_hide__ = True
+        consumer = self._consumer
+        alias = self._database.alias
+        new = self._new
         savepoint = self._database.begin_effect()
         self.retrying_conflicts.is_in_handler = True
-        with (
-            effect.prepared(self._consumer, new) as handler,
-            CountingLosses(self._consumer.name, self._database.alias, new),
-        ):
-            yield handler
-        handled.extend(new)
+        with effect.prepared(consumer, new) as handler, CountingLosses(consumer.name, alias, new):
+            with (
+                restoring_tenant(),
+                set_to(uncommitted_consumer, consumer.name),  # enqueue() joins this transaction.
+                in_database(alias, consumer.name, new[0]),
+                restoring_state(consumer, new, effect.on_abandon) as call,
+            ):
+                yield partial(call.invoke, handler)
+            effect.store(self.returned)
+        self._handled.extend(new)
         self._database.refuse_undone(savepoint)
 
-    @contextmanager
-    def guarding_handler(self, effect: Effect, new: list[Message]) -> Iterator[Call]:
-        """Yield the ``Call`` that runs the handler with its time limit, and restore the thread's state.
 
-        Messages that the handler enqueues are written in this transaction.
-        """
-        __traceback_hide__ = True
-        name = self._consumer.name
-        with restoring_tenant():
-            token = uncommitted_consumer.set(name)
-            try:
-                with (
-                    in_database(self._database.alias, name, new[0]),
-                    restoring_state(self._consumer, new, effect.on_abandon) as call,
-                ):
-                    yield call
-            finally:
-                uncommitted_consumer.reset(token)
+class _StoppingIfErased:
+    """Suppresses the error that says that the message is about an erased person."""
+
+    def __init__(self, messages: Sequence[Message]) -> None:
+        self._is_batch = len(messages) > 1
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
+        if self._is_batch:  # A batch is split first, to find the message about the erased person.
+            return False
+        return isinstance(error, Exception) and is_about_erased(error)
 
 
-def _new_messages(messages: Sequence[Message], outcomes: Sequence[Processed]) -> list[Message]:
-    """Return the messages that are neither duplicates nor stale."""
-    new = []
-    for position, outcome in enumerate(outcomes):
-        if outcome is Processed.HANDLED:
-            new.append(messages[position])
-    return new
-
-
-def _as_erased(outcomes: Sequence[Processed]) -> list[Processed]:
-    """Return the outcomes of messages that were only recorded, with ``ERASED`` for the new ones."""
-    result = list(outcomes)
-    for position, outcome in enumerate(outcomes):
-        if outcome is Processed.HANDLED:
-            result[position] = Processed.ERASED
-    return result
+def _record_as_erased(
+    consumer: Consumer,
+    messages: Sequence[Message],
+    max_wait: float,
+    before_commit: BeforeCommit | None,
+) -> list[Processed]:
+    """Record the message about an erased person in the inbox, without calling the handler."""
+    transaction = _InboxTransaction(consumer, messages, max_wait, before_commit)
+    if transaction.is_redundant:
+        return [Processed.DUPLICATE]
+    while True:
+        with transaction.retrying_conflicts, transaction.atomic():
+            if transaction.record_in_inbox():
+                return [Processed.ERASED]
+            return transaction.outcomes
 
 
 def apply_without_transaction(consumer: Consumer, message: Message, effect: Effect) -> object:
