@@ -1,7 +1,8 @@
 """What a worker's process does for one wake-up. Start with ``Passes._make_pass()``.
 
 Without a backlog, a pass publishes the new messages, which gives them deliveries, and then runs the
-handlers of those deliveries. The rest of this module is for work that does not fit into one pass.
+handlers of those deliveries. On a first reading, skip the branches that ask ``Backlog``. They are for work
+that does not fit into one pass, which backlog.py explains.
 
 The relay and the workers are kept from one pass to the next, because they have measured how fast their
 publishers and handlers are, and know where they have left off.
@@ -10,12 +11,12 @@ publishers and handlers are, and know where they have left off.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from math import inf
-from time import monotonic, time
+from time import monotonic
 from typing import Any, Final
 
 from django_outbox.brokers.celery.wakeups.jobs import (
@@ -27,7 +28,8 @@ from django_outbox.brokers.celery.wakeups.jobs import (
     WakeUp,
     Work,
 )
-from django_outbox.brokers.celery.wakeups.sender import continue_in_background, wake_in_background
+from django_outbox.brokers.celery.wakeups.sender import wake_in_background
+from django_outbox.celery_workers.passes.backlog import Backlog
 from django_outbox.celery_workers.passes.consuming import Budget, RouteWorker, Share
 from django_outbox.celery_workers.passes.publishing import Published, Publishing
 from django_outbox.celery_workers.passes.waking import Waker, hints_for, lanes_in
@@ -63,8 +65,7 @@ class Passes:
         self._mail = relay.on_same_outbox(Work.MAIL)
         self._publishing = {relay: Publishing(), self._mail: Publishing()}
         self._idle = defaultdict[Hashable, list[Any]](list)
-        self._continued_at: dict[Hashable, float] = {}
-        """When this process last left each job or lane unfinished, and sent a wake-up to continue it."""
+        self._backlog = Backlog(self.settings.celery.tick.total_seconds())
         self._relays_on: set[Sequence[Any]] = set()
         """The routes on which this process has been asked to relay."""
         self._spacing = SurveySpacing()
@@ -134,18 +135,18 @@ class Passes:
             return []
         publishing = self._publishing[job]
         work = (job, wake_up.route)
-        is_superseded = self._is_superseded(wake_up, work)
         publishing.note(wake_up.hints)
-        if is_superseded and not publishing.is_behind:
-            return []  # The newer wake-up publishes these messages, together with later ones.
-        with self._borrowed_relays(job) as relays:
-            if is_superseded:
-                published = publishing.publish_committed(relays)
-            else:
+        if not self._backlog.supersedes(wake_up, work):
+            with self._borrowed_relays(job) as relays:
                 once = self._are_handlers_behind(wake_up, work)
                 published = publishing.publish_due(relays, seconds, once=once)
-        if publishing.is_behind and not is_superseded:
-            self._continue(job, Hints(publishing.position), [work])
+            if publishing.is_behind:
+                self._backlog.continue_later(job, Hints(publishing.position), [work])
+        elif publishing.is_behind:
+            with self._borrowed_relays(job) as relays:
+                published = publishing.publish_committed(relays)
+        else:
+            return []  # The newer wake-up publishes these messages, together with later ones.
         if published.totals.published and job.work is Work.RELAY:
             self.waker.wake_runners()
         return published.lanes
@@ -155,9 +156,10 @@ class Passes:
 
         Otherwise the relay would use all its time for as long as new commits keep coming.
         """
+        if wake_up.hints.lanes:
+            return True
         job, _ = work
-        is_own_backlog = self._publishing[job].is_behind
-        return bool(wake_up.hints.lanes) or (self._has_continued(work) and not is_own_backlog)
+        return self._backlog.has_continued(work) and not self._publishing[job].is_behind
 
     def _share_out(self, wake_up: WakeUp, created: list[Lane]) -> Share:
         """Divide the lanes that the wake-up names, or the relay has filled, between this pass and others."""
@@ -165,14 +167,14 @@ class Passes:
         named = lanes_in(wake_up.hints)
         share = Share(self.waker.consumers_of(wake_up))
         if wake_up.hints.searches:
-            share.searches = bool(share.consumers) and not self._is_superseded(wake_up, job)
+            share.searches = bool(share.consumers) and not self._backlog.supersedes(wake_up, job)
             if not self.waker.agrees_with(wake_up):  # It may stand for consumers that have moved.
                 self.waker.wake_consumers(but=share.consumers)
         serves = lanes_served(share.consumers, [job.queue] if job.queue else [])
         for lane in (*named, *created):
             if not serves(lane):
                 share.for_others.append(lane)
-            elif not self._is_superseded(wake_up, lane.key):
+            elif not self._backlog.supersedes(wake_up, lane.key):
                 share.own.append(lane)
             elif lane in created:
                 # The newer wake-up may have been answered before the relay created this delivery.
@@ -202,35 +204,16 @@ class Passes:
         if route in self._relays_on and not publishing.is_behind:
             hints = replace(hints, since=publishing.position)
             work.append((self._relay, route))
-        self._continue(job, hints, work)
+        self._backlog.continue_later(job, hints, work)
 
     def _call_runner(self, wake_up: WakeUp) -> None:
         job = wake_up.job
-        if self._is_superseded(wake_up, job):
+        if self._backlog.supersedes(wake_up, job):
             return
         create = partial(runner_named, job.name, job.database)
         with self._borrowed(job, create) as runner, closing(_StopAfter(LONG_SLICE)) as stop:
             if runner and runner.run_due(stop) and stop.is_set:
-                self._continue(job, NO_HINTS, [job])
-
-    def _continue(self, job: Job, hints: Hints, work: Iterable[Hashable]) -> None:
-        """Send unfinished work to the end of its queue, so that other tasks get their turn."""
-        self._continued_at |= dict.fromkeys(work, time())
-        continue_in_background(job, hints)
-
-    def _is_superseded(self, wake_up: WakeUp, work: Hashable) -> bool:
-        """Return whether this process has just sent a newer wake-up to continue the work.
-
-        During a backlog, every wake-up would otherwise take a whole slice and be sent again, and other
-        tasks would wait for more and more of them. The answer is only briefly True, because the newer
-        wake-up may be lost, and the sender's clock may be wrong.
-        """
-        return self._has_continued(work) and wake_up.sent_at < self._continued_at[work]
-
-    def _has_continued(self, work: Hashable) -> bool:
-        """Return whether this process has just sent a wake-up to continue the work."""
-        brief = min(LONG_SLICE, self.settings.celery.tick.total_seconds())
-        return 0 <= time() - self._continued_at.get(work, -inf) < brief
+                self._backlog.continue_later(job, NO_HINTS, [job])
 
     def _borrowed_relays(
         self, job: Job, *, is_tick: bool = False, runs_schedules: bool = False

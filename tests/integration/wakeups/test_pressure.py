@@ -235,7 +235,7 @@ def test_idle_consumers_add_no_query_and_few_function_calls(shop):
 @pytest.fixture
 def backlog(shop, monkeypatch):
     """Nine due deliveries, and passes that each have time for one."""
-    monkeypatch.setattr(answering, "LONG_SLICE", 3600)
+    monkeypatch.setattr("django_outbox.celery_workers.passes.backlog.LONG_SLICE", 3600)
     monkeypatch.setattr(Pacing, "allows", lambda *args: True)
     monkeypatch.setattr(consuming._Slice, "is_set", property(lambda self: self.worker.count > 0))
     monkeypatch.setattr(consuming.RouteWorker, "claimed", lambda self, claim: None)
