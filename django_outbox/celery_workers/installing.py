@@ -134,7 +134,8 @@ class KeepsWork(bootsteps.StartStopStep):
 
     def include(self, worker: Any) -> bool:
         """Go before all other steps, so that the leases are renewed until the pool has stopped."""
-        # Every worker needs the subclass, because stored calls still run after DURABLE is removed.
+        # For events, read MainProcess. The subclass adds only the calls of durable tasks. Every worker
+        # needs it, because stored calls still run after DURABLE is removed.
         from django_outbox.durable.worker.main_process import DurableMainProcess
 
         main = DurableMainProcess(worker)

@@ -55,7 +55,7 @@ class TaskKind:
 
     def arguments_of(self, message: Message) -> Any:
         """Return the call's decrypted ``args`` and ``kwargs``, if only the framework can read them."""
-        raise NotImplementedError
+        return None
 
     def expiry_of(self, message: Message) -> datetime | None:
         """Return when the call expires, if only the framework can read that."""
