@@ -10,7 +10,6 @@ CORE_PAGES = re.findall(r"^\| \[.+?\]\((.+?)\)", section("index.md", "The core")
 #: The sections that explain how the package works, and may use any term.
 EXPLANATIONS = {
     "durable-tasks.md": ["How a call reaches its task"],
-    "workers.md": ["From the commit to the handler", "The keeper finds the remaining work"],
 }
 #: "Pass" is also an ordinary verb, so only the word before it shows that it is the noun.
 INTERNAL_TERM = re.compile(

@@ -1,4 +1,4 @@
-"""A Celery app whose workers run the deliveries, as in docs/workers.md."""
+"""A Celery app whose workers run the deliveries, as in docs/howto/workers.md."""
 
 import json
 import os
