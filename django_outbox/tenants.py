@@ -307,7 +307,7 @@ def bound_to_outbox() -> Iterator[None]:
         _owner.reset(token)
 
 
-def claiming() -> AbstractContextManager[object]:
+def in_served_outbox() -> AbstractContextManager[object]:
     """Return a context manager for a claim, which keeps it inside the outbox that is being served.
 
     If a tenant's schema is dropped, PostgreSQL would otherwise use the public schema's tables.

@@ -38,7 +38,7 @@ from django_outbox.databases.connection_cache import (
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes, by_database
 from django_outbox.deliveries.leases import KeptLease
 from django_outbox.operations.monitoring.measuring import measure
-from django_outbox.tenants import claiming
+from django_outbox.tenants import in_served_outbox
 
 #: The most connections of the main process to each database: with the prefork pool, and with the others.
 _CONNECTIONS: Final = 2
@@ -143,7 +143,7 @@ class MainProcess:
         self, outboxes: list[OutboxTable], interval: timedelta, is_from_beat: bool
     ) -> None:
         """Search the outboxes of one database, unless another worker has done so within the interval."""
-        with claiming():
+        with in_served_outbox():
             has_turn = take_turn(outboxes[0].database, self._turn, interval)
         if interval and not has_turn:
             return

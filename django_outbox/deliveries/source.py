@@ -41,7 +41,7 @@ from django_outbox.messages import Message
 from django_outbox.models import DeliveryStatus, DestinationKind
 from django_outbox.runtime.board import Flag
 from django_outbox.runtime.limits import Call, process, running_in
-from django_outbox.tenants import claiming, current_tenant, tenant_of, unscoped
+from django_outbox.tenants import current_tenant, in_served_outbox, tenant_of, unscoped
 from django_outbox.transports import Incoming, Source, SourceMisconfigured, SourceUnavailable
 from django_outbox.transports.handling import TAKEN_OVER
 from django_outbox.transports.turns import Turns
@@ -217,7 +217,7 @@ class DatabaseSource(Source):
                 self._database.refresh_connection()
                 if self._claim:
                     self._claimer.finish(self._claim)
-            with claiming():
+            with in_served_outbox():
                 claim = self._claimer.claim(limit, timeout, skip)
             if claim is None:
                 return []

@@ -28,7 +28,7 @@ from django_outbox.relay.process import Wakeup
 from django_outbox.relay.publish import InFlightBatches
 from django_outbox.relay.unroutable import UnroutableMessages
 from django_outbox.runtime.stop import StopFlag
-from django_outbox.tenants import claiming
+from django_outbox.tenants import in_served_outbox
 
 #: While all remaining messages wait for earlier messages that are in flight, the relay attempts
 #: only one in this many claims, because the others would find nothing.
@@ -116,7 +116,7 @@ class MessageClaimer:
         if limits.reachable.is_nothing:
             return ClaimResult()
 
-        with claiming():
+        with in_served_outbox():
             batch = self.gate.claim(limits, self._leased_by)
 
         if self.gate.watch.paused.topic_pauses:
@@ -149,7 +149,7 @@ class MessageClaimer:
 
     def claim_first(self, ids: Collection[int]) -> Batch | None:
         """Claim the messages with these row ids before a backlog, as far as their order allows."""
-        with claiming():
+        with in_served_outbox():
             limits = overtaking(self._database, self.limits_now(), ids)
             if limits is None:
                 return None

@@ -46,7 +46,7 @@ from django_outbox.publishers.base import Publisher, creates_deliveries
 from django_outbox.relay.outcomes import Totals, report, write_through_outage
 from django_outbox.relay.policy import BatchSize
 from django_outbox.relay.publish import InFlightBatch
-from django_outbox.tenants import claiming
+from django_outbox.tenants import in_served_outbox
 
 _MESSAGE_GONE = "the message is no longer in the outbox"
 
@@ -134,7 +134,7 @@ class Forwarder:
         if self.is_exact or is_moving or topic_pauses != self._topic_pauses:
             self._topic_pauses = topic_pauses
             self._lane_finder.forget()
-        with claiming():
+        with in_served_outbox():
             lanes = self._lanes(aliases - set(unavailable))
         latest = INTERVAL if self._gate.is_behind else inf
         if self._lane_finder.was_partial and not aliases.issubset(unavailable):

@@ -24,7 +24,7 @@ from django_outbox.runtime.liveness import forget_queries
 from django_outbox.schedules.registry import DeclaredSchedule, all_schedules
 from django_outbox.schedules.store import Store, has_schedules, store_for
 from django_outbox.schedules.timing import as_datetime
-from django_outbox.tenants import claiming
+from django_outbox.tenants import in_served_outbox
 
 if TYPE_CHECKING:
     from django_outbox.runtime.stop import StopFlag
@@ -78,7 +78,7 @@ class Scheduler:
         """Return whether ``run_due()`` has anything to do. This calls no code of the project."""
         if not self.is_needed():
             return False
-        with store_for(self._alias) as store, claiming():
+        with store_for(self._alias) as store, in_served_outbox():
             now = store.now()
             rows = {row.name: row for row in store.rows.filter(tenant="")}
             timings = {(timing.name, timing.timing): timing for timing in store.timings}
@@ -118,7 +118,7 @@ class Scheduler:
         with store_for(self._alias) as store:
             now, began = store.now(), monotonic()
             self._running_since = min(self._running_since, now)
-            with claiming():
+            with in_served_outbox():
                 rows = {each.name: each for each in store.rows.filter(tenant="")}
                 timings = {(each.name, each.timing): each for each in store.timings}
             wakes = now + _LONGEST_SLEEP
@@ -227,7 +227,7 @@ def _start(store: Store, declared: DeclaredSchedule, row: Schedule, now: float) 
     shared = [each for each in waiting if declared.timing.after(each - 1) == each]
     due = min(shared, default=declared.timing.after(int(now)))
     new = ScheduleTiming(name=declared.name, timing=declared.timing_key, next_due=due)
-    with claiming():
+    with in_served_outbox():
         store.database.insert_missing([new])
         return timings.get(timing=declared.timing_key)
 

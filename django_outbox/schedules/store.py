@@ -26,7 +26,7 @@ from django_outbox.models import OutboxMessage, RelayProcess, Schedule, Schedule
 from django_outbox.schedules.occurrences import is_unfinished, prepare
 from django_outbox.schedules.registry import DeclaredSchedule, all_schedules
 from django_outbox.schedules.timing import as_datetime
-from django_outbox.tenants import claiming, current_tenant, sharing_tenant
+from django_outbox.tenants import current_tenant, in_served_outbox, sharing_tenant
 
 #: A schedule counts as removed if relays that do not declare it were still running this long after
 #: an occurrence that nobody enqueued.
@@ -108,7 +108,7 @@ class Store:
     def row(self, name: str, tenant: str | None = None) -> Schedule:
         """Return the schedule's main row or a tenant's row, and create it if it is missing."""
         key = {"name": name, "tenant": fitted(tenant or "")}
-        with claiming():
+        with in_served_outbox():
             if (found := self.rows.filter(**key).first()) is not None:
                 return found
             self.database.insert_missing([Schedule(**key)])
@@ -173,7 +173,7 @@ class Store:
 
         def commit() -> bool:
             with self.database.atomic():
-                with claiming(), self.database.lock_timeout():
+                with in_served_outbox(), self.database.lock_timeout():
                     if not unchanged.update(**changes):
                         return False
                 self.rows.filter(pk=row.pk).update(last_message_id=write())

@@ -5,7 +5,7 @@ from __future__ import annotations
 from uuid import UUID
 
 from django_outbox.consumers.policy import Disposition, Postpone, RetryLater
-from django_outbox.transports.handling import Received
+from django_outbox.transports.handling import Decoded
 
 
 class Drain:
@@ -24,11 +24,11 @@ class Drain:
         """Return whether any message has been left for the next drain."""
         return bool(self._left)
 
-    def leave(self, received: Received) -> None:
+    def leave(self, received: Decoded) -> None:
         """Leave the message for the next drain."""
         self._left.add(received.identity)
 
-    def record(self, received: Received, disposition: Disposition) -> None:
+    def record(self, received: Decoded, disposition: Disposition) -> None:
         """Record the outcome of an attempt, which decides whether the message is left."""
         waits_in_memory = isinstance(disposition, RetryLater) and received.retries_in_place
         if waits_in_memory or isinstance(disposition, Postpone):
@@ -36,6 +36,6 @@ class Drain:
         elif self._left:
             self._left.discard(received.identity)
 
-    def is_left(self, received: Received) -> bool:
+    def is_left(self, received: Decoded) -> bool:
         """Return whether the message has been left for the next drain."""
         return bool(self._left) and received.identity in self._left

@@ -84,7 +84,7 @@ MAX_WARNED_TOPICS = 1_000
 
 
 @dataclass(slots=True)  # A frozen class is three times slower to create.
-class Received:
+class Decoded:
     """A fetched message that has been decoded, together with the consumers that handle it."""
 
     item: Incoming
@@ -140,7 +140,7 @@ class Received:
         """Finish an attempt whose handler never returned, and return its disposition."""
         return own_context().run(self.attempt_of(consumer).execute, result)
 
-    def at_attempt(self, attempt: int) -> Received:
+    def at_attempt(self, attempt: int) -> Decoded:
         """Return a copy of this object whose message has the given attempt number."""
         return replace(self, message=replace(self.message, attempt=attempt))
 
@@ -156,7 +156,7 @@ class Undecoded:
     disposition: Ack | GiveUp
 
 
-Fetched: TypeAlias = Received | Undecoded
+Fetched: TypeAlias = Decoded | Undecoded
 
 
 class Handlers:
@@ -186,7 +186,7 @@ class Handlers:
         self._timed = source if isinstance(source, Timed) else None
         self._transactional = source if isinstance(source, Transactional) else None
         self._timeout = outbox_settings().consumers.consumer_timeout.total_seconds()
-        self._delivering: tuple[Consumer, Sequence[Received]] | None = None
+        self._delivering: tuple[Consumer, Sequence[Decoded]] | None = None
         self._warned_topics: set[str] = set()
         self._slow_consumers: set[str] = set()
         self._queue_names = {name: queue.name for name, queue in source.queues.items()}
@@ -256,7 +256,7 @@ class Handlers:
             count_attempt(queue, consumer, message, has_failed=True)
 
     def read(self, item: Incoming) -> Fetched:
-        """Decode a fetched message, and return a ``Received`` with the consumers that handle it,
+        """Decode a fetched message, and return a ``Decoded`` with the consumers that handle it,
         which may be none.
 
         Return an ``Undecoded`` if the message is malformed or ``Source.decode()`` returns None.
@@ -272,15 +272,15 @@ class Handlers:
         if item.consumer is not None:
             consumer = self._by_name.get(item.consumer)
             if consumer and consumer.accepts(item.message or message):
-                return Received(item, message, (consumer,))
-            return Received(item, message, ())
+                return Decoded(item, message, (consumer,))
+            return Decoded(item, message, ())
         matching = _matching(self._consumers, message.topic)
         queue = self._source.queues.get(item.queue)
         if queue:
             matching = queue.readers(matching)
-        return Received(item, message, matching)
+        return Decoded(item, message, matching)
 
-    def run_alone(self, received: Received) -> list[tuple[Received, Disposition]]:
+    def run_alone(self, received: Decoded) -> list[tuple[Decoded, Disposition]]:
         """Run the consumers on one message, and return a list with its (message, disposition) pair.
 
         If the previous attempt started but did not finish, for example because its worker crashed,
@@ -317,7 +317,7 @@ class Handlers:
         with self._turn(received, alone=is_last), record.recorded(attempt):
             return self._dispose([received])
 
-    def _take_over(self, received: Received) -> bool:
+    def _take_over(self, received: Decoded) -> bool:
         """Interrupt another thread that has handled the message for longer than ``CONSUMER_TIMEOUT``.
 
         Return whether there was one.
@@ -333,7 +333,7 @@ class Handlers:
             call.time_out(TAKEN_OVER)
         return bool(overdue)
 
-    def abandoned(self, call: Call) -> list[tuple[Received, Disposition | None]]:
+    def abandoned(self, call: Call) -> list[tuple[Decoded, Disposition | None]]:
         """Report the failure of a handler that will never return, and return its messages.
 
         Their disposition is None if they must be redelivered as they would be after a crash. That
@@ -367,12 +367,12 @@ class Handlers:
         _record_of(received).leave(None)
         return [(received, disposition)]
 
-    def _turn(self, received: Received, *, alone: bool) -> AbstractContextManager[None]:
+    def _turn(self, received: Decoded, *, alone: bool) -> AbstractContextManager[None]:
         if self.turns is None:
             return _NO_TURN
         return self.turns.taking(received.consumers[0].name, alone=alone)
 
-    def run(self, batch: Sequence[Received]) -> list[tuple[Received, Disposition]]:
+    def run(self, batch: Sequence[Decoded]) -> list[tuple[Decoded, Disposition]]:
         """Run the consumers on the messages, and return (message, disposition) pairs in the same
         order.
 
@@ -386,7 +386,7 @@ class Handlers:
         with self._turn(batch[0], alone=False):
             return self._dispose(batch)
 
-    def _dispose(self, batch: Sequence[Received]) -> list[tuple[Received, Disposition]]:
+    def _dispose(self, batch: Sequence[Decoded]) -> list[tuple[Decoded, Disposition]]:
         """Run the consumers as ``run()`` describes, in a turn that the caller has taken."""
         if self._leased:
             self._leased.start([received.item for received in batch])
@@ -411,7 +411,7 @@ class Handlers:
         return []
 
     def _deliver_to_each(
-        self, batch: Sequence[Received], in_order: bool
+        self, batch: Sequence[Decoded], in_order: bool
     ) -> tuple[list[Disposition], str]:
         """Return the decisions about the first messages, and the alias of a database that is down.
 
@@ -439,7 +439,7 @@ class Handlers:
         return [combined(of_message) for of_message in dispositions[:end]], down
 
     def _deliver(
-        self, consumer: Consumer, batch: Sequence[Received], in_order: bool
+        self, consumer: Consumer, batch: Sequence[Decoded], in_order: bool
     ) -> list[Disposition]:
         """Run one consumer on the messages, and return the decision about each message.
 
@@ -480,7 +480,7 @@ class Handlers:
                 break
         return dispositions
 
-    def _ack_in_transaction(self, batch: Sequence[Received]) -> BeforeCommit | None:
+    def _ack_in_transaction(self, batch: Sequence[Decoded]) -> BeforeCommit | None:
         """Return the function that acknowledges messages just before the commit, if the source can."""
         source = self._transactional
         if source is None:
@@ -505,7 +505,7 @@ class Handlers:
 
         return ack
 
-    def announce(self, received: Received, disposition: GiveUp) -> bool:
+    def announce(self, received: Decoded, disposition: GiveUp) -> bool:
         """Call each consumer's ``on_dead_letter`` hook, and return whether the message may now be
         dead-lettered.
 
@@ -550,7 +550,7 @@ class Handlers:
                 extra={"event": "handler_too_long", "consumer": consumer.name},
             )
 
-    def unhandled(self, received: Received) -> Disposition:
+    def unhandled(self, received: Decoded) -> Disposition:
         """Return the disposition (acknowledge, retry or dead-letter) of a message that no consumer
         of this worker handles.
         """
@@ -612,27 +612,27 @@ def _age(message: Message) -> float | None:
 
 
 def _without_running(
-    received: Received, attempt: int, result: Result
-) -> tuple[Received, Disposition]:
+    received: Decoded, attempt: int, result: Result
+) -> tuple[Decoded, Disposition]:
     """Finish this attempt of each consumer with ``result``, without calling the handlers."""
     received = received.at_attempt(attempt)
     dispositions = [received.conclude(consumer, result) for consumer in received.consumers]
     return received, combined(dispositions)
 
 
-def _record_of(received: Received) -> AttemptRecord:
+def _record_of(received: Decoded) -> AttemptRecord:
     # This text is stored in the inbox, so it must not change.
     name = f"at work from {received.item.queue}"
     return AttemptRecord(received.message, received.consumers, name)
 
 
-def _is_in(call: Call, received: Received) -> bool:
+def _is_in(call: Call, received: Decoded) -> bool:
     """Return whether the call is handling this message."""
     key = _inbox_key(received.message)
     return any(key == (tenant_of(message), message.id) for message in call.messages)
 
 
-def _have_one_consumer(batch: Sequence[Received]) -> bool:
+def _have_one_consumer(batch: Sequence[Decoded]) -> bool:
     """Return whether one and the same consumer is the only one that handles each of the messages."""
     consumers = batch[0].consumers
     if len(consumers) != 1:

@@ -20,7 +20,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.foundation.logs import message_count_text
 from django_outbox.messages.policies import retry_delay
 from django_outbox.transports.base import Incoming, Pausable, Source, SourceUnavailable
-from django_outbox.transports.handling import Fetched, Received
+from django_outbox.transports.handling import Decoded, Fetched
 
 #: The maximum number of messages whose remaining retry delay is remembered after the source took
 #: them back.
@@ -42,7 +42,7 @@ class Blocked:
     """The value of ``time.monotonic()`` at which the wait ends."""
     then: Action | None = None
     """The function to call when the wait ends, for example to retry the waiting message."""
-    retrying: Received | None = None
+    retrying: Decoded | None = None
     """The waiting message with its next attempt number, if it is waiting for a retry."""
     is_postponed: bool = False
     """Whether the message was postponed rather than failed.
@@ -148,13 +148,13 @@ class Waiting:
                 until = 0.0 if blocked.is_postponed else blocked.until
                 self._interrupted[again.identity] = until, again.message.attempt
 
-    def was_interrupted(self, received: Received) -> bool:
+    def was_interrupted(self, received: Decoded) -> bool:
         """Return whether this message was redelivered while an earlier copy of it was waiting in
         memory for a retry.
         """
         return bool(self._interrupted) and received.identity in self._interrupted
 
-    def interrupted_wait(self, received: Received) -> tuple[float, int] | None:
+    def interrupted_wait(self, received: Decoded) -> tuple[float, int] | None:
         """Return and forget the remembered retry state of a redelivered message, or return None.
 
         The state is the monotonic time at which its retry delay ends, and its next attempt number.

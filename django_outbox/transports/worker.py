@@ -38,9 +38,9 @@ from django_outbox.transports.base import (
 from django_outbox.transports.draining import Drain
 from django_outbox.transports.extending import Extender
 from django_outbox.transports.handling import (
+    Decoded,
     Fetched,
     Handlers,
-    Received,
     Undecoded,
     log_dead_letter,
 )
@@ -329,7 +329,7 @@ class Worker:
         waiting. With ``catch_up``, messages in memory that become due meanwhile are handled too.
         """
         remaining = deque(fetched)
-        batch: list[Received] = []
+        batch: list[Decoded] = []
         batch_consumers: dict[Hashable, tuple[Consumer, ...]] = {}  # by ordering key
         while remaining or batch:
             self._between_messages(idle=False)
@@ -342,7 +342,7 @@ class Worker:
                 current = remaining.popleft()
                 if self.source.is_lost(current.item) or self._queue_if_blocked(current):
                     continue
-                if isinstance(current, Received):
+                if isinstance(current, Decoded):
                     if self._defer(current):
                         continue
                     consumers = self._batched_by(current)
@@ -373,7 +373,7 @@ class Worker:
     def _ends_batch(
         self,
         following: Fetched,
-        batch: Sequence[Received],
+        batch: Sequence[Decoded],
         batch_consumers: dict[Hashable, tuple[Consumer, ...]],
     ) -> bool:
         """Return whether the message ``following`` cannot join the batch, so the batch must run
@@ -390,7 +390,7 @@ class Worker:
             return False
         if _seconds_until(item.hold_until) > 0 or _seconds_until(item.due_at) > 0:
             return True
-        if isinstance(following, Received) and self._waiting.was_interrupted(following):
+        if isinstance(following, Decoded) and self._waiting.was_interrupted(following):
             return True
         return batch_consumers[item.ordering_key] != self._batched_by(following)
 
@@ -401,7 +401,7 @@ class Worker:
             blocked.behind.append(fetched)
         return blocked is not None
 
-    def _defer(self, received: Received) -> bool:
+    def _defer(self, received: Decoded) -> bool:
         """Delay the message if it is not due yet, and return whether it was delayed.
 
         It either waits in memory or is given back with ``Source.retry()``.
@@ -446,7 +446,7 @@ class Worker:
             for received, disposition in decisions:
                 self._carry_out(received, disposition)
 
-    def _handle_batch(self, batch: Sequence[Received]) -> list[Received]:
+    def _handle_batch(self, batch: Sequence[Decoded]) -> list[Decoded]:
         """Run the consumers on a batch, then acknowledge, retry or dead-letter its messages.
 
         Return the messages for which nothing was decided, for example because they follow a failed
@@ -460,8 +460,8 @@ class Worker:
         return [received for received in batch if received.item not in decided]
 
     def _repeating_in_outage(
-        self, run: Callable[[T], list[tuple[Received, Disposition]]], work: T
-    ) -> list[tuple[Received, Disposition]]:
+        self, run: Callable[[T], list[tuple[Decoded, Disposition]]], work: T
+    ) -> list[tuple[Decoded, Disposition]]:
         """Return ``run(work)``, and repeat the call after a wait whenever it raises
         ``SourceUnavailable``.
 
@@ -479,7 +479,7 @@ class Worker:
                 self._wait_for_source(error, outages)
         return []
 
-    def _carry_out(self, received: Received, disposition: Disposition) -> None:
+    def _carry_out(self, received: Decoded, disposition: Disposition) -> None:
         """Apply the disposition: keep the message in memory for its retry, or settle it at the source."""
         self._count += 1
         attempt = received.message.attempt
@@ -497,7 +497,7 @@ class Worker:
             return
         self._settle(received.item, disposition, attempt)
 
-    def _retry_in_place(self, again: Received, until: float, *, is_postponed: bool = False) -> None:
+    def _retry_in_place(self, again: Decoded, until: float, *, is_postponed: bool = False) -> None:
         then = partial(self._handle_alone, again)
         if self._drain:
             due_at = datetime.now(UTC) + timedelta(seconds=until - monotonic())

@@ -21,26 +21,26 @@ from django_outbox.producer.received import refuse_unstorable
 _NO_CONSUMER: Final = "is not a consumer task. Give it ConsumerMixin, or send it to another queue"
 
 
-def arrival_of(delivery: AmqpDelivery, tasks: Mapping[str, Any]) -> Arrival | None:
+def arrival_of(amqp: AmqpDelivery, tasks: Mapping[str, Any]) -> Arrival | None:
     """Return the event in a CloudEvent or a Celery message, or None for a heartbeat of Debezium.
 
     :param tasks: The tasks of the worker's app, by name.
     :raises MalformedMessage: If the message cannot be read, or must not be stored.
     """
     __traceback_hide__ = True
-    if delivery.routing_key.startswith(DEBEZIUM_HEARTBEAT_PREFIX):
+    if amqp.routing_key.startswith(DEBEZIUM_HEARTBEAT_PREFIX):
         return None
-    if delivery.properties.fault:
-        raise MalformedMessage("message:", delivery.properties.fault)
-    if _is_from_celery(delivery.headers):
-        consumer = _consumer_of(delivery.headers["task"], tasks)
-        message = _from_celery(delivery, consumer)
+    if amqp.properties.fault:
+        raise MalformedMessage("message:", amqp.properties.fault)
+    if _is_from_celery(amqp.headers):
+        consumer = _consumer_of(amqp.headers["task"], tasks)
+        message = _from_celery(amqp, consumer)
     else:
         consumer = ""
-        key = first_routing_key(delivery)
-        message = from_amqp(delivery.properties, delivery.body, routing_key=key)
+        key = first_routing_key(amqp)
+        message = from_amqp(amqp.properties, amqp.body, routing_key=key)
     refuse_unstorable(message)
-    return Arrival(message, delivery.queue, consumer)
+    return Arrival(message, amqp.queue, consumer)
 
 
 def _is_from_celery(headers: Mapping[str, Any]) -> bool:
@@ -48,12 +48,12 @@ def _is_from_celery(headers: Mapping[str, Any]) -> bool:
     return named_task(headers) is not None and {"id", "lang"} <= headers.keys()
 
 
-def _from_celery(delivery: AmqpDelivery, consumer: str) -> Message:
+def _from_celery(amqp: AmqpDelivery, consumer: str) -> Message:
     __traceback_hide__ = True
-    if not is_json(delivery.properties.content_type):
+    if not is_json(amqp.properties.content_type):
         raise MalformedMessage("content_type", "is not JSON")
-    task_id = str(delivery.headers["id"])
-    return from_task_message(delivery.headers, delivery.body, consumer, task_id)
+    task_id = str(amqp.headers["id"])
+    return from_task_message(amqp.headers, amqp.body, consumer, task_id)
 
 
 def _consumer_of(name: object, tasks: Mapping[str, Any]) -> str:

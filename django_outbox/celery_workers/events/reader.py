@@ -43,7 +43,7 @@ from django_outbox.foundation.logs import class_name, raised_at
 from django_outbox.messages.batches import first_within
 from django_outbox.models import ConsumerProcess
 from django_outbox.observers import untraced
-from django_outbox.tenants import claiming, tenant_of
+from django_outbox.tenants import in_served_outbox, tenant_of
 from django_outbox.transports import SourceUnavailable
 from django_outbox.transports.handling import log_dead_letter
 
@@ -63,7 +63,7 @@ _NO_OUTBOX: Final = "its tenant is missing or unknown, and only tenants have an 
 
 
 class _Unstored(NamedTuple):
-    delivery: AmqpDelivery
+    amqp: AmqpDelivery
     arrival: Arrival
 
 
@@ -184,7 +184,7 @@ class QueueReader:
         with tenants_connection():
             outbox = min(all_outboxes(), key=_shared_first)
         deadline = monotonic() + LEASE.total_seconds()
-        with shared_connection(outbox.database), outbox.served(), claiming():
+        with shared_connection(outbox.database), outbox.served(), in_served_outbox():
             _refuse_older_workers(outbox.database)
             has_lease = take_turn(outbox.database, f"reader {self.queue}", LEASE)
         if has_lease:
@@ -193,8 +193,8 @@ class QueueReader:
     # Reading.
 
     def _read(self, subscription: SoleSubscription) -> float | None:
-        for delivery in subscription.take(PREFETCH, 0):
-            self._decode(delivery)
+        for amqp in subscription.take(PREFETCH, 0):
+            self._decode(amqp)
         if self._unstored:
             self._store_first()
         if self._refused and monotonic() >= self._dead_letters_at:
@@ -203,19 +203,19 @@ class QueueReader:
         has_dead_letters = self._refused and monotonic() >= self._dead_letters_at
         return 0.0 if self._unstored or has_dead_letters else None
 
-    def _decode(self, delivery: AmqpDelivery) -> None:
+    def _decode(self, amqp: AmqpDelivery) -> None:
         __traceback_hide__ = True
         try:
-            arrival = arrival_of(delivery, self._tasks)
+            arrival = arrival_of(amqp, self._tasks)
         except MalformedMessage as error:
-            self._refused.append((delivery, str(error)))
+            self._refused.append((amqp, str(error)))
         except Exception as error:  # The message must not block its queue.
-            self._refused.append((delivery, f"reading it raised {class_name(error)}"))
+            self._refused.append((amqp, f"reading it raised {class_name(error)}"))
         else:
             if arrival is None:
-                delivery.ack()
+                amqp.ack()
             else:
-                self._unstored.append(_Unstored(delivery, arrival))
+                self._unstored.append(_Unstored(amqp, arrival))
 
     def _store_first(self) -> None:
         """Commit and acknowledge the first events of one tenant."""
@@ -228,7 +228,7 @@ class QueueReader:
             self._refuse(batch, _NO_OUTBOX)
             return
         try:
-            with shared_connection(outbox.database), outbox.served(), claiming():
+            with shared_connection(outbox.database), outbox.served(), in_served_outbox():
                 is_stored = self._inbox_of(outbox).store([event.arrival for event in batch])
         except (DatabaseError, InvalidPayload) as error:
             if isinstance(error, DatabaseError) and not is_unfit_value(error):
@@ -241,7 +241,7 @@ class QueueReader:
         if is_stored:
             self._remove(batch)
             for event in batch:
-                event.delivery.ack()
+                event.amqp.ack()
 
     def _batch_of(self, tenant: str | None) -> list[_Unstored]:
         if self._suspects:
@@ -258,26 +258,26 @@ class QueueReader:
         return self._inboxes[outbox]
 
     def _remove(self, batch: Sequence[_Unstored]) -> None:
-        tags = {event.delivery.tag for event in batch}
-        self._unstored = [event for event in self._unstored if event.delivery.tag not in tags]
+        tags = {event.amqp.tag for event in batch}
+        self._unstored = [event for event in self._unstored if event.amqp.tag not in tags]
         self._suspects = max(self._suspects - len(batch), 0)
 
     def _refuse(self, batch: Sequence[_Unstored], reason: str) -> None:
         self._remove(batch)
-        self._refused += [(event.delivery, reason) for event in batch]
+        self._refused += [(event.amqp, reason) for event in batch]
 
     def _dead_letter_first(self) -> None:
         """Move one refused message to the dead-letter queue. If that fails, hold it and read on."""
-        delivery, reason = self._refused[0]
+        amqp, reason = self._refused[0]
         try:
-            self._republisher.dead_letter(delivery, reason, Cause.MALFORMED.value)
+            self._republisher.dead_letter(amqp, reason, Cause.MALFORMED.value)
         except SourceUnavailable as error:
             self._dead_letters_at = monotonic() + _DEAD_LETTER_AGAIN
             self._set_state(ReaderState.READING, f"it holds a dead letter, because {error}")
             self._declare()
             return
         del self._refused[0]
-        message_id = delivery.properties.message_id or delivery.headers.get("ce-id", "")
+        message_id = amqp.properties.message_id or amqp.headers.get("ce-id", "")
         log_dead_letter(str(message_id), self.queue, reason)
 
     # Reporting.

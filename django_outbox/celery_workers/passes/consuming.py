@@ -32,7 +32,7 @@ from django_outbox.deliveries.store import Lane, LaneKey
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.runtime.ticker import call_logged
-from django_outbox.tenants import claiming
+from django_outbox.tenants import in_served_outbox
 from django_outbox.transports import Worker
 
 #: Another process is woken if due deliveries would otherwise wait for more than this many seconds.
@@ -171,7 +171,7 @@ class RouteWorker(ClaimObserver):
             wake_in_background(self._job)
             raise current.ending
         if current.is_set or count == self._max_messages:
-            with claiming():
+            with in_served_outbox():
                 paused = self._waker.pauses.current().consumers
                 return self._finder.lanes(self._claimer.consumers.keys() - paused)
         # Any deliveries that are still due are locked, and another wake-up would only spin.
@@ -252,7 +252,7 @@ class RouteWorker(ClaimObserver):
 
         def release() -> float | None:
             # The tasks report the outage.
-            with suppress(DatabaseError), querying(self._job.outbox), claiming():
+            with suppress(DatabaseError), querying(self._job.outbox), in_served_outbox():
                 if gate.release():
                     wake_in_background(self._job)
             return _RELEASE_INTERVAL if gate.has_unreleased and monotonic() < ends else None

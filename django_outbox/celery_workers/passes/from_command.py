@@ -20,7 +20,7 @@ from django_outbox.deliveries.lanes import LATE_COMMIT, LaneFinder
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.runtime.stop import StopFlag
-from django_outbox.tenants import claiming
+from django_outbox.tenants import in_served_outbox
 
 
 class ConsumerWaker:
@@ -77,7 +77,7 @@ class ConsumerWaker:
 
     def _wake_consumers(self, finder: LaneFinder) -> None:
         self._waker.store_consumers()
-        with claiming():
+        with in_served_outbox():
             lanes = finder.lanes(self._waker.unpaused())
             self._waker.wake(map(self._recent_part, lanes))
 

@@ -41,7 +41,7 @@ from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.operations.prune import prune
 from django_outbox.relay.outcomes import Totals
 from django_outbox.runtime.visiting import take_turns
-from django_outbox.tenants import claiming, current_tenant
+from django_outbox.tenants import current_tenant, in_served_outbox
 from django_outbox.transports import SourceUnavailable
 
 #: The seconds after which a task starts no further handler.
@@ -92,7 +92,7 @@ def receive(task: Any, kwargs: Mapping[str, Any]) -> None:
         if passes is None:
             return
         if wake_up.number:
-            with claiming():
+            with in_served_outbox():
                 note_arrival(wake_up.job, wake_up.number)
         with recording_in(passes.recorder):
             budget = Budget(slice_for(waited, limit), patience_for(waited, limit))

@@ -39,7 +39,7 @@ from django_outbox.relay.health import TaskHeartbeat, WakeUpHeartbeat
 from django_outbox.relay.jobs import jobs_for
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.outcomes import Totals
-from django_outbox.tenants import claiming
+from django_outbox.tenants import in_served_outbox
 
 #: The seconds for which one job publishes, so that the keeper's other jobs get their turn.
 _SLICE: Final = 0.25
@@ -99,7 +99,7 @@ class DueWorkSearch(Passes):
     def _release_waiting(self) -> float | None:
         """Give received events to the consumers that were added after them, and repeat while any are left."""
         inbox = DurableInbox(self._outbox.database, self.waker.wake_unpaused)
-        with claiming():
+        with in_served_outbox():
             return 0.0 if inbox.release_waiting() else None
 
     def _publish_and_wake(self, hints: Hints = NO_HINTS) -> None:
@@ -148,7 +148,7 @@ class DueWorkSearch(Passes):
             return False
         alias = self._outbox.database
         due = OutboxMessage.objects.using(alias).due()
-        with claiming():
+        with in_served_outbox():
             if due.exclude(kind__in=(Kind.MAIL, Kind.DURABLE_TASK)).exists():
                 return True
             # A publisher can still have deliveries from a time when its route had several.

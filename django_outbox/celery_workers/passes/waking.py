@@ -27,7 +27,7 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.routing import DURABLE_CONSUMER, Kind
 from django_outbox.models import DestinationKind, OutboxMessage
 from django_outbox.models.paused import PauseWatch
-from django_outbox.tenants import claiming
+from django_outbox.tenants import in_served_outbox
 
 #: A runner is woken at least this often, because it also has housekeeping to do.
 _RUNNER_INTERVAL: Final = timedelta(seconds=30)
@@ -169,7 +169,7 @@ class Waker:
         """Find out when these lanes are due, and then do as ``wake()`` does."""
         if not lanes:
             return False
-        with claiming():
+        with in_served_outbox():
             names = self.unpaused()
             asked = [lane for lane in lanes if lane.name in names]
             if not asked:
@@ -179,7 +179,7 @@ class Waker:
 
     def wake_consumers(self, but: Collection[str] = ()) -> list[Lane]:
         """Survey all consumers ``but`` the named ones, wake those with due deliveries, and return all lanes."""
-        with claiming():
+        with in_served_outbox():
             names = self.unpaused().difference(but)
             if not names:
                 return []
@@ -202,7 +202,7 @@ class Waker:
         """Wake the runners that have due work. In a tick, also wake those that have long been idle."""
         for name, is_due in needed_runners().items():
             job = self._relay.on_same_outbox(Work.RUNNER, name)
-            with claiming():
+            with in_served_outbox():
                 has_turn = is_tick and take_turn(job.database, job.own_route, _RUNNER_INTERVAL)
             if has_turn or is_due(job.database):
                 wake_in_background(job)
@@ -210,7 +210,7 @@ class Waker:
     def search(self) -> list[Lane]:
         """Wake the consumers and the mail relay for all due work, and return the lanes that have any."""
         lanes = self.wake_consumers()
-        with claiming():
+        with in_served_outbox():
             has_restored = self._has_deliveries and self._gate.catch_up(lanes)
         if has_restored:
             lanes = self.wake_consumers()

@@ -33,7 +33,7 @@ from django_outbox.foundation.logs.text import printable
 from django_outbox.messages import Message
 from django_outbox.messages.routing import DJANGO_TASKS, DURABLE_TASKS
 from django_outbox.runtime.ticker import Ticker
-from django_outbox.tenants import claiming, current_tenant
+from django_outbox.tenants import current_tenant, in_served_outbox
 
 logger = get_logger(__name__)
 
@@ -162,7 +162,7 @@ class Recorder:
         if monotonic() > self._compared_at + _CLOCK_INTERVAL:
             self._skew = round((read_clock(alias).timestamp() - time()) / 60)
             self._compared_at = monotonic()
-        with claiming():
+        with in_served_outbox():
             while self._unwritten:
                 batch = self._unwritten[0]
                 # The row of an older minute may already belong to a later one.
@@ -175,7 +175,7 @@ class Recorder:
             if not rows.claim_measuring():
                 return
         measured = Batch(now, measure(alias))
-        with claiming():
+        with in_served_outbox():
             rows.add(measured)
 
 

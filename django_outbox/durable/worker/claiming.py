@@ -41,7 +41,7 @@ from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
 from django_outbox.models.deliveries import DeliveryQuerySet
 from django_outbox.models.paused import PauseWatch
 from django_outbox.signals import send_message_published
-from django_outbox.tenants import claiming
+from django_outbox.tenants import in_served_outbox
 from django_outbox.transports.handling import log_dead_letter
 
 #: A claim waits for this long for a row that is locked, or not quite due by the database's clock.
@@ -98,7 +98,7 @@ def claim(offer: Offer, *, starts: bool = False) -> DurableAttempt | Refusal:
     store = store_for(offer.outbox.database)
     seconds = outbox_settings().lease.total_seconds()
     lease = Lease(offer.token, seconds, f"{socket.gethostname()}:{os.getpid()}"[:LEASED_BY_LENGTH])
-    with claiming():
+    with in_served_outbox():
         delivery, is_published = store.claim_call(
             offer.message_id, offer.queue, offer.niceness, lease, starts=starts
         )

@@ -29,7 +29,7 @@ from django_outbox.durable.worker.settling import is_recorded
 from django_outbox.messages.routing import DURABLE_CONSUMER, pattern_regex
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.messages.task_names import patterns_of_task
-from django_outbox.tenants import claiming, unscoped
+from django_outbox.tenants import in_served_outbox, unscoped
 
 #: The seconds after which the counts are written again if other workers were in the way.
 _AGAIN: Final = 1.0
@@ -62,7 +62,7 @@ class MissingCalls:
 
     def _is_pruned(self, envelope: Envelope) -> bool:
         alias = self._outbox.database
-        with claiming():
+        with in_served_outbox():
             if OutboxMessage.objects.using(alias).filter(message_id=envelope.id).exists():
                 return False  # Only its requeue is missing.
             if is_recorded(database_for(alias), unscoped(envelope.message.identified())):
@@ -75,7 +75,7 @@ class MissingCalls:
         minute = int(read_clock(alias).timestamp()) // 60
         batch = Batch(minute, {MISSING_CALLS: Figures(tasks=dict(self._unwritten))})
         try:
-            with claiming():
+            with in_served_outbox():
                 MinuteRows(alias, minute).add(batch)
         except Contended:
             return _AGAIN

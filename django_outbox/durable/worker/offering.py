@@ -39,7 +39,7 @@ from django_outbox.durable.worker.tickets import Ticket
 from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS
 from django_outbox.models import Delivery, OutboxMessage, Quota
 from django_outbox.models.paused import PauseWatch
-from django_outbox.tenants import claiming
+from django_outbox.tenants import in_served_outbox
 
 #: A filter for the calls that an envelope could start.
 MAY_START: Final = Q(State.DUE.condition, is_running=False)
@@ -164,7 +164,7 @@ class Offering:
         """Return whether calls can wait for a worker of the queue. One that cannot take them sends envelopes."""
         if self._taking and self._taking.reads(queue):
             return self._taking.is_possible()
-        with claiming():
+        with in_served_outbox():
             return any(readers_of(self._outbox.database, queue))
 
     def _tied_calls(self, lane: Lane, ids: Sequence[int]) -> list[TiedCall]:

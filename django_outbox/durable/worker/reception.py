@@ -30,7 +30,7 @@ from django_outbox.durable.worker.unknown import UnknownTasks
 from django_outbox.durable.worker.vouching import vouch_for, vouching_interval
 from django_outbox.durable.worker.waiting import DatabaseWaits
 from django_outbox.foundation.libraries.guards import skip
-from django_outbox.tenants import claiming
+from django_outbox.tenants import in_served_outbox
 
 #: How often a call returns to its place. The pool waits for half a second each time.
 _TRIES: Final = 10
@@ -166,7 +166,7 @@ class Reception:
 
         def share_progress() -> None:
             reached = self.line.progress.reached(route)
-            with claiming():
+            with in_served_outbox():
                 store_progress(job.database, route.queue, route.priority, reached)
 
         def read_rows() -> None:

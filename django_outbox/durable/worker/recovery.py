@@ -34,7 +34,7 @@ from django_outbox.durable.worker.taking import Taker, Taking
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import Delivery
 from django_outbox.models.paused import PauseWatch
-from django_outbox.tenants import claiming
+from django_outbox.tenants import in_served_outbox
 
 #: The most deliveries that one step changes.
 _BATCH: Final = 5000
@@ -89,7 +89,7 @@ class Recovery:
         """Watch the lanes in which other workers have left calls. Their wake-ups wait behind the backlog."""
         if not self._taking.is_possible():
             return
-        with claiming():
+        with in_served_outbox():
             announced = announced_lanes(self._outbox.database, RECOUNT * 3)
         for destination_id, queue, niceness in announced:
             if self._taking.reads(queue):

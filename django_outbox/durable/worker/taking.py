@@ -33,7 +33,7 @@ from django_outbox.durable.worker.keeper import CallKeeper
 from django_outbox.durable.worker.line import SLICE, Line
 from django_outbox.durable.worker.queues import Backlog, Queues, Route
 from django_outbox.durable.worker.tickets import Ticket, Tickets
-from django_outbox.tenants import claiming
+from django_outbox.tenants import in_served_outbox
 
 #: The seconds that the keeper may need to take a call.
 _QUICK: Final = 0.2
@@ -248,6 +248,6 @@ class Taking:
         """Name the lane to the busy workers, which would get its wake-up only after their backlog."""
         now = monotonic()
         if now >= self._announced_at.get(lane.key, -inf) + RECOUNT.total_seconds():
-            with claiming():
+            with in_served_outbox():
                 announce_lane(self._outbox.database, lane.key)
             self._announced_at[lane.key] = now

@@ -78,7 +78,7 @@ class UnknownTasks:
 
     def _later(self, job: AgendaJob, after: float, key: Hashable = None) -> None:
         def in_own_tables() -> float | None:
-            with tenants.claiming():
+            with tenants.in_served_outbox():
                 return job()
 
         self._keeper.run_in_outbox(self._outbox, in_own_tables, after, key)

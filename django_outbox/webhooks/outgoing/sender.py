@@ -36,7 +36,7 @@ from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.models.paused import INTERVAL, PauseWatch
 from django_outbox.runtime.liveness import Progress
 from django_outbox.signals import notify, webhooks_attempted
-from django_outbox.tenants import claiming
+from django_outbox.tenants import in_served_outbox
 from django_outbox.transports.base import Stop
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing import health_events
@@ -309,7 +309,7 @@ class Sender:
             self._sweep_at = now + _SWEEP
         self._database.require_primary()
         self._alarm.listen()
-        with claiming():
+        with in_served_outbox():
             due, has_more = self._choose()
         shortest, longest = (each.total_seconds() for each in self._outbox.poll_interval)
         self._poll = shortest if due else min(max(2 * self._poll, shortest), longest)

@@ -48,7 +48,7 @@ from django_outbox.operations.messages.states import with_state
 from django_outbox.operations.messages.story import story_of
 from django_outbox.operations.monitoring.charts import history_of
 from django_outbox.publishers import locmem
-from django_outbox.tenants import TENANT_HEADER, UnknownTenant, claiming, scoped_id
+from django_outbox.tenants import TENANT_HEADER, UnknownTenant, in_served_outbox, scoped_id
 from tests.support.history import recorded
 from tests.support.messages import received
 from tests.support.plants import Plant
@@ -166,7 +166,7 @@ def received_events():
         for name in NAMES:
             outbox = outbox_for_tenant(name)
             assert outbox.tenant == (name if has_own else None)
-            with outbox.served(), claiming():
+            with outbox.served(), in_served_outbox():
                 store_consumers()
                 receive(foreign({"text": name}, event_id=event_id, headers={TENANT_HEADER: name}))
         each = ("outbox_tenant", "--all") if has_own else ()
