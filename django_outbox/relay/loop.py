@@ -38,7 +38,7 @@ from django_outbox.publishers.registry import lease_problems
 from django_outbox.publishers.registry import publisher_for as registered_publisher
 from django_outbox.publishers.several import combined_publishers
 from django_outbox.relay.breakers import Breakers
-from django_outbox.relay.claim import MessageClaimer, limits_of
+from django_outbox.relay.claim import ClaimResult, MessageClaimer, limits_of
 from django_outbox.relay.forwarding import Forwarder
 from django_outbox.relay.health import BrokerProbes, Heartbeat, TaskHeartbeat, Watcher
 from django_outbox.relay.jobs import RelayJob, jobs_for
@@ -102,7 +102,7 @@ class Relay:
         self.database = database = database or database_for(outbox_alias())
         self.totals = Totals()
         self.new_lanes: set[Lane] = set()
-        """The lanes in which the last call has created deliveries for consumers."""
+        """The lanes in which the last call has created deliveries for consumers. ``note_lanes()`` adds them."""
         name = f"{socket.gethostname()}:{os.getpid()} {label}".rstrip()
         limits = replace(limits_of(settings, topics), by_priority=by_priority)
 
@@ -153,7 +153,7 @@ class Relay:
             self._breakers.probe(wait=True)
             # Asked first, so that an outage that begins during the batch is reported in the totals.
             forwards = bool(self._forwarder.aliases())
-            self._claim()
+            self._publish_claimed(self._claimer.claim(self._in_flight))
             if forwards:
                 self._forward()
         return self.totals.since(before)
@@ -252,8 +252,10 @@ class Relay:
         self._claimer.make_routable_due()
         has_claimed = False
         if self._claimer.is_worthwhile(len(self._in_flight)):
-            has_claimed = self._claim()
-        if self._forward():
+            claim = self._claimer.claim(self._in_flight)
+            self._publish_claimed(claim)
+            has_claimed = claim.batch is not None or claim.has_more
+        if self._forward():  # Only for topics with several publishers.
             has_claimed = True
         has_worked = has_claimed or len(self._in_flight) > 0
         if has_worked:
@@ -265,20 +267,15 @@ class Relay:
         self._reporter.report_condition()
         return has_worked
 
-    def _claim(self) -> bool:
-        """Claim a batch and pass it to its publishers.
-
-        Return True if a batch was claimed, or if another claim should follow at once.
-        """
-        result = self._claimer.claim(self._in_flight)
-        if result.batch is None:
-            return result.has_more
-        if result.has_suspects:
-            self._publish_with_suspects(result.batch)
+    def _publish_claimed(self, claim: ClaimResult) -> None:
+        """Pass the claim's batch to its publishers, if it has one."""
+        if claim.batch is None:
+            return
+        if claim.has_suspects:
+            self._publish_with_suspects(claim.batch)
         else:
-            self._publish(result.batch, is_full=result.is_full)
-        self._claimer.note_published(result)
-        return True
+            self._publish(claim.batch, is_full=claim.is_full)
+        self._claimer.note_published(claim)
 
     def _publish(
         self, batch: Batch, *, is_full: bool = False, publisher: str | None = None

@@ -21,6 +21,7 @@ from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.polling import PollingClaimer
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.publishers.database import DatabasePublisher
+from django_outbox.relay.claim import MessageClaimer
 from django_outbox.relay.loop import Relay
 from django_outbox.runtime import liveness
 from tests.support.aliases import set_up
@@ -434,7 +435,9 @@ def test_on_sqlite_a_backlog_leaves_others_time_to_write(database, outbox_settin
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(("loop", "method"), [(Relay, "_claim"), (PollingClaimer, "_claim")])
+@pytest.mark.parametrize(
+    ("loop", "method"), [(MessageClaimer, "claim"), (PollingClaimer, "_claim")]
+)
 def test_a_process_is_not_alive_while_one_of_its_loops_hangs(
     database, outbox_settings, monkeypatch, tmp_path, loop, method
 ):
