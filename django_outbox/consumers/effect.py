@@ -49,19 +49,21 @@ def apply_once(
     """Record the messages in the inbox and handle the new ones, in one transaction.
 
     Return the outcome of each message. ``max_wait`` is the seconds to wait for another worker.
-    ``before_commit`` runs last in the transaction. A worker uses it to mark the delivery as done.
+    ``before_commit`` runs last in the transaction. With it, ``DatabaseSource.ack_in_transaction()``
+    marks the delivery as done.
     """
     __traceback_hide__ = True
-    transaction = _InboxTransaction(consumer, messages, max_wait, before_commit)
-    if transaction.is_redundant:
+    work = _InboxTransaction(consumer, messages, max_wait, before_commit)
+    if work.is_known_from_older_release:
         return [Processed.DUPLICATE] * len(messages)
     with _StoppingIfErased(messages), RefusingUndoneErasure():
-        while True:  # The transaction is repeated after a deadlock.
-            with transaction.retrying_conflicts, transaction.atomic():
-                if transaction.record_in_inbox():
-                    with transaction.guarding_handler(effect) as handler:
-                        transaction.returned = handler()
-                return transaction.outcomes
+        while True:  # retrying_conflicts suppresses a deadlock, and the transaction is repeated.
+            with work.retrying_conflicts, work.transaction():
+                if work.record_in_inbox():
+                    with work.guarding_handler(effect) as handler:
+                        work.returned = handler()
+                return work.outcomes
+    # The handler has met an erased person, and its transaction was rolled back.
     return _record_as_erased(consumer, messages, max_wait, before_commit)
 
 
@@ -84,7 +86,7 @@ class _InboxTransaction:
         self._known = processed_unbound(self._database.alias, inbox_name(consumer), messages)
         self._new: list[Message] = []
         self._handled: list[Message] = []
-        # This must stay a block of its own around atomic(). If one context manager both committed
+        # This must stay a block of its own around transaction(). If one context manager both committed
         # and suppressed a conflict of the commit, the block's return statement would still succeed.
         self.retrying_conflicts = RetryingConflicts(self._database, consumer, messages)
         self.outcomes: list[Processed] = []
@@ -93,12 +95,12 @@ class _InboxTransaction:
         """The handler's return value, which ``Effect.store()`` gets."""
 
     @property
-    def is_redundant(self) -> bool:
-        """Whether all messages are already known as duplicates, so that no transaction is needed."""
+    def is_known_from_older_release(self) -> bool:
+        """Whether an older release has recorded all the messages, under the ids that it used."""
         return len(self._known) == len(self._messages)
 
     @contextmanager
-    def atomic(self) -> Iterator[None]:
+    def transaction(self) -> Iterator[None]:
         """Open the database transaction. At its end, it calls ``before_commit``."""
         __traceback_hide__ = True
         with effect_transaction(
@@ -166,14 +168,14 @@ def _record_as_erased(
     before_commit: BeforeCommit | None,
 ) -> list[Processed]:
     """Record the message about an erased person in the inbox, without calling the handler."""
-    transaction = _InboxTransaction(consumer, messages, max_wait, before_commit)
-    if transaction.is_redundant:
+    work = _InboxTransaction(consumer, messages, max_wait, before_commit)
+    if work.is_known_from_older_release:
         return [Processed.DUPLICATE]
     while True:
-        with transaction.retrying_conflicts, transaction.atomic():
-            if transaction.record_in_inbox():
+        with work.retrying_conflicts, work.transaction():
+            if work.record_in_inbox():
                 return [Processed.ERASED]
-            return transaction.outcomes
+            return work.outcomes
 
 
 def apply_without_transaction(consumer: Consumer, message: Message, effect: Effect) -> object:

@@ -130,7 +130,8 @@ class Consumer:
     keeps_inbox: bool = False
     """Whether the handler detects duplicates and writes the inbox row itself.
 
-    The handler can then return a ``Processed``, for example to report a duplicate.
+    The handler can then return a ``Processed``, for example to report a duplicate. Only a project's
+    own ``Consumer`` sets this.
     """
     prepare: Callable[[Message], object] | None = field(default=None, repr=False)
     """A function that the database transport calls for each claimed message before it handles any.

@@ -6,6 +6,9 @@ never attempted can be claimed if its aggregate has no busy row. A busy row can 
 it is the first busy row of its aggregate. A dead row also blocks its aggregate if its route is
 configured that way.
 
+One claim can therefore take several new rows of an aggregate. They stay in order because only one
+relay claims at a time, the batch is sorted by id, and relay/publish.py sends them in that order.
+
 An *unroutable* row may wait a day for its queue to exist, so it blocks only its own topic within
 the aggregate. To recognise unroutable rows, a claim has to read each busy row instead of only the
 index. It does so only while the relay knows that such rows exist (``Limits.unroutable_apart``).

@@ -28,7 +28,8 @@ claim and the settle in their dialect. These rules hold:
 - A pending message with ``attempts`` above 0 blocks the later messages of its aggregate (see
   claims.py). An attempt that a crash or an outage interrupts does not count towards
   ``MAX_ATTEMPTS``, but resetting the column would let those messages overtake. So it stays one too
-  high, and the prefix ``NOT_COUNTED`` in ``last_error`` tells the relay to subtract one.
+  high, and the prefix ``NOT_COUNTED`` in ``last_error`` tells the relay to subtract one. For example,
+  after a crash during the first attempt, the column is 1 and no attempt has counted.
 
 Erasure and key rotation rewrite payloads, and pruning deletes rows. None of them changes a state.
 """

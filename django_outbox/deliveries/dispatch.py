@@ -294,9 +294,11 @@ class Claimer:
         # The other threads must not all choose this consumer before its handler has been timed.
         self.paces[lane.name].used += CLAIM_SECONDS / 100 + limiter.seconds_to_start
         is_full = len(claimed) >= rows or limiter.has_diverted
-        # A successor runs while it is still blocked, so a requeued task could take its lock meanwhile.
+        # Tasks claim no successors. A successor runs while its row is still blocked, so a requeued task
+        # could take its lock meanwhile.
         if len(claimed) < rows and not lane.runs_tasks and not services.is_down(""):
             claimed += self._claim_successors(lane, claimed, rows, size, lease)
+        # This keeps each aggregate's order, because an interrupted delivery is never claimed as a successor.
         claimed.sort(key=_crash_rank)
         return Claim(consumer, claimed, began, lane, services, limiter, is_full)
 

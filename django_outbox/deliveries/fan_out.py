@@ -80,7 +80,7 @@ def note_lanes(rows: Iterable[NewDelivery], names: Mapping[int, str]) -> None:
 def fan_out(
     pairs: Iterable[tuple[Message, Iterable[int]]], *, using: str | None = None
 ) -> list[NewDelivery]:
-    """Create a delivery for each message and each of its destinations, and wake the workers.
+    """Create a delivery for each message and each of its destinations, and notify idle workers.
 
     Deliveries that already exist are left unchanged.
 

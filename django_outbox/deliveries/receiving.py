@@ -69,7 +69,10 @@ class DurableInbox:
         self._alias = alias
         self._wake = wake
         self._released_for: _Subscribers | None = None
-        """The subscribers for which no unhandled event was waiting at the last check."""
+        """The store's cached lookup of consumers, as it was when a check last found no event to release.
+
+        The store replaces that object when the consumers change, and only then is another check needed.
+        """
 
     def store(self, arrivals: Sequence[Arrival]) -> bool:
         """Store the events with their deliveries, in this order and in one transaction.

@@ -103,7 +103,8 @@ def enqueue(
         type.
     :param payload: A value that can be stored as JSON, or an instance of an event type.
     :param aggregate: The object that the event is about, as a saved model instance or a ``(type,
-        id)`` pair. By default, the events of one aggregate are published in order.
+        id)`` pair. By default, the events of one aggregate are published in order, if you lock or
+        update the aggregate's row before you call this function.
     :param sequence: The aggregate's version number, 0 or more.
     :param message_id: The event's unique id. The default is a new UUID of version 7.
     :param headers: Strings, numbers, booleans or None to send with the event, for example

@@ -6,9 +6,12 @@ if half of the lease has passed, the broker is down, the relay is stopping, or a
 its aggregate has failed. An unroutable message blocks only later messages with the same topic, unless
 it is a delivery that the relay forwards.
 
-Some publishers, such as the one that calls consumers, run in the relay's own thread. Nothing can be
-settled during that time. A background thread therefore extends the leases of the batches in flight,
-so that no other relay repeats slow work, and releases waiting rows to other relays.
+The publisher of the database transport is simpler: it runs in the relay's own thread, and stores the
+deliveries of its whole part in one transaction of its own.
+
+Nothing can be settled while a publisher runs in the relay's thread, and the one that calls consumers
+can take long. A background thread therefore extends the leases of the batches in flight, so that no
+other relay repeats slow work, and releases waiting rows to other relays.
 """
 
 from __future__ import annotations

@@ -92,6 +92,7 @@ class CeleryAttempt(Attempt):
         """Whether the task's class has run the handler in another thread, outside this attempt."""
         self._identified = self.message
         self._outcome: Processed | BaseException | None = None
+        """What ``handle()`` has last returned or raised. Unlike ``ending``, it may not be final."""
         self._uncommitted: Processed | None = None
         """The handler's outcome, if it has run inside a transaction of the task's class."""
         self._around_handler = 0
@@ -154,7 +155,7 @@ class CeleryAttempt(Attempt):
         try:
             # Celery's own __call__ has replaced the request's arguments, which a retry needs.
             with compat.as_current(self._task, self._in_progress):
-                processed = super().apply(self._identified)
+                processed = super().apply(self._identified)  # The inbox's transaction: step 3.
                 self._outcome = processed
         except BaseException as error:
             self._outcome = error

@@ -90,7 +90,7 @@ class Passes:
         created = self._publish(self._relay, wake_up, budget.seconds / 2)
         share = self._share_out(wake_up, created)
         self.waker.wake_if_due(share.for_others)
-        if created and monotonic() > budget.ends:  # A handler would lack the time that was used.
+        if created and monotonic() > budget.ends:  # The relay has used up this pass's time.
             self._hand_over(share.own, wake_up)
         elif share.own or share.skipped or share.searches:
             with self._borrowed_worker(wake_up, share.consumers) as worker:
@@ -187,7 +187,7 @@ class Passes:
         """Leave these lanes to another pass, because the relay has used up this one's time."""
         if wake_up.hints.lanes:  # The next pass must not relay, or the handlers might never run.
             self.waker.wake_if_due(lanes)
-        else:  # Otherwise the wake-up of every waiting commit would take a whole slice too.
+        else:  # The new wake-up supersedes those of the commits that are waiting in the queue.
             self._continue_lanes(lanes, wake_up.route)
 
     def _continue_lanes(self, lanes: Sequence[Lane], route: Sequence[Any]) -> None:

@@ -25,7 +25,7 @@ class Published(NamedTuple):
 class Publishing:
     """Remembers from which due time the outbox may have messages for one job, the relay or the mail.
 
-    A message that becomes claimable behind that position is named by its commit, or found by the tick.
+    If an older message commits late, its wake-up moves the position back. The tick finds any others.
     Any thread may use this object. If two of them interfere, a message waits for the tick too.
     """
 

@@ -83,7 +83,7 @@ class Waker:
     def agrees_with(self, wake_up: WakeUp) -> bool:
         """Return whether this process would have sent the wake-up on the route that it has taken."""
         job = wake_up.job
-        if job.queue or not wake_up.route:  # It stands for no other job.
+        if job.queue or not wake_up.route:  # Such a wake-up is never shared by several jobs.
             return True
         return self._route(job.work, job.name) == wake_up.route
 

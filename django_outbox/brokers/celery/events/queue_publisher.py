@@ -51,5 +51,8 @@ class QueuePublisher(ConfirmingPublisher):
         return super().probe() if self._is_on_rabbitmq else ""
 
     def outgoing(self, message: Message) -> Outgoing:
-        """Encode a CloudEvent that a worker without the durable inbox turns into a dead letter."""
+        """Encode a CloudEvent so that a worker without the durable inbox rejects it.
+
+        Celery could otherwise mistake it for the call of a task, or acknowledge it without handling it.
+        """
         return super().outgoing(safe_from_celery(message))
