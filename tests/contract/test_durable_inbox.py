@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta, timezone
 from uuid import NAMESPACE_URL, uuid4, uuid5
 
 import pytest
+from celery.exceptions import Ignore
 from django.db import transaction
 
 from django_outbox import Event, Message, enqueue, enqueue_many
@@ -244,3 +245,16 @@ def test_the_log_names_the_task_of_each_handled_event(shop, caplog):
     [line] = [it.getMessage() for it in caplog.records if it.event == "task_succeeded"]
     assert line.startswith(f"Task ledger.book[{event.id}] succeeded in ")
     assert "private" not in caplog.text
+
+
+def test_the_log_does_not_call_an_ignored_event_handled(shop, caplog):
+    @shop.task("ledger")
+    def ignore(message):
+        raise Ignore
+
+    store_consumers()
+    receive(foreign())
+    with caplog.at_level("INFO", "django_outbox"):
+        shop.tick()
+    [line] = [it.getMessage() for it in caplog.records if it.event == "task_succeeded"]
+    assert line.endswith("'ignored'")

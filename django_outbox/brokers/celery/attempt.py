@@ -293,12 +293,13 @@ class EventAttempt(CeleryAttempt):
         super().record(result, disposition)
         if isinstance(result, Processed):
             seconds = monotonic() - self._began
+            outcome = "ignored" if self.is_ignored else result.name.lower()
             logger.info(
                 "Task %s[%s] succeeded in %.3fs: %r",
                 self._task.name,
                 self.message.id,
                 seconds,
-                result.name.lower(),
+                outcome,
                 extra={
                     "event": "task_succeeded",
                     "consumer": self.consumer.name,
