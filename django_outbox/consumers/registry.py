@@ -432,10 +432,14 @@ def consumer(
         consumer waits after three of them in a row, and tries one message now and then.
     :param on_give_up: A function that is called with the message and its ``Cause`` each time a message
         becomes a dead letter. Its database changes happen exactly once. It needs the database transport.
+        It gets the attempts of ``OUTBOX["CONSUMERS"]`` and no limits. You can pause it like a consumer,
+        but you cannot replay it or interrupt it with ``outbox_stop``.
     :param max_concurrency: How many calls may run at once, in all workers together. It needs the
         database transport.
     :param max_rate: How often a call may start, in all workers together: ``"5/s"``, ``"100/m"`` or
         ``"1000/h"``. The starts are evenly spaced, and include retries. It needs the database transport.
+        Duplicates count too. ``outbox_consume --once``, ``PUBLISH_ON_COMMIT`` and Celery's eager mode do
+        not wait for a limit, and leave the other messages for their next run.
     :returns: A decorator that registers the function.
     :raises ImproperlyConfiguredOutbox: An option is invalid, or the function is async, is a
         generator, or cannot be called with one argument.

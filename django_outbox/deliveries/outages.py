@@ -5,7 +5,8 @@ a claim keeps at most one delivery, the *probe*, and only when a probe is due. T
 without being started. consumers/outages.py has the rules.
 
 Only the due times of the deliveries change, so surveys, wake-ups and older workers need not know
-about outages.
+about outages. The price is that a postponed delivery waits for up to ten minutes if nobody ends the outage,
+for example because ``outage_on`` was removed or the probes were cancelled. A requeue makes it due at once.
 """
 
 from __future__ import annotations
