@@ -44,6 +44,7 @@ def add_periodic_tasks(app: Celery, *, ticks: bool = True) -> None:
     """Make Celery beat run the relay at every tick, and delete old rows every ten minutes.
 
     ``OUTBOX["CELERY"]["TICK"]`` is the time between two ticks, which is five seconds by default.
+    When beat starts, it overwrites an interval that you have edited in django-celery-beat's admin.
 
     This also registers the tasks of this package. With ``OUTBOX["CELERY"]["APP"]``, the app's workers
     then run all consumers. They also tick and prune without beat, which only schedules need.
