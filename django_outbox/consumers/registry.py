@@ -415,7 +415,9 @@ def consumer(
         ``max_attempts`` allows more retries than the list has, the last delay repeats. The default
         is the exponential backoff of ``OUTBOX["CONSUMERS"]``. ``LocalPublisher`` ignores this option.
     :param batch: If set, the function receives a list of up to this many messages, which are
-        processed in one transaction. Requires the transactional mode.
+        processed in one transaction. Requires the transactional mode. After a failure or a time limit,
+        the batch is split until the message that caused it is found, and ``on_give_up`` gets only that
+        one. If an operator stops one message, the others are rolled back and handled again.
     :param database: The alias of the database for the inbox row and the transaction. It must be the
         database that the function writes to. By default, the database routers choose it.
     :param open: If true (the default), the payload's encrypted fields are decrypted before the

@@ -69,6 +69,12 @@ class OutboxBackend(BaseTaskBackend):
     The option ``SEAL`` encrypts arguments and return values in the database and on the broker.
     ``TASK_OPTIONS`` sets the arguments of ``task_options()`` for tasks that other apps declare.
     ``LOCK_SECRET`` is the key with which the names of locks are hashed.
+
+    ``supports_priority`` is False if all of the backend's ``QUEUES`` are routed to a broker. If ``QUEUES``
+    is empty, the route of the queue ``default`` decides.
+
+    ``BACKEND`` can name a subclass, which can set ``task_class`` and read its own ``OPTIONS`` from
+    ``self.options``. Its module is imported when Django starts.
     """
 
     supports_defer = True

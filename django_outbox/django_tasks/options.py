@@ -94,7 +94,9 @@ def task_options(
     :param lock: A name. Tasks whose locks have the same name run one at a time, even if they are
         different functions. The name can contain parameters of the task, as in
         ``"account:{account_id}"``. You can also pass a function that takes the task's arguments, and
-        returns a name, or None for no lock. A lock needs the database transport.
+        returns a name, or None for no lock. That function gets only the arguments of ``enqueue()``, so
+        repeat any default that it needs. A lock needs the database transport. A task with ``run_after``
+        joins the line for its lock when it is due. A requeued task goes first after the current holder.
     :param expires: How long the task may wait once it is due, in seconds or as a ``timedelta``. If it
         has not started by then, it is not run. Use ``with_expiry()`` for a single call.
     :returns: A decorator that returns the same function.

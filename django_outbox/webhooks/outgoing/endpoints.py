@@ -90,7 +90,7 @@ def create_endpoint(
     :param url: Where the requests are sent.
     :param topics: Topics or topic patterns, such as ``["invoice.*"]``. Each must match a webhook event type.
     :param secret: A secret to keep using, in the form ``whsec_…``. By default a new one is generated.
-    :param options: ``description``; ``headers``, a dict of extra headers for each request, such as
+    :param options: ``description``; ``headers``, a dict of up to 20 extra headers for each request, such as
         ``Authorization``; ``personal_fields``, the JSON pointers of the personal fields that the
         endpoint receives, or ``["*"]`` for all; ``ordered``, whether the events of one aggregate are sent in
         order; ``max_concurrency``, 10 by default; and ``rate_limit`` in requests per second.
@@ -137,8 +137,8 @@ def update_endpoint(endpoint: Endpoint, **values: Unpack[Changes]) -> None:
     Events that are already waiting go to the new URL, with the new ``personal_fields``, and a new URL
     has the effect of ``retry_now``. New ``topics`` and a new value of ``ordered`` apply only to later events.
 
-    ``headers`` replaces all extra headers. If the URL gets another host or port and you do not pass
-    ``headers``, the stored ones are deleted.
+    ``headers`` replaces all extra headers. If the URL gets another host or port, or HTTPS becomes HTTP,
+    and you do not pass ``headers``, the stored ones are deleted, so that a token never reaches another server.
 
     :raises ValidationError: If a value is invalid. Nothing is changed then.
     """

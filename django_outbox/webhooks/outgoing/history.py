@@ -47,7 +47,16 @@ def events_of(endpoint: Endpoint) -> QuerySet[Any, Any]:
 
     The result is a queryset of named tuples, which you can filter, slice and paginate. Each has
     ``message_id``, ``topic``, ``created_at``, ``status``, ``attempts``, ``error``, ``next_attempt_at`` and
-    ``finished_at``. ``status`` is ``waiting``, ``retrying``, ``delivered``, ``missed`` or ``cancelled``.
+    ``finished_at``. ``status`` is one of these:
+
+    - ``waiting``: No request has failed yet.
+    - ``retrying``: A request has failed, and ``next_attempt_at`` is the earliest time of the retry.
+    - ``delivered``: The endpoint has answered with 2xx.
+    - ``missed``: The endpoint was disabled, or all attempts have failed. Only a resend or a replay sends it.
+    - ``cancelled``: The message was cancelled, or an operator has discarded its delivery.
+
+    An event appears once a relay has published it. A delivered event may disappear after
+    ``ATTEMPT_RETENTION``, or when its message is pruned.
     """
     refuse_other_tenant(endpoint)
     stored = ("message_id", "topic", "created_at", "attempts", "finished_at")
