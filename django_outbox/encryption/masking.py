@@ -97,6 +97,9 @@ class Undecryptable(StoredValue, Promise):
     field of any row, the original ciphertext is written. The placeholder is falsy, so that an
     unreadable boolean is never taken for True. ``str()`` and Django's JSON encoder convert it to
     the mask ``••••••``.
+
+    In a model's ``__str__``, convert the value, as in ``str(self.name)``. In ``list_display``, show
+    an encrypted boolean through a method. The fields' type annotations do not include this class.
     """
 
     __slots__ = ("reason",)

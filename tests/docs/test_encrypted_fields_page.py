@@ -87,7 +87,7 @@ def test_a_field_is_searched_and_its_key_is_rotated(tmp_path):
         project.run(f"from crm.models import *\n{usage}")
 
         reader.do(section("encryption.md", "Rotate keys"))
-        _, project.env["OUTBOX_KEYRING"] = project.env["OUTBOX_KEYRING"].split()
+        _, project.env["OUTBOX_KEYRING"] = project.env["OUTBOX_KEYRING"].split(",")
         assert project.env["OUTBOX_KEYRING"].startswith("2027a:primary:")
         show = "from crm.models import *; print(Customer.objects.get(tax_id='123456789').tax_id)"
         assert "123-45-6789" in project.run(show)

@@ -29,6 +29,10 @@ class Decryptor(Protocol):
     """The interface for decrypting values that another encryption library wrote.
 
     Pass instances in an encrypted field's ``previously`` list.
+
+    Make sure that a wrong key gives None and not garbage, because ``outbox_reencrypt`` permanently
+    stores whatever you return. If the column is also in ``ALLOW_PLAINTEXT``, None means that the
+    value is plaintext, so raise an exception for a damaged one.
     """
 
     def decrypt(self, stored: str, field: models.Field[Any, Any]) -> str | None:
@@ -66,6 +70,9 @@ class FernetDecryptor(ABC):
 class EncryptedModelFields(FernetDecryptor):
     """Decrypt the values of django-encrypted-model-fields.
 
+    On MySQL and SQLite, that library stored datetimes in UTC, but read them as if they were in
+    ``TIME_ZONE``. This decryptor reads them as UTC, which is the time that was saved.
+
     :param keys: One Fernet key or a list of them. The default is ``settings.FIELD_ENCRYPTION_KEY``.
     """
 
@@ -87,6 +94,10 @@ class EncryptedModelFields(FernetDecryptor):
 
 class FernetEncryptedFields(FernetDecryptor):
     """Decrypt the values of django-fernet-encrypted-fields.
+
+    That library stored ``""``, ``0`` and ``False`` as NULL, and every value inside a JSON document
+    as a string, so that is what you read. There is no encrypted float field, so use
+    ``EncryptedDecimalField`` or ``EncryptedTextField``.
 
     :param secret_keys: One secret or a list of them. The default is ``settings.SECRET_KEY`` and
         ``settings.SECRET_KEY_FALLBACKS``.

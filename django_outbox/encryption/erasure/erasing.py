@@ -100,7 +100,7 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
     refuse new data for them.
 
     :param subject: The person, as ``"customer:7"``, ``("customer", 7)`` or a ``Subject``.
-    :param dry_run: If true, only report what would be erased.
+    :param dry_run: If true, only report what would be erased, and send no signals.
     :returns: What was erased, and which stores may still hold the person's data.
     :raises InvalidSubject: If no field or event type names this kind of subject, or if no column
         can hold the id.

@@ -3,6 +3,12 @@
 Each erased key has one small JSON file, ``erasures/[tenant-<name>/]<key id>_at_<label>.json``, in
 the storage that ``OUTBOX_ENCRYPTION["ERASURE_JOURNAL"]`` names. The label stands for the database
 that erased the key (see ``encryption.addresses``). A file holds no key and no personal value.
+
+This format never changes. The label is the first 12 hex digits of the SHA-256 hash of the database's
+address, and a file without a label applies to every database. An entry is a JSON object with the
+keys ``subject``, ``generation``, ``erased_at``, ``database`` and ``wrapped_by``. A file whose name
+ends in ``.dismissed-by-<label>`` records ``--dismiss-from``, or the retirement of a tenant that had
+its own table of keys.
 """
 
 from __future__ import annotations

@@ -372,7 +372,10 @@ def _parts(number: int, entry: str) -> list[str]:
     parts = entry.split(":")
     if len(parts) != 3:
         # Do not quote the entry, because it may be a key without its id.
-        raise KeyringError(f"entry {number} is not of the form kid:state:key.")
+        raise KeyringError(
+            f"entry {number} is not of the form kid:state:key. If it is a comment, move the"
+            " comment to a line of its own."
+        )
     return parts
 
 
