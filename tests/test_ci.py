@@ -49,7 +49,7 @@ def test_the_full_run_has_every_step(lists):
 
 
 def test_the_guide_for_contributors_names_every_part(lists):
-    guide = (ROOT / "CONTRIBUTING.md").read_text("utf-8")
+    guide = (ROOT / ".ci/README.md").read_text("utf-8")
     assert [part for part in lists[1] if f"\n| `{part}` |" not in guide] == []
 
 

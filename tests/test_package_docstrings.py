@@ -1,4 +1,4 @@
-"""The docstrings of the packages, and the tour in CONTRIBUTING.md, name only code that exists."""
+"""The docstrings of the packages, and the tours in docs/internals/tours.md, name only code that exists."""
 
 import ast
 import re
@@ -63,8 +63,8 @@ def test_the_old_name_of_a_moved_module_is_detected(text: str) -> None:
     assert not module_exists(name, PACKAGE / "encryption")
 
 
-def test_every_function_at_which_the_tour_starts_exists() -> None:
-    text = (ROOT / "CONTRIBUTING.md").read_text("utf-8")
+def test_every_function_at_which_a_tour_starts_exists() -> None:
+    text = (ROOT / "docs/internals/tours.md").read_text("utf-8")
     starts = re.findall(r"\| `([\w/]+\.py)`: ([^|]+)\|", text)
     missing = [
         f"{path}: {name}"

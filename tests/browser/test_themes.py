@@ -1,6 +1,8 @@
 """The admin works under Django's own theme, Unfold, Jazzmin and Grappelli.
 
-Set ``TEST_SCREENSHOTS`` to a directory to get a picture of every page.
+Set ``TEST_SCREENSHOTS`` to a directory to get a picture of every page::
+
+    TEST_SCREENSHOTS=screenshots pytest -m "" tests/browser/test_themes.py
 """
 
 import os

@@ -49,8 +49,10 @@ def test_the_files_that_the_readme_links_to_exist() -> None:
 
 
 def test_the_files_that_are_named_to_contributors_exist() -> None:
-    named = re.findall(r"`([\w/]+\.py)`", (ROOT / "CONTRIBUTING.md").read_text("utf-8"))
-    assert len(named) > 15
+    pages = [ROOT / "CONTRIBUTING.md", *(ROOT / "docs/internals").glob("*.md")]
+    text = "".join(page.read_text("utf-8") for page in pages)
+    named = re.findall(r"`([\w/]+\.py)`", text) + re.findall(r"\]\((tests/[^)#]+)", text)
+    assert len(named) > 150
     paths = [ROOT / ("" if name.startswith("tests/") else "django_outbox") / name for name in named]
     assert [path for path in paths if not path.exists()] == []
 

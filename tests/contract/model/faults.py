@@ -1,6 +1,7 @@
 """Faults that the sequences must catch. ``plant.py`` plants each of them in turn.
 
-A fault replaces a short text that occurs exactly once in the package, in whichever file.
+A fault replaces a short text that occurs exactly once in the package, in whichever file. If you
+rewrite that text, a quick test tells you to update the fault.
 """
 
 from functools import cache

@@ -2,10 +2,13 @@
 
 By default, a few seeded sequences run. After you change how messages or deliveries work, run more::
 
-    TEST_SEQUENCES=500 TEST_SEED=1 pytest tests/contract/model/test_model.py -k postgresql --timeout 0
+    TEST_SEQUENCES=500 TEST_SEED=1 pytest -m slow tests/contract/model/test_model.py -k postgresql --timeout 0
 
 A failure lists its steps, and the values of ``TEST_SEED`` and ``TEST_SEQUENCE`` that repeat it alone.
 Pass ``-s`` to see how often each step and each situation has occurred.
+
+To extend the model, add a rule to ``reference.py``, a step to ``machine.py`` and a move to ``sequences.py``.
+Add a new state, or a new action of an operator, to ``operators.py``. Afterwards, run ``plant.py``.
 """
 
 import os

@@ -1,6 +1,8 @@
 """In any sequence of operations, only erased persons are unreadable, and they always are.
 
-Set ``TEST_ERASURE_SEQUENCES`` to run more sequences, and other ones each time.
+Set ``TEST_ERASURE_SEQUENCES`` to run more sequences, and other ones each time::
+
+    TEST_ERASURE_SEQUENCES=1000 pytest -m "not deep" tests/integration/erasure/test_sequences.py
 """
 
 import os

@@ -1,5 +1,15 @@
 """Sequences that take work back and bring it back, against the rules in ``specification.py``.
 
+The work is a durable call, a delivery, an event with a dead letter in the table, or an event for another
+service. Attempts are never concurrent with other actions here.
+
+By default, a seeded sample runs. After you change an action, try every sequence of three from every state::
+
+    pytest -m deep tests/contract/model/recovery
+
+To add an action, write its rule in ``specification.py`` and a method in ``projects.py``, and list it in
+``search.py``. Afterwards, run ``../plant.py``.
+
 A failure lists the shortest sequence for each disagreement. To repeat one alone, add it to ``KNOWN``.
 ``TEST_SEED`` chooses another sample.
 """
