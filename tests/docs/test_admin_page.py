@@ -7,13 +7,12 @@ from pathlib import Path
 
 from django.contrib import admin
 
-from django_outbox.admin import OutboxMessageAdmin, actions, dashboard, lists, problems
+from django_outbox.admin import OutboxMessageAdmin, dashboard, lists, search
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.models import ExternalCall, OutboxMessage
 from django_outbox.operations.messages import counts
 from django_outbox.operations.messages.changes import CHUNK
 from django_outbox.operations.messages.delivery_lists import GROUPED, SEARCHED
-from django_outbox.operations.messages.faults import ERRORS_EACH
 from django_outbox.operations.pauses.status import RECENT
 
 PAGE = (Path(__file__).parents[2] / "docs/howto/admin.md").read_text("utf-8")
@@ -33,19 +32,16 @@ def test_every_permission_has_its_row_and_no_other_is_shown() -> None:
     own.add("django_outbox.operate_schedule")
     own.add("django_outbox_encryption.erase_subject")
     views = {f"{model._meta.app_label}.view_{model._meta.model_name}" for model in ours}
-    assert set(re.findall(r"^\| `([\w.]+)` \|", PAGE, re.MULTILINE)) == own | views
+    assert set(re.findall(r"`(django_outbox\w*\.\w+)`(?=,| \|)", PAGE)) == own | views
 
 
 def test_the_numbers_are_the_real_ones() -> None:
     text = " ".join(PAGE.split())
     assert f"up to {lists.COUNTED:,}" in text
     assert f"tabs count up to {counts.CAP:,}" in text
-    assert f"only {counts.CANDIDATES:,} candidates" in text
-    assert f"more than {actions.MOST:,} matches" in text
+    assert f"dead or among the latest {search.RECENT:,}" in text
     assert (CHUNK, "a thousand messages at a time" in text) == (1_000, True)
     assert f"the {dashboard.STEPS} that most need attention" in text
-    assert (problems.ALIKE, "names up to ten" in text) == (10, True)
-    assert (ERRORS_EACH, "its three most frequent errors" in text) == (3, True)
     assert f"up to {GROUPED:,} retrying and due" in text
     assert f"latest {SEARCHED:,} of all consumers" in text
     assert f"latest {RECENT:,} messages" in text

@@ -60,6 +60,7 @@ def test_the_commands_do_what_the_page_says(database, outbox_settings):
     requeue = "".join(section("recovery.md", heading) for heading in headings)
     requeue = re.sub(r".* --id .*", "", requeue)  # That id is made up.
     requeue = requeue.replace("invoice.paid", "order.cancelled")
+    requeue = requeue.replace("invoice.issued", "order.placed").replace(".book_invoice", "")
     page = requeue + section("consumers.md", "Remove a consumer or a pattern")
     store_consumers([consumer("newsletter"), consumer("ledger", "order.#", "invoice.*")])
     publish(1)

@@ -13,14 +13,15 @@ from django_outbox.operations.pauses import active_pauses
 from tests.support.deliveries import SETTINGS, book, booked, consume, send
 from tests.support.pages import section
 
-PAGE = section("recovery.md", "Pause work")
+PAGE = section("recovery.md", "Pause work") + section("reference/recovery.md", "Pauses")
+NAME = "ledger.book_invoice"
 
 
 @pytest.mark.slow
 def test_the_examples_hold_a_message_back_until_both_pauses_have_ended(database, outbox_settings):
     outbox_settings(**SETTINGS)
     with isolated_registry():
-        consumer("invoice.#", name="ledger")(lambda message: book(message))
+        consumer("invoice.#", name=NAME)(lambda message: book(message))
         send(1, topic="invoice.issued")
         for line in re.findall(r"^\$ python manage.py (.+)$", PAGE, re.MULTILINE):
             assert booked() == []
@@ -31,6 +32,6 @@ def test_the_examples_hold_a_message_back_until_both_pauses_have_ended(database,
         before, after = code.split("# ... do the work ...")
         namespace = {}
         exec(before, namespace)
-        assert [each.name for each in active_pauses()] == ["ledger"]
+        assert [each.name for each in active_pauses()] == [NAME]
         exec(after, namespace)
         assert active_pauses() == []

@@ -1,28 +1,31 @@
-"""The manual's table of actions is the one that the code uses."""
+"""The manual's states, and its table of actions, are those that the code uses."""
 
-from pathlib import Path
+import re
 
 from django_outbox.deliveries.recovery.rules import RULES, Rule, Verb
 from django_outbox.deliveries.recovery.stages import Stage
+from django_outbox.operations.messages.outcomes import MessageOutcome
+from django_outbox.operations.messages.story import Progress
+from tests.support.pages import section
 
-PAGE = Path(__file__).parents[2] / "docs" / "recovery.md"
-HEADINGS = {"Cancel, Replace": Verb.CANCEL, "Replay to one": Verb.RESEND}
 
-
-def rules_in(table):
-    lines = ([cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines())
-    headings, _, *rows = lines
-    verbs = [HEADINGS.get(each) or Verb(each.lower()) for each in headings]
-    return {
-        (Stage(stage.replace(", ", "_")), verb): Rule(cell.removeprefix("if ") or "-")
-        for stage, *cells in rows
-        for verb, cell in zip(verbs, cells, strict=True)
-    }
+def rows_in(text):
+    return re.findall(r"^\| (.+?) \| (.+?) \|$", text, re.MULTILINE)[2:]
 
 
 def test_the_manual_has_the_rule_of_every_action_in_every_stage():
-    documented = {}
-    for text in PAGE.read_text().replace("`", "").split("\n| Stage ")[1:]:
-        documented |= rules_in(text.partition("\n\n")[0])
+    documented = {(stage, verb): Rule.NO for stage in Stage for verb in Verb}
+    for stage, actions in rows_in(section("reference/recovery.md", "Stages and actions")):
+        for action in actions.replace("replay to one", Verb.RESEND).split(", "):
+            verb, _, rule = action.removesuffix(")").partition(" (")
+            key = Stage(stage.replace(", ", "_")), Verb(verb)
+            documented[key] = Rule(rule.removeprefix("if ") or Rule.YES)
     assert documented == RULES
-    assert len(documented) == len(Stage) * len(Verb)
+
+
+def test_the_states_have_the_labels_of_the_admin():
+    rows = rows_in(section("recovery.md", "Find a message"))
+    listed = {label for states, _ in rows for label in re.findall(r"\*(.+?)\*", states)}
+    outcomes = set(MessageOutcome) - {MessageOutcome.WAITING, MessageOutcome.OTHER_KIND}
+    badges = [Progress.UNHANDLED, Progress.STOPPED, Progress.EXPIRED, Progress.REVOKED]
+    assert listed == {str(each.label) for each in [*outcomes, *badges]}

@@ -2,7 +2,7 @@
 
 Whatever counts, offers or makes a change asks ``may()`` or ``allows()``. A caller may narrow the
 answer, for example to what an operator has selected, but never widens it. A test compares the table
-with its copy in docs/recovery.md.
+with its copy in docs/reference/recovery.md.
 """
 
 from __future__ import annotations
