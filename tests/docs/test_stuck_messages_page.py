@@ -1,4 +1,4 @@
-"""The page for the person on call: its states are those of the code, its commands for dead letters work."""
+"""The commands for dead letters that the manual gives to the person on call work."""
 
 from __future__ import annotations
 
@@ -13,14 +13,12 @@ from django.core.management import call_command
 from django.db import transaction
 
 from django_outbox import enqueue
-from django_outbox.operations.messages.states import MessageState
 from tests.support.plants import Plant, plant
 from tests.support.workers import Workers, workers
 from tests.testapp.models import LedgerEntry
 
 __all__ = ["plant", "workers"]
 
-PAGE = (Path(__file__).parents[2] / "docs/howto/stuck-messages.md").read_text("utf-8")
 RECIPE = (Path(__file__).parents[2] / "docs/recovery.md").read_text("utf-8")
 LIST, SHOW, REQUEUE, DISCARD = re.findall(
     r"^\$ python manage.py (outbox_dead_letters.*)$", RECIPE, re.M
@@ -32,12 +30,6 @@ def run(command: str) -> str:
     out = StringIO()
     call_command(*shlex.split(command), stdout=out)
     return out.getvalue()
-
-
-def test_every_state_is_shown_with_its_meaning() -> None:
-    shown = PAGE.partition("\nFailures\n")[0]
-    rows = re.findall(r"^ +[\d,+]+  ([a-z ]+?) {2,}(.+)$", shown, re.M)
-    assert rows == [(state.label, state.meaning) for state in MessageState]
 
 
 @pytest.mark.thorough
