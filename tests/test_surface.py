@@ -252,6 +252,8 @@ def _documented() -> Iterator[str]:
         yield from (f"signal {signal}({each})" for each in re.findall(r"`(\w+)`", arguments))
     logs = monitoring.partition("## Log events")[2]
     yield from (f"log event {each}" for each in re.findall(r"^\| `(\w+)` \|", logs, re.M))
+    for events in re.findall(r"^\| (?:debug|info|warning|error) \| (.+)", logs, re.M):
+        yield from (f"log event {each}" for each in re.findall(r"`(\w+)`", events))
 
 
 def recorded() -> set[str]:

@@ -11,6 +11,8 @@ from django.core.management.base import BaseCommand
 
 PATH = Path(__file__).parents[2] / "docs/reference/commands.md"
 GENERATED = re.compile(r"(<!-- options of (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+#: The page explains this option once, in its introduction.
+IN_INTRODUCTION = "The alias of the outbox's database. Default: all of OUTBOX['DATABASES']."
 
 
 def options(parser, prefix=""):
@@ -34,7 +36,10 @@ def with_current_options(page):
         parser = load_command_class(get_commands()[name], name).create_parser("manage.py", name)
         by_text = {}
         for option, meaning in options(parser):
-            first = first_with.setdefault((option.split()[-1], meaning), name)
+            if meaning == IN_INTRODUCTION:
+                continue
+            alike = meaning.replace("Resume this", "Pause this")
+            first = first_with.setdefault((option.split()[-1], alike), name)
             text = meaning if first == name else f"See [{first}](#{first})."
             by_text.setdefault(text, []).append(f"`{option}`")
         lines = "".join(f"- {', '.join(names)}: {text}\n" for text, names in by_text.items())

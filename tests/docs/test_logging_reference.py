@@ -27,9 +27,12 @@ from tests.support.threads import Worker, wait_until
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/howto/logs-and-traces.md").read_text(encoding="utf-8").partition("## Logs")[2]
-LEVELS = r"(?:debug|info|warning|error)(?:, (?:info|warning|error))*"
 REFERENCE = (ROOT / "docs/reference/monitoring.md").read_text(encoding="utf-8")
-LISTED = dict(re.findall(rf"^\| `(\w+)` \| ({LEVELS}) \|", REFERENCE, re.M))
+LISTED = {
+    (event, level)
+    for level, events in re.findall(r"^\| (debug|info|warning|error) \| (.+)", REFERENCE, re.M)
+    for event in re.findall(r"`(\w+)`", events)
+}
 METHODS = {"debug", "info", "warning", "error", "exception", "critical", "log"}
 
 
@@ -86,12 +89,11 @@ def test_every_line_says_what_happened_by_a_word(log_calls: list[tuple[str, ast.
 
 
 def test_the_page_lists_every_event_with_its_level(log_calls: list[tuple[str, ast.Call]]) -> None:
-    levels: dict[str, set[str]] = {}
+    logged = set()
     for _, call in log_calls:
         assert isinstance(call.func, ast.Attribute)
-        level = call.func.attr.replace("exception", "error")
-        levels.setdefault(str(event_of(call)), set()).add(level)
-    assert {name: set(found.split(", ")) for name, found in LISTED.items()} == levels
+        logged.add((event_of(call), call.func.attr.replace("exception", "error")))
+    assert logged == LISTED
 
 
 class Collecting(logging.Handler):
@@ -156,7 +158,7 @@ def test_the_records_of_a_relay_and_a_consumer_are_json_with_their_event(
         "consumer_failed",
         "delivery_retried",
     }
-    assert [line for line in log.lines if line.get("event") not in LISTED] == []
+    assert [line for line in log.lines if line.get("event") not in dict(LISTED)] == []
     assert "Lovelace" not in str(log.lines)
 
 

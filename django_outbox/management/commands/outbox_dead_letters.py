@@ -64,7 +64,7 @@ class Command(ActionCommand):
     help = (
         "Lists the messages that this service's consumers dead-lettered, grouped by reason"
         " and topic. Use --id to show a message with its personal data masked, --requeue to"
-        " deliver messages again, or --discard to delete them."
+        " deliver messages again, or --discard to discard them."
     )
     subject = "dead_letters"
 
@@ -118,7 +118,7 @@ class Command(ActionCommand):
             action="store_const",
             dest="decision",
             const=Decision.DISCARD,
-            help="Give up the messages permanently. Requires --reason.",
+            help="Discard the messages. Only dead deliveries can be restored. Requires --reason.",
         )
         what.add_argument(
             "--move",
