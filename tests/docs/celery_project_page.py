@@ -23,7 +23,7 @@ QUEUES = (
     "billing",
     "billing-tasks",
     "ledger-tasks",
-    *(name + each for name in ("ledger", "invoices") for each in SUFFIXES),
+    *(name + each for name in ("ledger", "invoices", "bookings") for each in SUFFIXES),
 )
 ENTRIES = "SELECT number FROM ledger_entry"
 

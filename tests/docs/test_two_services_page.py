@@ -3,6 +3,7 @@
 import re
 import sqlite3
 from contextlib import closing
+from uuid import UUID, uuid5
 
 import pytest
 
@@ -20,6 +21,13 @@ from django_outbox.contrib.celery import ConsumerTask
 
 @shared_task(base=ConsumerTask, topics=["invoice.*"])
 def remind(message): ...
+"""
+SEARCH = """
+from django.test import Client
+client = Client(SERVER_NAME="localhost")
+client.force_login(User.objects.create_superuser("admin"))
+found = client.post("/admin/django_outbox/outboxmessage/search/", {{"text": {!r}}}, follow=True)
+print(found.content.count(b'name="_selected_action"'))
 """
 
 
@@ -42,10 +50,14 @@ def terminals(tmp_path, rabbitmq, monkeypatch):
     delete_queues(rabbitmq)
 
 
-def wait_for_rows(terminals, service, rows, number):
+def query(terminals, service, sql):
     with closing(sqlite3.connect(terminals.directory / service / "db.sqlite3")) as database:
-        sql = f"SELECT count(*) FROM {rows}"
-        terminals.wait_until(lambda: database.execute(sql).fetchall() == [(number,)], sql)
+        return database.execute(sql).fetchall()
+
+
+def wait_for_rows(terminals, service, rows, number):
+    sql = f"SELECT count(*) FROM {rows}"
+    terminals.wait_until(lambda: query(terminals, service, sql) == [(number,)], sql)
 
 
 def edit_variable(terminals, service, name, change):
@@ -83,30 +95,36 @@ def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_chang
     assert "Invalid line" not in run("python ledger/manage.py check 2>&1")
     variables.write_text(variables.read_text(encoding="utf-8-sig"))
 
-    steps = section(PAGE, "Rotate the key while events wait").split("\n### ")
-    waiting, adding, exporting, switching, removing = steps
-    do(waiting)
+    operating = section(PAGE, "Operate the ledger")
+    pausing, resuming, requeueing, replaying = re.findall(r"```console.*?```", operating, re.DOTALL)
+    do(pausing)
     wait_for_rows(terminals, "billing", f"{messages} status = 'published'", 2)
     wait_for_rows(terminals, "ledger", f"{DELIVERIES} status = 'pending'", 1)
     terminals.stop("relay", "worker")
-    [generate] = commands(adding)
+    search = SEARCH.format(*re.findall(r"outbox messages for `(.+?)`", operating))
+    found = terminals.reader.run(["python", "ledger/manage.py", "shell", "-v", "0", "-c", search])
+    assert found.split()[-1] == "1", found
+
+    rotating = section(PAGE, "Rotate the key while events wait")
+    generate, migrate, export, reencrypt, status = re.findall(r"`(python .+?)`", rotating)
     key = run(f"{generate} 2>/dev/null").strip()
-    edit_variable(terminals, "billing", "OUTBOX_KEYRING", lambda old: f"{old} {key}")
-    migrate, export = commands(exporting)
+    edit_variable(terminals, "billing", "OUTBOX_KEYRING", lambda old: f"{old},{key}")
     run(migrate)
     exported = run(export).strip()
-    edit_variable(terminals, "ledger", "INVOICE_KEYS", lambda old: f"{old} {exported}")
+    edit_variable(terminals, "ledger", "INVOICE_KEYS", lambda old: old + exported)
     terminals.start("worker", f"{WORKER} -c 1")
     edit_variable(terminals, "billing", "OUTBOX_KEYRING", swap_states)
     terminals.start("billing", f"{BILLING_WORKER} -c 1")  # It runs a relay too.
-    issuing, resuming, booked = re.split("Resume the task|A few seconds later", switching)
-    do(issuing)
+    run(ISSUE.replace("A-1", "A-3").replace("123-45-6789", "333-33-3333"))
+    run(reencrypt)
     wait_for_rows(terminals, "ledger", f"{DELIVERIES} status = 'pending'", 2)
-    keys = run(commands(removing)[-1])
+    keys = run(status)
     assert re.search(r"2 with the key '2026a' .*1 waiting or dead, 1 only for a replay", keys), keys
     do(resuming)
     wait_for_rows(terminals, "ledger", "ledger_entry", 3)
-    do(booked + removing)
+    numbers = "print(*sorted(entry.tax_number for entry in Entry.objects.all()))"
+    booked = run(f'python ledger/manage.py shell -v 0 -c "{numbers}"')
+    assert booked.split() == ["123-45-6789", "222-22-2222", "333-33-3333"]
     terminals.stop("worker")
 
     # In the wrong order, the ledger lacks the new key. It keeps the event until it has that key.
@@ -117,23 +135,29 @@ def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_chang
     wait_for_rows(terminals, "ledger", f"{DELIVERIES} status = 'dead'", 1)
     terminals.stop("worker")
     edit_variable(terminals, "ledger", "INVOICE_KEYS", lambda old: exported)
-    run("python ledger/manage.py outbox_dead_letters --requeue --all")
+    do(requeueing)
     terminals.start("worker", f"{WORKER} -c 1")
     wait_for_rows(terminals, "ledger", "ledger_entry", 4)
 
-    do(section(PAGE, "Operate the ledger"))
+    do(replaying)
     wait_for_rows(terminals, "ledger", f"{DELIVERIES} status <> 'done'", 0)
     wait_for_rows(terminals, "ledger", "ledger_entry", 4)
 
-    terminals.stop("worker")
-    second = section(PAGE, "Add a second receiver")
-    [entry] = re.findall(r'`("audit": .*?)`', second)
-    terminals.append("billing/billing/settings.py", f'OUTBOX["CELERY"]["SEND_TO"] |= {{{entry}}}\n')
+    terminals.stop("worker", "billing")
     rabbitmq.disconnect()  # The connection has been idle.
     rabbitmq.channel.queue_delete("audit")
     rabbitmq.channel.queue_declare("audit", exclusive=True)
-    do(second)
+    do(section(PAGE, "Add a second receiver"))
     assert (rabbitmq.count("audit"), rabbitmq.count("invoices")) == (4, 0)
 
     (terminals.directory / "billing/billing/tasks.py").write_text(LOCAL_TASK)
     assert "E217" in run(f"timeout 120 {BILLING_WORKER} -c 1 2>&1; test $? = 1")
+
+    do(section(PAGE, "Send a reply"))
+    terminals.start("worker", f"{WORKER} -c 1")
+    terminals.start("billing", f"{BILLING_WORKER} -c 1")
+    run(ISSUE.replace("A-1", "A-5"))
+    wait_for_rows(terminals, "billing", "billing_invoice WHERE is_booked AND number = 'A-5'", 1)
+    replies = f"SELECT message_id, causation_id FROM {messages} topic = 'entry.booked'"
+    [(reply, cause)] = query(terminals, "ledger", replies)
+    assert UUID(reply) == uuid5(UUID(cause), "entry.booked")
