@@ -1,4 +1,4 @@
-"""The core pages, followed in one project on MariaDB and RabbitMQ."""
+"""The core pages and the recipe for a direct receiver, followed in one project on MariaDB and RabbitMQ."""
 
 import re
 
@@ -21,9 +21,9 @@ pytestmark = [
     pytest.mark.parametrize("project", ["rabbitmq+mysql"], indirect=True),
 ]
 
-RECIPE, PROCESSES = section("relay.md", "Send events through RabbitMQ to a Celery task").split(
-    "Then start the relay"
-)
+RECIPE, PROCESSES = section(
+    "howto/celery-publisher.md", "Send events through RabbitMQ to a Celery task"
+).split("Then start the relay")
 RELAY, WORKER, REMOVE = re.findall(r"^\$ (.+)", PROCESSES, re.MULTILINE)
 DESTROYING, _ = section("encryption.md", "Disable or destroy a key").split("\n### ")
 [DESTROY] = re.findall(r"^\$ (.+)", DESTROYING, re.MULTILINE)
@@ -59,7 +59,7 @@ def test_an_invoice_goes_through_rabbitmq_and_outlives_its_first_key(project, ra
     project.run(f"{DESTROY} > destroyed")
     entry = (project.directory / "destroyed").read_text().split()[-1]
     assert entry.startswith("2026a:destroyed:")
-    _, new = project.reader.env["OUTBOX_KEYRING"].split()
+    _, new = project.reader.env["OUTBOX_KEYRING"].replace(",", " ").split()
     project.reader.env["OUTBOX_KEYRING"] = f"{entry} {new}"
     project.run("python manage.py outbox_keys status")
     project.reader.do(searching)

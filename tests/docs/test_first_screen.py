@@ -35,10 +35,10 @@ def lines_from(page, anchor):
     return lines[anchors.index(anchor) :]
 
 
-def test_the_first_screen_names_each_part_and_the_demo():
+def test_the_first_screen_names_each_part_and_the_first_commands():
     screen = README.partition("\n## ")[0]
     names = ["OutboxMessage", "outbox_relay", "SKIP LOCKED", "ProcessedMessage", "ConsumerMixin"]
-    names += ["HMAC", "x-gdpr-sensitive", "outbox_demo"]
+    names += ["HMAC", "x-gdpr-sensitive", "outbox_demo", "pip install", "pytest", "SEND_TO"]
     assert [name for name in names if name not in screen] == []
     assert len(screen.splitlines()) <= SCREEN
 
@@ -55,6 +55,13 @@ def test_a_recipe_is_one_link_away_and_on_the_first_screen():
         assert [each for each in RECIPES[words] if each not in code] == []
 
     check_each(check, RECIPES)
+
+
+def test_the_recipe_for_another_service_is_one_link_away():
+    page = "\n".join(lines_from(*LINKS["a celery task in another service"]))
+    code = "".join(page.split("```")[1::2])
+    names = ["SEND_TO", "DURABLE_INBOX", "ConsumerMixin", "outbox_topology", "outbox_relay"]
+    assert [name for name in names if name not in code] == []
 
 
 def test_a_linked_page_has_no_block_that_only_sphinx_can_fill():

@@ -6,13 +6,15 @@ import re
 from pathlib import Path
 
 DOCS = Path(__file__).parents[2] / "docs"
-DECISIONS = DOCS / "decisions"
+DECISIONS, INTERNALS = DOCS / "decisions", DOCS / "internals"
 
 
 def test_the_sidebar_lists_every_page_for_users() -> None:
     trees = (DOCS / "index.md").read_text("utf-8").partition("```{toctree}")[2]
     listed = {DOCS / f"{name}.md" for name in re.findall(r"^[\w/-]+$", trees, re.MULTILINE)}
-    others = {DOCS / "index.md", *DECISIONS.glob("*.md")}
+    # The index of the internals has its own toctree, for its folder and for the decisions.
+    nested = {*DECISIONS.glob("*.md"), *INTERNALS.glob("*.md")} - {INTERNALS / "index.md"}
+    others = {DOCS / "index.md", *nested}
     assert listed == {*DOCS.rglob("*.md")} - others
 
 

@@ -1,6 +1,7 @@
 """The set-up is written once, and following one page never undoes another."""
 
 import re
+from ast import literal_eval
 
 import pytest
 
@@ -15,17 +16,19 @@ ASSIGNS = re.compile(r"^ *OUTBOX(_ENCRYPTION)? =", re.M)
 OTHER_PROJECTS = {"share-events", "tutorial", "two-services"}
 
 
-def settings_in(page):
-    blocks = BLOCK.findall(page.read_text("utf-8"))
+def settings_in(text):
+    blocks = BLOCK.findall(text)
     # A block that imports the settings is a separate module for tests.
     return [code for code in blocks if CHANGES.search(code) and "settings import *" not in code]
 
 
-README = settings_in(DOCS.parent / "README.md")
+FIRST_SCREEN, STORY = (DOCS.parent / "README.md").read_text("utf-8").split("\n## Set it up\n")
+README = settings_in(STORY)
 PAGES = {
     page.stem: "".join(blocks)
     for page in sorted(DOCS.rglob("*.md"))
-    if page.stem not in {"start", *OTHER_PROJECTS} and (blocks := settings_in(page))
+    if page.stem not in {"start", *OTHER_PROJECTS}
+    and (blocks := settings_in(page.read_text("utf-8")))
 }
 PAGES["django-tasks"] = PAGES["rabbitmq"] + PAGES["django-tasks"]  # Its queue needs the broker.
 
@@ -59,6 +62,16 @@ def test_only_the_set_up_assigns_the_settings_and_the_readme_repeats_it():
     assert [page for page, code in PAGES.items() if ASSIGNS.search(code)] == []
     repeated = [code.partition("\n")[2] for code in README if ASSIGNS.search(code)]
     assert repeated == [set_up(celery=True), set_up_keys()]
+
+
+def test_the_readme_has_the_lines_by_which_the_two_services_differ_from_the_set_up():
+    [lines] = settings_in(FIRST_SCREEN)
+    page = (DOCS / "two-services.md").read_text("utf-8")
+    services = re.findall(r'^    "CELERY": (.+),$', page, re.M)
+    for line, shown in zip(lines.splitlines(), services, strict=True):
+        names = {"INSTALLED_APPS": []}
+        exec(set_up(celery=True) + line, names)
+        assert names["OUTBOX"]["CELERY"] == literal_eval(shown) | {"APP": "shop.celery:app"}
 
 
 def test_a_page_only_adds_to_the_readme_and_to_any_other_page(paste):

@@ -1,8 +1,8 @@
 """What ``SEND_TO``, ``RECEIVE_FROM`` and ``KEYRINGS_FROM_ENV`` imply, and what they refuse."""
 
+import re
 import sys
 from ast import literal_eval
-from doctest import DocTestParser
 from io import StringIO
 from itertools import combinations_with_replacement, product
 from types import SimpleNamespace
@@ -72,21 +72,19 @@ def test_every_queue_gets_exactly_the_topics_that_it_names(configure):
             assert publishers_of(topic) == (wanted or ["default"])
 
 
-@pytest.mark.parametrize("audited", ["#", "invoice.issued"])
-def test_the_manual_prints_the_routes_that_replace_send_to(configure, capsys, audited):
-    send_to = SEND_TO | {"audit": {audited: "audit.record"}}
-    routes = [("invoice.paid", {"on_dead": "block"}), ("#", {})]
-    configure({"SEND_TO": send_to, "DURABLE": ["#"]}, ROUTES=routes)
-    before = conf.outbox_settings().routes.routes
+def test_the_manuals_route_replaces_two_queues_of_send_to(configure):
+    send_to = {"receipts": {"receipt.*": "ledger.book"}, "audit": {"receipt.*": "audit.record"}}
+    topics = ["receipt.issued", "order.placed"]
+    configure({"SEND_TO": send_to})
+    before = [publishers_of(topic) for topic in topics]
     text = section("howto/celery-publisher.md", "Configure each part yourself")
-    exec("".join(each.source for each in DocTestParser().get_examples(text)), {})
+    [route] = re.findall(r'`(\("receipt.+?\))`', text)
 
     celery = {"BACKEND": "django_outbox.publishers.celery.CeleryPublisher", "APP": APP}
     publishers = {name: celery | {"QUEUE": name, "TASKS": send_to[name]} for name in send_to}
-    printed = literal_eval(capsys.readouterr().out)
-    configure({"DURABLE": ["#"]}, PUBLISHERS=publishers, ROUTES=printed)
-    assert conf.outbox_settings().routes.routes == before
-    assert publishers_of("invoice.issued") == ["invoices", "audit"]
+    configure({}, PUBLISHERS=publishers, ROUTES=[literal_eval(route), ("#", {})])
+    assert [publishers_of(topic) for topic in topics] == before
+    assert before == [["receipts", "audit"], ["default"]]
 
 
 def test_a_written_route_keeps_its_options_and_gains_the_queues(configure):
