@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.support.previous_release import RELEASE
+from tests.support.previous_release import RELEASE_DATA
 
 ROOT = Path(__file__).parents[1]
 RUN = ROOT / ".ci/run"
@@ -68,5 +68,5 @@ def test_a_step_that_fails_or_cannot_run_fails_the_run(step):
 
 
 def test_the_data_of_the_previous_release_is_stored():
-    dumps = (ROOT / "tests/released/data").glob(f"{RELEASE[:7]}.*.gz")
+    dumps = (ROOT / "tests/released/data").glob(f"{RELEASE_DATA}.*.gz")
     assert {each.suffixes[0] for each in dumps} == {".sqlite3", ".postgresql", ".mariadb"}

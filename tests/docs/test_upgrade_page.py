@@ -1,4 +1,4 @@
-"""The page about upgrading, followed from the previous release with work in flight."""
+"""The page about upgrading, followed from the previous release and an older one with work in flight."""
 
 import re
 import subprocess
@@ -10,14 +10,7 @@ import pytest
 from tests.support import forks, services
 from tests.support.children import python_path
 from tests.support.pages import section
-from tests.support.previous_release import (
-    OLDER_RELEASE,
-    RELEASE,
-    ROOT,
-    commands,
-    rollback_commands,
-    shared_release,
-)
+from tests.support.previous_release import OLDER_RELEASE, RELEASE, ROOT, commands, shared_release
 from tests.support.small_project import RUN, SETTINGS, small_project
 
 pytestmark = pytest.mark.thorough
@@ -48,6 +41,12 @@ from django_outbox.databases import database_for
 
 limits = Limits(rows=1, bytes=1 << 20, lease=timedelta(milliseconds=1))
 assert database_for("default").claim(limits, "killed:1")
+"""
+ONLY_RELEASED = """
+from django.db import connection
+from django.db.migrations.loader import MigrationLoader
+loader = MigrationLoader(connection)
+assert set(loader.applied_migrations) == set(loader.disk_migrations)
 """
 NO_TABLES = """
 from django.db import connection
@@ -97,60 +96,63 @@ def still_running(project, before, after):
             process.kill()
 
 
-@pytest.mark.parametrize(
-    "vendor",
-    ["postgresql", *(pytest.param(v, marks=pytest.mark.deep) for v in ("mysql", "sqlite"))],
+@pytest.fixture(
+    params=["postgresql", *(pytest.param(v, marks=pytest.mark.deep) for v in ("mysql", "sqlite"))]
 )
-@pytest.mark.parametrize("commit", [RELEASE, OLDER_RELEASE])
-def test_no_message_is_lost_or_repeated(
-    commit, vendor, tmp_path, tmp_path_factory, django_db_blocker
-):
-    if vendor == "postgresql":
+def project(request, tmp_path, django_db_blocker):
+    if request.param == "postgresql":
         services.require(services.POSTGRESQL_URL, "PostgreSQL")
-    elif vendor == "mysql":
+    elif request.param == "mysql":
         services.require(services.MYSQL_URL, "MariaDB")
-    release = shared_release(tmp_path_factory, commit)
     apps = ("django_outbox", "django_outbox.webhooks", "shop")
-    with django_db_blocker.unblock(), small_project(tmp_path, vendor, *apps) as project:
-
-        def install(package):
-            project.env["PYTHONPATH"] = python_path(tmp_path, package)
-            return f"import django_outbox as p; assert p.__file__.startswith({str(package)!r})"
-
+    with django_db_blocker.unblock(), small_project(tmp_path, request.param, *apps) as project:
         project.write("settings.py", SETTINGS + OUTBOX)
         project.write("shop/models.py", MODELS)
         project.write("shop/consumers.py", CONSUMERS)
-        # Messages are handled, waiting for a worker, claimed by a dead relay, and not yet claimed.
-        in_flight = [
-            *(install(release), "$ makemigrations shop", "$ migrate"),
-            *(enqueue(0), DRAIN, enqueue(1, 2), "$ outbox_relay --once", enqueue(3, 4), ABANDON),
-        ]
-        old_beside_new = [enqueue(7), DRAIN, handled_once(8), enqueue(8), "$ outbox_relay --once"]
-        with still_running(project, in_flight, old_beside_new):
-            project.run(
-                *(install(ROOT), *commands("Upgrade"), enqueue(5), DRAIN, handled_once(6)),
-                enqueue(6),
-            )
+        yield project
 
-        # The commands must lead to exactly the schema of the release.
-        project.run(enqueue(9), *rollback_commands(commit))
-        only_released = """
-from django.db import connection
-from django.db.migrations.loader import MigrationLoader
-loader = MigrationLoader(connection)
-assert set(loader.applied_migrations) == set(loader.disk_migrations)
-"""
-        project.run(install(release), only_released, DRAIN, handled_once(10), enqueue(10))
 
-        project.run(install(ROOT), *commands("Upgrade"), "$ outbox_relay --once")
-        refusal = project.run("$ migrate django_outbox 0011", fails=True)
-        shown = re.search(r"```text\n(.*?)```", section("howto/upgrade.md", "Roll back"), re.DOTALL)
-        assert shown[1].replace("(5)", "(1)") in refusal, refusal
+def install(project, package):
+    """Give the next processes this package, and return a step that checks that they have it."""
+    project.env["PYTHONPATH"] = python_path(project.directory, package)
+    return f"import django_outbox as p; assert p.__file__.startswith({str(package)!r})"
+
+
+#: Messages are handled, waiting for a worker, claimed by a dead relay, and not yet claimed.
+IN_FLIGHT = [
+    *("$ makemigrations shop", "$ migrate"),
+    *(enqueue(0), DRAIN, enqueue(1, 2), "$ outbox_relay --once", enqueue(3, 4), ABANDON),
+]
+
+
+def test_no_message_is_lost_or_repeated(project, tmp_path_factory):
+    release = shared_release(tmp_path_factory, RELEASE)
+    old_beside_new = [enqueue(7), DRAIN, handled_once(8), enqueue(8), "$ outbox_relay --once"]
+    with still_running(project, [install(project, release), *IN_FLIGHT], old_beside_new):
         project.run(
-            *commands("Finish the work", "howto/uninstall.md"),
-            *commands("Drop the tables", "howto/uninstall.md"),
-            *(handled_once(11), NO_TABLES),
+            *(install(project, ROOT), *commands("Upgrade"), enqueue(5), DRAIN, handled_once(6)),
+            enqueue(6),
         )
+
+    # The commands must lead to exactly the schema of the release.
+    project.run(enqueue(9), *commands("Roll back"))
+    project.run(install(project, release), ONLY_RELEASED, DRAIN, handled_once(10), enqueue(10))
+
+    project.run(install(project, ROOT), *commands("Upgrade"), "$ outbox_relay --once")
+    refusal = project.run("$ migrate django_outbox 0011", fails=True)
+    shown = re.search(r"```text\n(.*?)```", section("howto/upgrade.md", "Roll back"), re.DOTALL)
+    assert shown[1].replace("(5)", "(1)") in refusal, refusal
+    project.run(
+        *commands("Finish the work", "howto/uninstall.md"),
+        *commands("Drop the tables", "howto/uninstall.md"),
+        *(handled_once(11), NO_TABLES),
+    )
+
+
+def test_the_work_that_an_older_release_has_left_is_handled_once(project, tmp_path_factory):
+    project.run(install(project, shared_release(tmp_path_factory, OLDER_RELEASE)), *IN_FLIGHT)
+
+    project.run(install(project, ROOT), *commands("Upgrade"), enqueue(5), DRAIN, handled_once(6))
 
 
 REACTING = """
@@ -180,11 +182,12 @@ def test_a_rollback_is_refused_until_on_give_up_has_run(
         pause = "$ outbox_pause --consumer notes.on_give_up --reason test"
         project.run("$ makemigrations shop", "$ migrate", pause, enqueue(0), DRAIN)
 
-        refusal = project.run(*rollback_commands(OLDER_RELEASE), fails=True)
+        to_older_release = "$ migrate django_outbox 0025"
+        refusal = project.run(to_older_release, fails=True)
         assert "django_outbox.delivery.give_ups" in refusal
 
         resume = "$ outbox_resume --consumer notes.on_give_up"
-        project.run(resume, DRAIN, handled_once(1), *rollback_commands(OLDER_RELEASE))
+        project.run(resume, DRAIN, handled_once(1), to_older_release)
         project.write("shop/consumers.py", CONSUMERS)
         project.env["PYTHONPATH"] = python_path(tmp_path, release)
         project.run(enqueue(1), DRAIN, handled_once(2))

@@ -6,15 +6,7 @@ import pytest
 
 from tests.support import services
 from tests.support.busy_shop import Deployment, busy_shop
-from tests.support.previous_release import (
-    BEFORE_DURABLE_TASKS,
-    OLDER_RELEASE,
-    RELEASE,
-    ROOT,
-    commands,
-    rollback_commands,
-    shared_release,
-)
+from tests.support.previous_release import OLDER_RELEASE, RELEASE, ROOT, commands, shared_release
 
 # Each test starts many processes one after another, which takes long on a busy machine.
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(1200)]
@@ -103,36 +95,6 @@ def book_later(payload):
 def book(message):
     book_later.delay(dict(message.payload))
 """
-DURABLE_SETTINGS = """
-if DEPLOYMENT.startswith("new"):
-    OUTBOX["CELERY"]["DURABLE"] = ["#"]
-"""
-DURABLE_TASK = """
-from pathlib import Path
-
-@shared_task(bind=True)
-def note(self, name):
-    if name == "retrying" and not self.request.retries:
-        raise self.retry(countdown=3600)
-    if name == "dead" and not Path("repaired").exists():
-        raise RuntimeError("This call fails on purpose.")
-    with open("notes", "a") as notes:
-        print(name, file=notes)
-"""
-CALL = """
-from shop.tasks import note
-
-for name in ("done", "retrying", "dead"):
-    note.delay(name)
-note.apply_async(["countdown"], countdown=3600)
-"""
-MAKE_CALLS_DUE = """
-from django.db.models.functions import Now
-from django_outbox.models import Delivery, OutboxMessage
-
-OutboxMessage.objects.pending().filter(topic__endswith=".note").update(available_at=Now())
-Delivery.objects.filter(destination__name="celery-tasks", status="pending").update(available_at=Now())
-"""
 
 
 @pytest.fixture
@@ -161,7 +123,7 @@ def shop(vendor, tmp_path, django_db_blocker):
 
 
 def install_celery(shop, broker_url, release, step=0, settings="", tasks=""):
-    """Start the previous release with a Celery worker and beat."""
+    """Start the release with a Celery worker and beat."""
     shop.configure(CELERY_SETTINGS + settings)
     shop.project.write("shop/celery.py", CELERY_APP)
     shop.project.write("shop/tasks.py", CELERY_TASKS + tasks)
@@ -175,25 +137,24 @@ def install_celery(shop, broker_url, release, step=0, settings="", tasks=""):
     shop.install(Deployment("old", release, {"STEP": str(step)}), *topology)
 
 
-def upgrade_and_roll_back(shop, release, commit):
+def upgrade_and_roll_back(shop, release):
     new = Deployment("new", ROOT)
     shop.run(new, *commands("Upgrade"))
     shop.wait_for_traffic()
     shop.deploy(new)
     shop.deploy(Deployment("old again", release))
-    shop.run(new, *rollback_commands(commit))
+    shop.run(new, *commands("Roll back"))
     shop.wait_for_traffic()
 
 
 @pytest.mark.parametrize("vendor", ["postgresql", pytest.param("mysql", marks=pytest.mark.deep)])
-@pytest.mark.parametrize("commit", [RELEASE, OLDER_RELEASE])
-def test_the_database_transport_handles_each_event_once_and_in_order(shop, release, commit):
+def test_the_database_transport_handles_each_event_once_and_in_order(shop, release):
     shop.configure(DATABASE_TRANSPORT)
     shop.project.write("shop/consumers.py", CONSUMERS)
     shop.commands["worker"] = ["django", "outbox_consume", "--relay"]
     shop.install(Deployment("old", release))
 
-    upgrade_and_roll_back(shop, release, commit)
+    upgrade_and_roll_back(shop, release)
 
     shop.assert_booked_once()
     shop.assert_booked_in_order()
@@ -202,10 +163,10 @@ def test_the_database_transport_handles_each_event_once_and_in_order(shop, relea
 @pytest.mark.parametrize(
     "broker", ["redis_server", pytest.param("rabbitmq", marks=pytest.mark.deep)]
 )
-def test_old_and_new_celery_workers_share_one_queue(broker, request, shop, release, commit):
+def test_old_and_new_celery_workers_share_one_queue(broker, request, shop, release):
     install_celery(shop, request.getfixturevalue(broker).url, release, step=5)
 
-    upgrade_and_roll_back(shop, release, commit)
+    upgrade_and_roll_back(shop, release)
 
     shop.assert_booked_once()
     shop.assert_booked_in_order()
@@ -220,57 +181,18 @@ def test_old_and_new_celery_workers_share_one_queue(broker, request, shop, relea
     ("broker", "vendor"),
     [("redis_server", "postgresql"), pytest.param("rabbitmq", "mysql", marks=pytest.mark.deep)],
 )
-def test_each_durable_call_runs_once(broker, request, shop, release, commit):
+def test_each_durable_call_runs_once(broker, request, shop, release):
     url = request.getfixturevalue(broker).url
     install_celery(shop, url, release, 5, 'OUTBOX["CELERY"]["DURABLE"] = ["#"]', BOOKING_IN_A_TASK)
 
-    upgrade_and_roll_back(shop, release, commit)
+    upgrade_and_roll_back(shop, release)
 
     shop.assert_booked_once()
     calls = "SELECT DISTINCT status FROM django_outbox_delivery WHERE topic LIKE 'durable-task.%'"
     shop.wait(lambda: shop.query(calls) == [("done",)], "all calls are done")
 
 
-@pytest.mark.parametrize("commit", [BEFORE_DURABLE_TASKS])
-def test_durable_calls_that_a_rollback_leaves_behind_run_after_the_next_upgrade(
-    redis_server, shop, release
-):
-    def wait_for_calls(*expected):
-        calls = """
-            SELECT status, last_error <> '' FROM django_outbox_delivery
-            WHERE lease_expires_at IS NULL AND destination_id IN
-                (SELECT id FROM django_outbox_destination WHERE name = 'celery-tasks')
-        """
-        shop.wait(lambda: sorted(shop.query(calls)) == sorted(expected), f"calls are {expected}")
-
-    def notes():
-        return sorted((shop.project.directory / "notes").read_text().split())
-
-    install_celery(shop, redis_server.url, release, 5, DURABLE_SETTINGS, DURABLE_TASK)
-    new, old = Deployment("new", ROOT), Deployment("old again", release)
-    shop.run(new, *commands("Upgrade"))
-    shop.deploy(new)
-    shop.run(new, CALL)
-    left_behind = [("done", False), ("pending", True), ("dead", True)]
-    wait_for_calls(*left_behind)
-
-    shop.deploy(old)
-    shop.run(new, "$ migrate django_outbox 0028")
-    shop.run(old, MAKE_CALLS_DUE, "$ migrate", "$ outbox_prune")
-    shop.wait_for_traffic()
-    wait_for_calls(*left_behind)
-    assert notes() == ["done"]
-
-    (shop.project.directory / "repaired").touch()
-    again = Deployment("new again", ROOT)
-    shop.run(again, *commands("Upgrade"), "$ outbox_requeue --consumer celery-tasks --all")
-    shop.deploy(again)
-    shop.wait(lambda: len(notes()) >= 4, "all calls have run")
-    shop.assert_booked_once()
-    assert notes() == ["countdown", "dead", "done", "retrying"]
-
-
-def test_outbox_consume_on_rabbitmq_handles_each_event_once(rabbitmq, shop, release, commit):
+def test_outbox_consume_on_rabbitmq_handles_each_event_once(rabbitmq, shop, release):
     queue = f"ledger-{uuid4().hex[:8]}"
     shop.configure(RABBITMQ)
     shop.project.write("shop/consumers.py", CONSUMERS)
@@ -279,25 +201,24 @@ def test_outbox_consume_on_rabbitmq_handles_each_event_once(rabbitmq, shop, rele
     shop.commands["worker"] = ["django", "outbox_consume", "--queue", queue]
     shop.install(Deployment("old", release), "$ outbox_topology")
 
-    upgrade_and_roll_back(shop, release, commit)
+    upgrade_and_roll_back(shop, release)
 
     shop.assert_booked_once()
 
 
 @pytest.mark.parametrize("commit", [OLDER_RELEASE])
-def test_the_released_celery_set_up_handles_each_event_once(rabbitmq, shop, release, commit):
+def test_the_celery_set_up_of_an_older_release_is_stopped_and_upgraded(rabbitmq, shop, release):
     install_celery(shop, rabbitmq.url, release)
 
-    upgrade_and_roll_back(shop, release, commit)
+    shop.replace(Deployment("new", ROOT), *commands("Upgrade"))
 
     shop.assert_booked_once()
 
 
 @pytest.mark.deep
 @pytest.mark.parametrize("broker", ["rabbitmq", "redis_server"])
-@pytest.mark.parametrize("commit", [OLDER_RELEASE])
 def test_the_move_from_celery_publisher_and_back_handles_each_event_once(
-    broker, request, shop, release, commit
+    broker, request, shop, release
 ):
     def step(number, name="step"):
         return Deployment(f"{name} {number}", ROOT, {"STEP": str(number)})
@@ -319,7 +240,7 @@ def test_the_move_from_celery_publisher_and_back_handles_each_event_once(
     for number in (2, 1):
         shop.deploy(step(number, "back to"))
     shop.deploy(Deployment("old again", release, {"STEP": "0"}))
-    shop.run(step(0), *rollback_commands(commit))
+    shop.run(step(0), *commands("Roll back"))
     shop.wait_for_traffic()
 
     shop.assert_booked_once()

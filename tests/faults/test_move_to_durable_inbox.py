@@ -1,5 +1,7 @@
-"""A receiver of 0.8.0 moves to the durable inbox, while a sender of 0.8.0 keeps sending."""
+"""A receiver of 0.8.0 moves to the durable inbox, and back, while a sender keeps sending."""
 
+import json
+import re
 import sqlite3
 import sys
 from contextlib import ExitStack, closing
@@ -10,7 +12,7 @@ import pytest
 
 from tests.support import services
 from tests.support.children import python_path
-from tests.support.previous_release import BEFORE_DURABLE_INBOX, ROOT, shared_release
+from tests.support.previous_release import BEFORE_DURABLE_INBOX, ROOT, commands, shared_release
 from tests.support.small_project import SETTINGS, small_project
 from tests.support.threads import wait_until
 from tests.support.workers import Process
@@ -36,6 +38,8 @@ OUTBOX = {
     "SOURCE": "/billing",
     "CELERY": {"APP": "shop.celery:app", "SEND_TO": {QUEUE: {"invoice.*": "ledger.book_invoice"}}},
 }
+if env("RELEASE") == "list":
+    OUTBOX["CELERY"]["SEND_TO"] = {QUEUE: ["invoice.*"]}
 """
 RECEIVER_SETTINGS = """
 CELERY_TASK_DEFAULT_QUEUE = f"{QUEUE}-ledger"
@@ -81,8 +85,9 @@ import django
 django.setup()
 from django.db import transaction
 from django_outbox import enqueue
+from django_outbox.models import OutboxMessage
 
-for number in itertools.count(1):
+for number in itertools.count(OutboxMessage.objects.count() + 1):
     # An event that keeps failing would hold up its customer's later ones.
     customer = -number if number in {RETRIED | REJECTED} else number % 3
     with transaction.atomic():
@@ -109,7 +114,9 @@ from shop.models import Entry
 
 class EventTask(ConsumerMixin, Task): ...
 
-@shared_task(base=EventTask, name="ledger.book_invoice")
+options = {{"topics": [os.environ["TOPIC"]]}} if "TOPIC" in os.environ else {{}}
+
+@shared_task(base=EventTask, name="ledger.book_invoice", **options)
 def book_invoice(message):
     Entry.objects.create(**message.payload, source=message.source, release=os.environ["RELEASE"])
     number = message.payload["number"]
@@ -119,6 +126,7 @@ def book_invoice(message):
     if (is_broken and number in {RETRIED}) or (number % 10 == 0 and message.attempt == 1):
         raise RuntimeError("This attempt fails on purpose.")
 """
+STATS = "$ outbox_stats --json"
 WORKER = "celery -A shop worker -lINFO --concurrency=2 --without-mingle --without-gossip"
 
 
@@ -271,3 +279,78 @@ def test_no_event_retry_or_dead_letter_is_lost_or_repeated(pair):
     for customer in range(3):
         own = [each for each in pair.booked() if each > issued_before_move and each % 3 == customer]
         assert own == sorted(own)
+
+
+@pytest.mark.parametrize("pair", ["classic"], indirect=True)
+def test_both_services_upgrade_use_the_durable_inbox_and_roll_back(pair, tmp_path_factory):
+    """Follow "Upgrade and roll back", and "Go back" of the page about the move."""
+    billing, ledger = pair.billing, pair.ledger
+    old, queue = shared_release(tmp_path_factory, BEFORE_DURABLE_INBOX), ledger.env["QUEUE"]
+    workers, senders = [], []
+
+    def deploy_receiver(release, package):
+        use(ledger, release, package)
+        command = f"{WORKER} -Q {queue},{queue}-ledger --pool=threads"
+        worker = pair.start(ledger, f"{release} worker", command)
+        pair.wait(lambda: " ready." in worker.text, f"the {release} worker is ready")
+        if workers:
+            assert pair.stop(workers.pop()) == 0
+        workers.append(worker)
+        pair.wait_for_traffic(release)
+
+    def deploy_sender(release, package):
+        while senders:
+            pair.stop(senders.pop())
+        use(billing, release, package)
+        senders.append(pair.start(billing, f"{release} relay", "django outbox_relay"))
+        senders.append(pair.start(billing, f"{release} producer", "producer"))
+
+    def left_over():
+        output = ledger.run(STATS)
+        return json.loads(output[output.index("{") :]).get("left_over_events", {}).get("number", 0)
+
+    deploy_sender("old", old)
+    deploy_receiver("old", old)
+    dead_letters = "storeddeadletter WHERE status = 'dead'"
+    pair.wait(lambda: pair.count(dead_letters) == len(REJECTED), "the dead letters are stored")
+
+    for project in (billing, ledger):
+        use(project, "upgraded", ROOT)
+        project.run(*commands("Upgrade"))
+    deploy_receiver("upgraded", ROOT)
+    ledger.env["TOPIC"] = "invoice.*"
+    deploy_receiver("new", ROOT)
+    deploy_sender("list", ROOT)
+    ledger.run("$ outbox_dead_letters --requeue --all")
+    failing = "outboxmessage WHERE aggregate_id LIKE '-%'"
+    pair.wait(lambda: pair.count(failing) == len(RETRIED | REJECTED), "failing events are stored")
+    pair.wait(lambda: pair.count("delivery WHERE status = 'dead'") == len(REJECTED), "some die")
+    pair.wait(lambda: pair.count("outboxmessage WHERE named_consumer IS NULL") > 5, "a list works")
+
+    deploy_sender("dict", ROOT)
+    pair.wait_for_traffic("new")  # The queue has no event from the list any more.
+    deploy_receiver("turned off", ROOT)
+    assert left_over() >= len(RETRIED | REJECTED)
+    assert "received events with waiting or dead" in ledger.run(*commands("Roll back"), fails=True)
+    (ledger.directory / "repaired").touch()
+    ledger.run("$ outbox_requeue --consumer ledger.book_invoice --all")
+    pair.wait(lambda: not left_over(), "the stored events are finished")
+    assert set(pair.booked("turned off")) >= RETRIED | REJECTED
+
+    deploy_sender("old again", old)
+    deploy_receiver("old again", old)
+    ledger.run("$ check --database default", STATS, "$ outbox_prune")
+    use(ledger, "turned off", ROOT)
+    ledger.run(*commands("Roll back"))
+    # Version 0.8.0 must recognise the events that were handled in the durable inbox.
+    output = billing.run("$ outbox_replay --all")
+    replayed = re.search(r"Replayed (\d+)", output.replace(",", ""))
+    assert int(replayed[1]) > pair.count("outboxmessage"), output
+    pair.wait_for_traffic("old again")
+
+    pair.stop(senders.pop())
+    numbers = range(1, pair.issued() + 1)
+    pair.wait(lambda: set(pair.booked()) == set(numbers), "all events are booked")
+    entries = pair.query("SELECT number, tax_number, source FROM shop_entry ORDER BY number")
+    assert entries == [(number, f"tax #{number}", "/billing") for number in numbers]
+    assert pair.count(dead_letters) == 0

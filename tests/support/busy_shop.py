@@ -167,6 +167,20 @@ class BusyShop:
             assert process.stop() == 0, process.text
         self.wait_for_traffic()
 
+    def replace(self, new: Deployment, *steps: str) -> None:
+        """Stop the old processes while events are waiting, run the steps, and only then start the new ones."""
+        [old] = self._running
+        worker = old.processes.pop("worker")
+        assert worker.stop() == 0, worker.text
+        latest = self._latest_number()
+        self.wait(lambda: self._latest_number() > latest + 2, "events are waiting")
+        for process in old.processes.values():
+            process.kill()
+        self._running.remove(old)
+        self.run(new, *steps)
+        self._start(new)
+        self.wait_for_traffic()
+
     def wait_for_traffic(self) -> None:
         """Wait until each running deployment has booked a new invoice of each running deployment."""
         latest = self._latest_number()

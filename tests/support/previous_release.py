@@ -13,12 +13,12 @@ from tests.support import services
 from tests.support.pages import section
 
 ROOT = Path(__file__).parents[2]
-#: The commit of version 0.7.0.
-RELEASE = "ec5b3b31"
+#: The commit of the previous release, version 0.8.0.
+RELEASE = "e0e73d98"
+#: The commit after which the dumps of that version in ``tests/released/data`` are named.
+RELEASE_DATA = "edf23e8"
 #: The commit of version 0.8.0.
 BEFORE_DURABLE_INBOX = "e0e73d98"
-#: The commit of version 0.5.0.
-BEFORE_DURABLE_TASKS = "9a13b7b"
 #: The commit of version 0.3.0, for projects that skip a release.
 OLDER_RELEASE = "0ffb456"
 
@@ -46,8 +46,3 @@ def commands(heading: str, page: str = "howto/upgrade.md") -> list[str]:
     found = re.findall(r"^ *\$ python manage.py (.+)$", section(page, heading), re.MULTILINE)
     assert found
     return [f"$ {line}" for line in found]
-
-
-def rollback_commands(commit: str) -> list[str]:
-    """Return the management commands that lead back to the schema of this release."""
-    return commands("Roll back" if commit == RELEASE else "Older releases")
