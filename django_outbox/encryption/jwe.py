@@ -346,7 +346,8 @@ def exported_jwk(keyring: Keyring, topic: str, kid: str | None = None) -> dict[s
 def parse_jwks(text: str) -> tuple[Key, ...]:
     """Parse the keys that another service exported for one topic.
 
-    :param text: One or more concatenated JSON Web Keys, or a JWK Set (RFC 7517).
+    :param text: One or more JSON Web Keys, or a JWK Set (RFC 7517). As in a keyring, commas or
+        spaces may separate the keys.
     :returns: The keys, which are valid only for that topic.
     :raises KeyringError: If the text has no keys (cause ``empty``) or is malformed (``form``).
     """
@@ -360,7 +361,7 @@ def parse_jwks(text: str) -> tuple[Key, ...]:
                 if (jwk["kty"], jwk["alg"]) != ("oct", "A256KW"):
                     raise ValueError
                 keys.append(Key.of(jwk["kid"], decode_bytes(jwk["k"]), KeyState.RETIRED))
-            rest = rest[end:].lstrip()
+            rest = rest[end:].lstrip().removeprefix(",").lstrip()
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError, KeyringError):
         raise KeyringError(
             "is not an exported key. Use the output of this command in the service that"

@@ -111,7 +111,7 @@ def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_chang
     edit_variable(terminals, "billing", "OUTBOX_KEYRING", lambda old: f"{old},{key}")
     run(migrate)
     exported = run(export).strip()
-    edit_variable(terminals, "ledger", "INVOICE_KEYS", lambda old: old + exported)
+    edit_variable(terminals, "ledger", "INVOICE_KEYS", lambda old: f"{old},{exported}")
     terminals.start("worker", f"{WORKER} -c 1")
     edit_variable(terminals, "billing", "OUTBOX_KEYRING", swap_states)
     terminals.start("billing", f"{BILLING_WORKER} -c 1")  # It runs a relay too.
@@ -128,7 +128,9 @@ def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_chang
     terminals.stop("worker")
 
     # In the wrong order, the ledger lacks the new key. It keeps the event until it has that key.
-    edit_variable(terminals, "ledger", "INVOICE_KEYS", lambda both: both.replace(exported, ""))
+    edit_variable(
+        terminals, "ledger", "INVOICE_KEYS", lambda both: both.replace(f",{exported}", "")
+    )
     terminals.append("ledger/ledger/settings.py", 'OUTBOX["CONSUMERS"] = {"MAX_ATTEMPTS": 2}\n')
     terminals.start("worker", f"{WORKER} -c 1")
     run(ISSUE.replace("A-1", "A-4"))

@@ -170,6 +170,13 @@ def test_another_services_exported_key_decrypts_even_if_our_keyring_has_the_same
             open_member(sealed(), keyring=ring, topic_keys=other, **PLACE)
 
 
+@pytest.mark.parametrize("separator", ["", " ", ",", " ,\n"])
+def test_exported_keys_are_separated_like_those_of_a_keyring(separator):
+    rings = [Keyring.of("default", [Key.of(kid, os.urandom(32))]) for kid in ("old", "new")]
+    text = separator.join(json.dumps(exported_jwk(ring, "invoice.issued")) for ring in rings)
+    assert [key.kid for key in parse_jwks(text)] == ["old", "new"]
+
+
 def test_a_message_id_can_be_given_as_text_or_as_a_uuid():
     place = {**PLACE, "message_id": UUID(str(PLACE["message_id"]))}
     assert open_member(sealed(), keyring=RING, **{**place, "message_id": str(place["message_id"])})
