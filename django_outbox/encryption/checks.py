@@ -57,6 +57,8 @@ def finding(number: str, text: str, hint: str, about: Any = None) -> CheckMessag
 # Checks of the settings and keyrings, and of the keys against their recorded fingerprints.
 
 #: The check id for each ``cause`` of a ``KeyringError``.
+#: The causes for which a key must be replaced. For the others, only the keyring's text is wrong.
+_NEED_NEW_KEY = {"same-key", "shared", "weak", "secret-key"}
 _KEYRING_ERRORS = {
     "form": "E002",
     "length": "E003",
@@ -163,8 +165,13 @@ def _check_ring(name: str, rings: list[Keyring]) -> list[CheckMessage]:
             )
             return [finding("W002", f"Keyring {error}", hint)]
         hint = "The keyring cannot be used until you fix this."
-        if error.cause != "unreachable":
+        if error.cause in _NEED_NEW_KEY:
             hint += " To generate a new key, run: manage.py outbox_keys generate"
+        elif error.cause != "unreachable":
+            hint += (
+                " Keep its keys, because new ones cannot decrypt your data. If you have none yet,"
+                " run: manage.py outbox_keys generate"
+            )
         return [finding(_KEYRING_ERRORS.get(error.cause, "E002"), f"Keyring {error}", hint)]
     except EncryptionError as error:
         return [finding("E001", str(error), "See docs/reference/encryption.md.")]

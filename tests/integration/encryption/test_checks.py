@@ -159,6 +159,14 @@ def test_a_ring_that_must_not_be_used(keyring: Any, expected: str, settings: Any
         assert secret not in str(messages[0])
 
 
+def test_a_comment_after_a_keyring_does_not_lead_to_replacing_its_keys(settings: Any):
+    keyrings = {"index": entry("i1"), "default": f"{entry('a')} # since January"}
+    settings.OUTBOX_ENCRYPTION = {"KEYRINGS": keyrings}
+    [message] = check_keyrings()
+    assert "comment" in message.msg
+    assert "Keep its keys" in message.hint
+
+
 class OutOfReach:
     local = True
 
