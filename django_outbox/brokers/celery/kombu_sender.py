@@ -57,7 +57,9 @@ class KombuTaskSender:
 
         Sending stops early if the broker goes down or time runs out. The remaining messages then
         have the outcome ``BROKER_DOWN`` or ``NOT_SENT``, respectively. If Sentinel replaces the master
-        meanwhile, the whole batch counts as not sent, although some of it may have arrived.
+        meanwhile, the whole batch counts as not sent, although some of it may have arrived. A
+        failover is noticed only once Sentinel reports it, which can take a few seconds, so what the
+        old master accepts until then can be lost.
         """
         if not calls:
             return []
@@ -220,7 +222,12 @@ def _may_be_too_large(call: TaskCall, error: Exception) -> bool:
 
 
 def _receipt_for(message_id: UUID, error: Exception, connection: Any) -> Receipt:
-    """Return the receipt for a message whose sending has raised ``error``."""
+    """Return the receipt for a message whose sending has raised ``error``.
+
+    On SQS, expired credentials, throttling and server errors are an outage, and count no attempt. A
+    missing queue or permission makes only that queue's messages wait. An invalid or oversized message
+    fails alone.
+    """
     codes, status = _codes_and_status(error)
     named = " ".join(sorted(codes))
     if cause := next((_UNROUTABLE[each] for each in codes if each in _UNROUTABLE), None):

@@ -85,6 +85,11 @@ class ConsumerMixin:
     they roll back the handler's transaction. Raise ``RejectMessage`` to dead-letter the message,
     ``RetryMessage`` to choose the delay of a retry, or ``PostponeMessage`` to count no attempt.
 
+    If the task takes an event straight from the broker, its hooks and a ``__call__`` that overrides
+    the mixin's get the CloudEvent as a dict in ``args[0]``. The ``__call__`` of a base class that comes
+    after the mixin gets the ``Message``. After a crash, the exception is then ``None`` in ``on_retry``
+    and a ``RejectMessage`` in ``on_failure``. It is also ``None`` after ``self.retry()`` without ``exc``.
+
     You can also pass the attributes to the decorator: ``@shared_task(base=ConsumerTask,
     topics=[…])``.
     """

@@ -4,6 +4,12 @@ The worker declares them whenever it connects, and keeps reading if that fails. 
 RabbitMQ to keep a rejected message, because the queue may lack its dead-letter exchange or queue.
 It publishes a confirmed copy instead. While RabbitMQ does not accept the copy of a dead letter or a
 retry, the worker holds the original unacknowledged, so that it is neither deleted nor run again.
+
+Held messages count against a quorum queue's prefetch limit, and each return of one counts against its
+delivery limit. Without the write permission on ``amq.default``, the worker leaves dead letters to the
+queue's dead-letter exchange, unless it has found that to be missing. If a retry queue has other
+arguments for returning its messages, retries wait in the worker, as with Celery's ``countdown``. For
+a partitioned queue whose partitions exist, the worker only reports what is missing.
 """
 
 from __future__ import annotations
