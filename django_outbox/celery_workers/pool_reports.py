@@ -3,6 +3,9 @@
 A report with a traceback can be larger than a pipe's buffer. Celery's event loop reads it in parts, and
 drops the parts that it has read when it reconnects. The call would then seem to run forever, and an outcome
 in the report would be lost.
+
+So the loop waits for the rest of a report. A process that is killed while it sends one delays the loop by
+two seconds.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 An outage of the database ends every lease. The process that would take over may not have noticed the
 outage, so the grace period begins when it sees the ended lease.
+
+A process that has noticed the outage also waits until a third of ``LEASE`` has passed since then.
+``outbox_consume --once`` does not wait.
 """
 
 from __future__ import annotations

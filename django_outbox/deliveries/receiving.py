@@ -2,7 +2,9 @@
 
 A received event is a row of the outbox that is published from the start, so no relay ever claims it. Its
 deliveries are created in the same transaction. If no consumer handles its topic, it gets a delivery to the
-queue's destination of the kind ``unhandled``, where it waits for one. See docs/decisions/durable-inbox.md.
+queue's destination of the kind ``unhandled``, where it waits for one. Once its topic has a consumer, a tick or
+the reader moves it there. The reader does so before it stores anything new, which keeps the order.
+See docs/decisions/durable-inbox.md.
 """
 
 from __future__ import annotations

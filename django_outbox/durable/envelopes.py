@@ -23,6 +23,7 @@ ENVELOPE, MARKER = "envelope", "marker"
 #: A larger call is not copied into its envelope, so that every broker accepts that.
 LARGEST_COPY: Final = 100_000
 #: The field of the payload with the call's ``MessageGroupId``. A retry without one keeps it.
+#: It is a copy beside the encrypted call, so that a keeper needs no keys to send an envelope.
 GROUP: Final = "message_group"
 
 

@@ -2,6 +2,9 @@
 
 A step gets its row only when the call before it ends. Until then, that call's payload has the step's
 revoke, and each step hands it on to the next.
+
+A revoke searches for the calls that list the step, even if the step has already finished. Following the
+step's ``causation_id`` would miss the new rows of a replayed chain, and the other calls in a chord's header.
 """
 
 from __future__ import annotations

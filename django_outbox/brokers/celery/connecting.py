@@ -2,6 +2,7 @@
 
 RabbitMQ stops reading a connection that publishes during an alarm, so it would not notice its closing.
 A process therefore keeps that socket, and publishes nothing more until RabbitMQ writes to it again.
+Waiting on the connection instead would delay the pool's forks. The socket is replaced after 15 minutes.
 """
 
 from __future__ import annotations

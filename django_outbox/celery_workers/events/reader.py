@@ -3,6 +3,9 @@
 It runs in a worker's main process, as a job of the agenda. It commits first and acknowledges second. While
 the database is down, it keeps what it has received, because a quorum queue counts each return. Every worker
 has a reader, and all but one stand by. See docs/decisions/durable-inbox.md.
+
+A short lease in the database keeps two readers from subscribing at the same moment. A reader that finds a
+second consumer gives way, because that may be a worker without ``DURABLE_INBOX``, which waits for nobody.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""What the workers tell each other about their queues, through the table ``WakeUpCount``."""
+"""What the workers tell each other about their queues, through the table ``WakeUpCount``.
+
+For the calls that it leaves in their rows, a worker sends a wake-up, which reaches an idle worker. A busy
+worker would receive that too late, so the lane is also announced in a row that workers read about once a
+second. A survey of the deliveries would need no such row, but costs more while a snapshot is open.
+"""
 
 from __future__ import annotations
 

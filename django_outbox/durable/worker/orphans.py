@@ -3,6 +3,11 @@
 The keeper that finds such a call ends it like one whose process its own pool has lost. It need not read
 the call's queue for that. But it needs the task's options to decide on a repeat, and the call's key to
 tell the result backend, the error callbacks and the chord.
+
+A keeper ends an outbox's calls one at a time. If an error callback kills this worker too, the waiting calls
+therefore lose no attempt, and Celery's main loop runs between two reports.
+
+If the task is paused, its call may be settled only after the pause.
 """
 
 from __future__ import annotations

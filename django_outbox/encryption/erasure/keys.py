@@ -222,6 +222,8 @@ def database_problem(using: str) -> str | None:
     """Return why values in this database cannot be encrypted with persons' keys, or None."""
     home = keys_alias()
     if not uses_sql(connections[using]):
+        # Its backend has no select_format(), with which a query reads the key beside each value. Also,
+        # if two transactions created the same person's key at once, a write conflict would abort them.
         return "persons' keys are not supported on MongoDB."
     if using != home and database_identity(using) != database_identity(home):
         return (
