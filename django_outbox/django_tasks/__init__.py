@@ -75,6 +75,10 @@ class OutboxBackend(BaseTaskBackend):
 
     ``BACKEND`` can name a subclass, which can set ``task_class`` and read its own ``OPTIONS`` from
     ``self.options``. Its module is imported when Django starts.
+
+    The ``errors`` of a result have the exception class and the code location of each failed
+    attempt. In a return value, keys that are numbers become strings. Tasks of Django and of its
+    backport can share one backend, and each sends the signals of its own package.
     """
 
     supports_defer = True

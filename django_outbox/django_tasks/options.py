@@ -141,6 +141,9 @@ def with_expiry(task: T, expires: float | timedelta | datetime) -> T:
     Use the copy like the result of ``task.using(…)``. Its deadline replaces the task's option
     ``expires``. Backends other than ``OutboxBackend`` ignore it.
 
+    You can also pass the copy to ``enqueue_with_key()`` or ``schedule()``. A task that has expired
+    is not a dead letter, so enqueue it again to run it after all.
+
     :param task: The task.
     :param expires: An aware datetime, or how long the task may wait once it is due, in seconds or
         as a ``timedelta``.

@@ -41,6 +41,10 @@ class BlindSearchMixin:
     Other admins can name the model in ``autocomplete_fields`` even if it has no ``search_fields``.
     Define ``get_autocomplete_label(self, obj)`` to give their widgets another text than ``str(obj)``.
     That text is not written to the admin's log, so it may include encrypted fields.
+
+    Double quotes keep a value with spaces together. The list's filters are applied first, so
+    choosing one can make a refused search possible. Facet counts repeat the search for each filter,
+    and leave out its matches if it is refused.
     """
 
     #: The blind indexes to search, such as ``["tax_id", "tax_id__last4"]``. A word or the whole

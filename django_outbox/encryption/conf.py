@@ -219,6 +219,9 @@ def load_keyrings() -> None:
     Call this function when a process starts. It then fails at once if a key is not available, and
     neither it nor its forked workers need the KMS later.
 
+    If a server loads the application before it forks, as ``gunicorn --preload`` does, its workers
+    inherit the keys and need no valid token for the KMS.
+
     :raises KeyringError: If a keyring or topic key is invalid or cannot be loaded.
     :raises EncryptionSettingsError: If ``OUTBOX_ENCRYPTION`` is invalid.
     """

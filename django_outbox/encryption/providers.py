@@ -42,6 +42,8 @@ class KeyProvider(Protocol):
 
     ``load()`` is called again periodically and when a value names an unknown key. To prevent that,
     give the class the attribute ``reloads = False``.
+
+    ``load()`` usually returns the result of ``parse_keyring(text, name)``.
     """
 
     #: True if loading is fast and needs no network. The system checks then always validate the

@@ -50,6 +50,11 @@ def search_encrypted(
     The search runs at once. It ignores case, accents, invisible characters and the separators in
     names and numbers. It skips erased and unreadable values.
 
+    These spellings find each other: ``Łukasz`` and ``Lukasz``, ``Strauß`` and ``Strauss``,
+    ``O'Brien`` and ``OBrien``, ``Anne-Marie`` and ``Anne Marie``, Arabic and Persian forms, and
+    hiragana and katakana. ``Annemarie`` does not find ``Anne Marie``, and ``+49 30`` does not find
+    ``030``. The text is never logged or sent to the database.
+
     :param queryset: The rows to search. Apply your other filters first.
     :param fields: The names of encrypted fields, also across relations, such as ``customer__name``.
     :param text: The words, or parts of words, to find, separated by spaces or commas. Double quotes

@@ -172,6 +172,9 @@ class Erased(str, Promise):
     If it came from a model field, you can save it in an encrypted field, which then reads as
     ``Erased`` too. Saving it in an unencrypted field raises ``SubjectErased``. If it came from the
     payload of a message, saving it in an encrypted field raises that error as well.
+
+    It is read whatever ``ON_ERROR`` says. Forms and the admin show it as "(erased)", and refuse a
+    new value.
     """
 
     #: Whether this marker came from a message's payload rather than from a model field.

@@ -2,6 +2,8 @@
 
 ``OUTBOX["PUBLISH_ON_COMMIT"]`` turns this on. It works only if ``DEBUG`` is true, so it has no
 effect in tests or in production. It is safe to run a relay at the same time.
+
+After ``set_autocommit(False)``, messages wait until autocommit is on again.
 """
 
 from __future__ import annotations

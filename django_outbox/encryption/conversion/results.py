@@ -3,6 +3,10 @@
 Only the end of the run counts, because a later migration may correct an earlier one. If no Python or
 SQL can change the values, the result is known before the run. Otherwise a sample from after the run
 is compared with one from before it, so that the run is not blamed for older damage.
+
+If the run fails at its end, only a single migration that runs in a transaction is rolled back, and
+any others stay applied. Values that were already unreadable, forbidden plaintext, and a blind index
+that has lost rows or a constraint cause only a warning.
 """
 
 from __future__ import annotations

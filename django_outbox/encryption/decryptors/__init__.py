@@ -99,6 +99,9 @@ class FernetEncryptedFields(FernetDecryptor):
     as a string, so that is what you read. There is no encrypted float field, so use
     ``EncryptedDecimalField`` or ``EncryptedTextField``.
 
+    A number with more than ``decimal_places`` places is never rounded: ``outbox_reencrypt`` lists
+    its row, and ``save()`` raises ``ValueWouldChange``.
+
     :param secret_keys: One secret or a list of them. The default is ``settings.SECRET_KEY`` and
         ``settings.SECRET_KEY_FALLBACKS``.
     :param salt_keys: One salt or a list of them. The default is ``settings.SALT_KEY``.

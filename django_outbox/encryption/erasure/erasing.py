@@ -366,6 +366,8 @@ class _Encoder(DjangoJSONEncoder):
 def export_subject(subject: SubjectLike) -> dict[str, Any]:
     """Return a person's rows and stored messages in plaintext, ready to be written as JSON.
 
+    A field of a received event stays encrypted if this project does not have its key.
+
     :param subject: The person, as ``"customer:7"``, ``("customer", 7)`` or a ``Subject``.
     :returns: A dict with the keys ``subject``, ``tenant``, ``exported_at``, ``erased`` (whether the
         person is erased), ``data`` (lists of records by the name of their model) and

@@ -3,6 +3,11 @@
 A value must be encrypted for the id that its row has after the write. The instance may hold another
 one: a default that an upsert never stores, an id that is not among ``update_fields``, a spelling
 that the database treats as equal, or none at all because the person's row was deleted.
+
+So ``save(update_fields=…)``, ``bulk_update()`` and ``bulk_create(update_conflicts=True)`` encrypt
+for the id that the row already has, unless they write the id too. An instance that was not loaded
+from the database gets that id in place of its default. A new row cannot be saved with a value while
+the field with the id is empty.
 """
 
 from __future__ import annotations

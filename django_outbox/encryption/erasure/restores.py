@@ -2,6 +2,14 @@
 
 An erasure covers a *family* of keys: a person's key and those that have replaced it after a leak.
 A backup may have more or fewer keys of the family than the journal lists.
+
+If an id is not a UUID and may belong to a new person, ``outbox_erase --again`` keeps the data and
+fails. It knows the person's own row only if a ``subject`` names a unique column or a foreign key to
+it. Otherwise the project's receivers run for whoever has the id.
+
+If the backup has no trace of an id, the command warns. An auto-incremented id is then free for a
+new person, and any other id stays erased. If a file of the journal is damaged, the command erases
+the key that the file's name identifies.
 """
 
 from __future__ import annotations

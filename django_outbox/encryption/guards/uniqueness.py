@@ -6,6 +6,10 @@ A ``UniqueRule`` restates one of them in terms of the encrypted fields.
 
 The unique index itself can miss a duplicate while index keys rotate, and while the column still
 holds plaintext. In those two cases, saving an instance checks the rules first.
+
+During a conversion, two rows may already be duplicates. Each can be saved with its value unchanged,
+but once the column writes ciphertext, the first one to be encrypted blocks the other. While the
+encrypted field itself has ``unique=True``, forms refuse both.
 """
 
 from __future__ import annotations

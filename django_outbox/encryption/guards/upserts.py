@@ -1,6 +1,9 @@
 """Let ``bulk_create(update_conflicts=True)`` name an encrypted field in ``unique_fields``.
 
 The database finds a conflict only in a unique index, and that is on the field's blind index.
+
+While a column is being converted or index keys rotate, that index can miss the row, so an existing
+value raises ``IntegrityError`` instead of being updated.
 """
 
 from __future__ import annotations

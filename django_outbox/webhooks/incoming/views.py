@@ -34,6 +34,10 @@ def webhook_view(sender: str) -> Callable[..., HttpResponse]:
     The view is exempt from CSRF protection, ``LoginRequiredMiddleware`` and ``ATOMIC_REQUESTS``. It confirms
     a webhook only after the webhook has been committed.
 
+    It answers 200 to a handshake too. It refuses a malformed body (400), a bad signature or time
+    (401), a wrong method (405), a chunked body under ``runserver`` (411) and a body that is too
+    large (413).
+
     :param sender: A key of ``OUTBOX_WEBHOOKS["INCOMING"]``.
     :returns: A view function for ``path()``. It ignores the parameters of the URL.
     """

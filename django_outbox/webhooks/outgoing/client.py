@@ -1,4 +1,13 @@
-"""Send one signed request with aiohttp. No other module imports aiohttp."""
+"""Send one signed request with aiohttp. No other module imports aiohttp.
+
+The URL's path and query are sent as they are written, except that characters outside ASCII are
+percent-encoded as UTF-8. An international host name is converted with IDNA. Basic authentication
+uses UTF-8.
+
+At most 4 kB of a response body are read, or ``RESPONSE_BYTES`` if that is more. Nothing is
+decompressed, and no cookies are kept. A 2xx status is a success even if the rest of the answer is
+malformed or incomplete.
+"""
 
 from __future__ import annotations
 

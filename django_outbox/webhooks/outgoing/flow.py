@@ -1,6 +1,9 @@
 """The figures of outgoing webhooks for the dashboard, ``outbox_stats`` and the metrics.
 
 They form one row of the *flow* table, which shows the backlog and the rates at each stage.
+
+Its backlog includes the events of paused endpoints, and its dead deliveries are the events that
+endpoints have missed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The events that announce that an endpoint is failing, was disabled or has recovered."""
+"""The events that announce that an endpoint is failing, was disabled or has recovered.
+
+Each is enqueued in the transaction that changes the endpoint, and in its tenant. ``recovered``
+follows the first successful request after ``failing`` or ``disabled``. In the payload, ``failures``
+is the number of failed requests in a row.
+"""
 
 from __future__ import annotations
 
