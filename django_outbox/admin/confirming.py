@@ -130,7 +130,7 @@ ACTIONS: Final = {
             REPLAY,
             gettext_lazy("Replay"),
             gettext_lazy(
-                "Published messages are sent again to every consumer with their original"
+                "The messages are delivered again to every consumer with their original"
                 " message ids. A consumer skips a message as long as its inbox records it."
                 " Deliveries that have failed run again, even if they were then discarded."
                 " A replayed Celery task runs again, so a filter includes Celery tasks only if"

@@ -87,7 +87,7 @@ class SealedMember(dict[str, str]):
             )
         raise UnknownKey(
             f"belongs to {self.source!r} and is missing here. Ask that service to run"
-            f" manage.py outbox_keys export --topic {self.topic} --kid {self.kid}, and add"
+            f" manage.py outbox_keys export --topic {self.topic} --kid {self.kid} --for NAME, and add"
             f' the output to OUTBOX_ENCRYPTION["TOPIC_KEYS"]["{self.topic}"].',
             kid=self.kid,
         )

@@ -111,7 +111,7 @@ _ADVICE: dict[str, Promise] = {
     ),
     Cause.MISSING_KEY: _(
         "The process lacks the key that the message was encrypted with. If another service sent the"
-        " message, run manage.py outbox_keys export --topic TOPIC there, and add the output to"
+        " message, run manage.py outbox_keys export --topic TOPIC --for NAME there, and add the output to"
         " OUTBOX_ENCRYPTION['TOPIC_KEYS']. Otherwise, add the key to the keyring. Restart the process,"
         " then requeue any dead messages."
     ),

@@ -140,7 +140,7 @@ def test_the_advice_about_a_topic_key_is_whole(store):
     topic = "billing.invoices.invoice.issued"
     error = (
         "UnknownKey: key '2026a' belongs to 'https://billing.example.com' and is missing here. Ask that"
-        f" service to run manage.py outbox_keys export --topic {topic} --kid 2026a, and add"
+        f" service to run manage.py outbox_keys export --topic {topic} --kid 2026a --for NAME, and add"
         f' the output to OUTBOX_ENCRYPTION["TOPIC_KEYS"]["{topic}"].'
     )
     store(attempts=1, last_cause="missing_key", last_error=error)
