@@ -18,20 +18,20 @@ from uuid import UUID
 from django.db import IntegrityError
 from django.db.backends.utils import CursorWrapper
 
-from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings
+from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import MAX_NAME
 from django_outbox.context import fitted
 from django_outbox.databases.clock import as_microseconds, read_clock
 from django_outbox.databases.lifecycle import WITHOUT_RELAY
 from django_outbox.databases.mysql_json import json_value
-from django_outbox.deliveries.destinations import store_destinations
+from django_outbox.deliveries.destinations import database_publishers, store_destinations
 from django_outbox.deliveries.fan_out import fan_out
 from django_outbox.deliveries.loading import messages_of
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
 from django_outbox.messages.received import as_stored, spare_id
-from django_outbox.messages.routing import Kind
+from django_outbox.messages.routing import DURABLE_TASKS, INCOMING_WEBHOOKS, Kind
 from django_outbox.models import (
     Delivery,
     DeliveryStatus,
@@ -246,12 +246,14 @@ class _Destinations:
 
 
 def _drops_unhandled() -> bool:
-    """Return whether the project wants no event to wait for a consumer."""
-    return any(
-        publisher.backend == DATABASE_PUBLISHER
-        and publisher.options.get("WITHOUT_CONSUMER") == "confirm"
-        for publisher in outbox_settings().publishers.values()
-    )
+    """Return whether the project wants no event to wait for a consumer.
+
+    All of its own database publishers must say so. Those that this package adds say nothing about events.
+    """
+    publishers = outbox_settings().publishers
+    own = set(database_publishers()) - {DURABLE_TASKS, INCOMING_WEBHOOKS}
+    choices = {publishers[alias].options.get("WITHOUT_CONSUMER") for alias in own}
+    return choices == {"confirm"}
 
 
 # The id of a row. It is the event's own id, unless a different event has that one. This happens if a

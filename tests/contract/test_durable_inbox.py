@@ -237,6 +237,23 @@ def test_a_project_can_drop_unhandled_events_as_it_does_its_own(outbox_settings)
     assert not Delivery.objects.exists()
 
 
+def test_incoming_webhooks_do_not_make_a_project_drop_unhandled_events(settings):
+    verifier = "django_outbox.webhooks.incoming.GitHub"
+    settings.OUTBOX_WEBHOOKS = {"INCOMING": {"github": {"VERIFIER": verifier, "SECRETS": ["s"]}}}
+    receive(foreign())
+    assert Delivery.objects.get().destination.kind == DestinationKind.UNHANDLED
+
+
+def test_a_publisher_that_drops_only_some_topics_does_not_drop_received_events(outbox_settings):
+    waiting = {"BACKEND": DATABASE_PUBLISHER}
+    outbox_settings(
+        PUBLISHERS={"default": waiting, "clicks": waiting | {"WITHOUT_CONSUMER": "confirm"}},
+        ROUTES=[("click.*", {"publisher": "clicks"}), ("#", {})],
+    )
+    receive(foreign())
+    assert Delivery.objects.get().destination.kind == DestinationKind.UNHANDLED
+
+
 def test_the_log_names_the_task_of_each_handled_event(shop, caplog):
     declare(shop, "ledger.book", consumer_name="ledger")
     receive(event := foreign({"name": "private"}))
