@@ -31,7 +31,7 @@ from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
 from django_outbox.messages.received import as_stored, spare_id
-from django_outbox.messages.routing import DURABLE_TASKS, INCOMING_WEBHOOKS, Kind
+from django_outbox.messages.routing import Kind
 from django_outbox.models import (
     Delivery,
     DeliveryStatus,
@@ -125,7 +125,7 @@ class DurableInbox:
             consumer_ids = destinations.consumers_of(arrival)
             if consumer_ids:
                 deliveries.append((loaded, consumer_ids))
-            elif not _drops_unhandled():
+            elif not _drops_unhandled(message.topic):
                 # It needs no ordering key to wait, because _release() goes by the order of the rows.
                 unordered = replace(loaded, aggregate_id="")
                 deliveries.append((unordered, [destinations.unhandled_of(arrival.queue)]))
@@ -245,14 +245,14 @@ class _Destinations:
         return self._ids[kind, name]
 
 
-def _drops_unhandled() -> bool:
-    """Return whether the project wants no event to wait for a consumer.
-
-    All of its own database publishers must say so. Those that this package adds say nothing about events.
-    """
-    publishers = outbox_settings().publishers
-    own = set(database_publishers()) - {DURABLE_TASKS, INCOMING_WEBHOOKS}
-    choices = {publishers[alias].options.get("WITHOUT_CONSUMER") for alias in own}
+def _drops_unhandled(topic: str) -> bool:
+    """Return whether the project would drop its own event of this topic, if no consumer handled it."""
+    settings = outbox_settings()
+    route = settings.routes.route_for(topic)
+    if route is None:
+        return False
+    aliases = set(route.publishers).intersection(database_publishers())
+    choices = {settings.publishers[alias].options.get("WITHOUT_CONSUMER") for alias in aliases}
     return choices == {"confirm"}
 
 

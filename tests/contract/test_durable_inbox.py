@@ -244,14 +244,19 @@ def test_incoming_webhooks_do_not_make_a_project_drop_unhandled_events(settings)
     assert Delivery.objects.get().destination.kind == DestinationKind.UNHANDLED
 
 
-def test_a_publisher_that_drops_only_some_topics_does_not_drop_received_events(outbox_settings):
-    waiting = {"BACKEND": DATABASE_PUBLISHER}
+@pytest.mark.parametrize(
+    "default", [DATABASE_PUBLISHER, "django_outbox.publishers.locmem.LocMemPublisher"]
+)
+def test_a_publisher_drops_only_the_received_events_of_its_own_topics(outbox_settings, default):
+    dropping = {"BACKEND": DATABASE_PUBLISHER, "WITHOUT_CONSUMER": "confirm"}
     outbox_settings(
-        PUBLISHERS={"default": waiting, "clicks": waiting | {"WITHOUT_CONSUMER": "confirm"}},
+        PUBLISHERS={"default": {"BACKEND": default}, "clicks": dropping},
         ROUTES=[("click.*", {"publisher": "clicks"}), ("#", {})],
     )
-    receive(foreign())
-    assert Delivery.objects.get().destination.kind == DestinationKind.UNHANDLED
+    receive(foreign(topic="order.placed"), foreign(topic="click.counted"))
+    waiting = Delivery.objects.get()
+    assert waiting.topic == "order.placed"
+    assert waiting.destination.kind == DestinationKind.UNHANDLED
 
 
 def test_the_log_names_the_task_of_each_handled_event(shop, caplog):
