@@ -57,8 +57,6 @@ def finding(number: str, text: str, hint: str, about: Any = None) -> CheckMessag
 # Checks of the settings and keyrings, and of the keys against their recorded fingerprints.
 
 #: The check id for each ``cause`` of a ``KeyringError``.
-#: The causes for which a key must be replaced. For the others, only the keyring's text is wrong.
-_NEED_NEW_KEY = {"same-key", "shared", "weak", "secret-key"}
 _KEYRING_ERRORS = {
     "form": "E002",
     "length": "E003",
@@ -71,6 +69,8 @@ _KEYRING_ERRORS = {
     "primaries": "E010",
     "unreachable": "E011",
 }
+#: The causes for which a key must be replaced. For the others, only the keyring's text is wrong.
+_NEED_NEW_KEY = {"same-key", "shared", "weak", "secret-key"}
 _GENERATE = "Generate a key with: manage.py outbox_keys generate"
 
 

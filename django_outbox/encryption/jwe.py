@@ -343,6 +343,9 @@ def exported_jwk(keyring: Keyring, topic: str, kid: str | None = None) -> dict[s
     }
 
 
+_SEPARATORS = re.compile(r"\A[,\s]+")
+
+
 def parse_jwks(text: str) -> tuple[Key, ...]:
     """Parse the keys that another service exported for one topic.
 
@@ -353,7 +356,7 @@ def parse_jwks(text: str) -> tuple[Key, ...]:
     """
     __traceback_hide__ = True
     keys: list[Key] = []
-    rest = without_invisible(text)
+    rest = _SEPARATORS.sub("", without_invisible(text))
     try:
         while rest:
             found, end = _read_json(rest)
@@ -361,11 +364,11 @@ def parse_jwks(text: str) -> tuple[Key, ...]:
                 if (jwk["kty"], jwk["alg"]) != ("oct", "A256KW"):
                     raise ValueError
                 keys.append(Key.of(jwk["kid"], decode_bytes(jwk["k"]), KeyState.RETIRED))
-            rest = rest[end:].lstrip().removeprefix(",").lstrip()
+            rest = _SEPARATORS.sub("", rest[end:])
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError, KeyringError):
         raise KeyringError(
             "is not an exported key. Use the output of this command in the service that"
-            " sends the topic: manage.py outbox_keys export --topic …"
+            " sends the topic: manage.py outbox_keys export --topic … --for NAME"
         ) from None
     if not keys:
         raise KeyringError("has no keys.", cause="empty")

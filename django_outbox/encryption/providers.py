@@ -114,7 +114,7 @@ class SettingsKeys:
             raise KeyringError(
                 f'has no keys: OUTBOX_ENCRYPTION["TOPIC_KEYS"]["{topic}"] is empty. Set it, or its'
                 " environment variable, to the output of this command in the service that sends"
-                f" the topic: manage.py outbox_keys export --topic {topic}",
+                f" the topic: manage.py outbox_keys export --topic {topic} --for NAME",
                 cause="empty",
                 place=topic,
             )

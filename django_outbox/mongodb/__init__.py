@@ -6,6 +6,6 @@ The documents have the same fields as the rows of a SQL database, so the models 
 work unchanged. This app adds the features that MongoDB lacks, such as integer ids and default
 values (see documents.py).
 
-After a ``TransientTransactionError``, a handler is run again at once up to five times. Its message is
+After a ``TransientTransactionError``, a handler is run again at once, up to five times in all. Its message is
 then postponed without counting an attempt.
 """

@@ -126,8 +126,8 @@ class Key:
         _check_kid(kid)
         if len(secret) != KEY_BYTES:
             raise KeyringError(
-                f"has {len(secret)} bytes; a key is {KEY_BYTES} random bytes in base64. Make one"
-                " with: manage.py outbox_keys generate",
+                f"has {len(secret)} bytes; a key is {KEY_BYTES} random bytes in base64. Check that it"
+                " was copied completely. If you have no key yet, run: manage.py outbox_keys generate",
                 cause="length",
                 kid=kid,
             )

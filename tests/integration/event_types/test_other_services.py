@@ -300,7 +300,7 @@ def test_an_empty_topic_key_is_reported_with_its_setting_and_the_command(databas
     settings.OUTBOX_ENCRYPTION = {"TOPIC_KEYS": {TOPIC: text}}
     [warning] = [each.msg for each in check_keyrings() if each.id.endswith("W002")]
     assert f'OUTBOX_ENCRYPTION["TOPIC_KEYS"]["{TOPIC}"] is empty' in warning
-    assert warning.endswith(f"manage.py outbox_keys export --topic {TOPIC}")
+    assert warning.endswith(f"manage.py outbox_keys export --topic {TOPIC} --for NAME")
     assert "sealed" in repr(handled(received()))
 
 

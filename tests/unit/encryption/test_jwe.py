@@ -175,6 +175,8 @@ def test_exported_keys_are_separated_like_those_of_a_keyring(separator):
     rings = [Keyring.of("default", [Key.of(kid, os.urandom(32))]) for kid in ("old", "new")]
     text = separator.join(json.dumps(exported_jwk(ring, "invoice.issued")) for ring in rings)
     assert [key.kid for key in parse_jwks(text)] == ["old", "new"]
+    _, new = text.split("}", 1)  # An operator has deleted the old key, but not its separator.
+    assert [key.kid for key in parse_jwks(new)] == ["new"]
 
 
 def test_a_message_id_can_be_given_as_text_or_as_a_uuid():
