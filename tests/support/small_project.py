@@ -71,6 +71,8 @@ class SmallProject:
             "PYTHONPATH": python_path(directory, Path(__file__).parents[2]),
             # Two files of one size written within a second would share a cached bytecode.
             "PYTHONDONTWRITEBYTECODE": "1",
+            # Output and errors share one pipe, and must arrive in the order in which they are written.
+            "PYTHONUNBUFFERED": "1",
         }
         self.write("settings.py", SETTINGS)
 
