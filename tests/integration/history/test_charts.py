@@ -10,12 +10,12 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone, translation
 
 from django_outbox.consumers.history.figures import ANY_TASK, IDLE, RELAYS, TOTAL, Figures, Series
-from django_outbox.databases.clock import EPOCH
+from django_outbox.databases.clock import EPOCH, read_clock
 from django_outbox.models import Destination
 from django_outbox.operations.monitoring import charts
 from django_outbox.operations.monitoring.charts import history_of, round_number, round_seconds
 from tests.integration.admin.conftest import LIST, browse
-from tests.support.history import store
+from tests.support.history import store, this_minute
 
 __all__ = ["browse"]
 
@@ -102,10 +102,12 @@ def test_an_axis_holds_the_highest_value_and_has_a_whole_middle(most):
 
 
 def test_the_dashboard_and_a_consumer_s_page_each_show_their_own_figures(browse, monkeypatch):
-    now = timezone.now()  # A consumer's page gives its own time to the charts.
-    monkeypatch.setattr(charts, "read_clock", lambda alias: now)
+    # A consumer's page reads the real clock, so fill every minute with which the charts may end.
+    monkeypatch.setattr(charts, "read_clock", read_clock)
     figures = {TOTAL: Figures(backlog=75), Series("consumer", "ledger"): Figures(backlog=42)}
-    store(int(now.timestamp()) // 60 - 2, figures)
+    now = this_minute()
+    for minute in range(now - 2, now + 5):
+        store(minute, figures)
     client = browse("view")
     assert "Backlog: latest 75" in client.get(f"{LIST}dashboard/").text
     Destination.objects.create(kind="consumer", name="ledger")
