@@ -236,7 +236,7 @@ def no_skip_locked(alias: str) -> Error:
     return Error(
         f"The server of the database {alias!r} does not support SKIP LOCKED, so relays would "
         "wait for each other.",
-        hint="Use MySQL 8.0.1, MariaDB 10.6 or a later version.",
+        hint="Use MySQL 8.0.13, MariaDB 10.6 or a later version.",
         id="django_outbox.E015",
     )
 
