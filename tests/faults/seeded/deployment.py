@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from tests.faults.seeded.options import POOL_SIZES
 from tests.faults.seeded.processes import Process, Service, writing_to
+from tests.support.database_servers import MariaDBServer
 from tests.support.proxy import TcpProxy
 from tests.support.threads import wait_until
 
@@ -164,6 +165,9 @@ class Deployment:
         proxies = {each: TcpProxy("127.0.0.1", port) for each, port in self._ports(project).items()}
         ports = {server: each.port for server, each in proxies.items()}
         environment = self._environment(project, ports) | {"SHOP_SERVICE": roles[0]}
+        if isinstance(project.database, MariaDBServer):
+            # Django's own model checks connect to MariaDB, so no worker would start during an outage.
+            environment["CELERY_SKIP_CHECKS"] = "1"
         start = partial(Process, arguments, environment, self.folder / f"{name}.log")
         self.services.append(Service(name, roles, start, proxies, self.report, usual_codes))
 
