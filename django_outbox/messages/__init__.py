@@ -66,6 +66,9 @@ class Message:
     event_id: str = field(default="", repr=False, compare=False)
     """The CloudEvents ``id`` as the producer wrote it, which can be any text. It is always set in a
     handler. In a publisher it is empty, and ``str(id)`` is sent."""
+    is_received: bool = field(default=False, repr=False, compare=False)
+    """Whether the durable inbox has stored the event. It is then another service's, whatever its
+    ``source`` is."""
 
     @cached_property
     def payload(self) -> Any:

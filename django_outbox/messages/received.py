@@ -39,6 +39,7 @@ def as_stored(
     if event_id is None:
         return message
     values: dict[str, Any] = {field.name: getattr(message, field.name) for field in fields(Message)}
+    values["is_received"] = True
     values["event_id"] = event_id
     values["source"] = source
     values["created_at"] = datetime.fromisoformat(event_time) if event_time else None

@@ -74,7 +74,7 @@ def test_the_handler_gets_the_message_that_has_arrived(shop, created_at):
     [got] = handled
     assert type(got) is Message
     assert got.payload == event.payload
-    assert asdict(replace(got, body="")) == asdict(replace(event, body=""))
+    assert asdict(replace(got, body="")) == asdict(replace(event, body="", is_received=True))
 
 
 @pytest.mark.parametrize("body", ["null", "7", '"text"', "[]"])
