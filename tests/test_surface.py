@@ -84,9 +84,7 @@ MODULES = {
     "django_outbox.encryption.blind_index": "tag_of tags_of",
     "django_outbox.encryption.debug": "MaskingReporterFilter",
     "django_outbox.encryption.decryptors": "Decryptor EncryptedModelFields FernetEncryptedFields",
-    "django_outbox.encryption.erasure": (
-        "register_place register_unreached subject_began_anew subject_erased subject_erasing"
-    ),
+    "django_outbox.encryption.erasure": "",
     "django_outbox.encryption.erasure_admin": "EraseMixin",
     "django_outbox.encryption.erasure_places": "Erasure Person Place",
     "django_outbox.encryption.exceptions": "",

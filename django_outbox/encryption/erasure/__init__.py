@@ -9,11 +9,13 @@ Two things are outside of this package, because every encrypted field needs them
 ``encryption.subjects``, and ``encryption.keys.persons``, which decrypts a person's key for a stored value.
 
 Django imports this module while it starts, so it holds only the signals and the registrations.
+The functions of ``erasing`` are imported on first use (PEP 562).
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
 
 from django.dispatch import Signal
 from django.utils.functional import Promise
@@ -21,7 +23,19 @@ from django.utils.functional import Promise
 from django_outbox.encryption.hooks import Registry
 
 if TYPE_CHECKING:
+    from django_outbox.encryption.erasure.erasing import begin_anew, erase, export_subject
     from django_outbox.encryption.erasure.places import Place
+
+__all__ = [
+    "begin_anew",
+    "erase",
+    "export_subject",
+    "register_place",
+    "register_unreached",
+    "subject_began_anew",
+    "subject_erased",
+    "subject_erasing",
+]
 
 #: Sent inside the transaction of an erasure before anything is erased, so receivers can still read
 #: the person's values. An exception in a receiver cancels the erasure. Arguments: ``subject``
@@ -62,3 +76,11 @@ def register_unreached(name: str, explanation: str | Promise) -> None:
         translation.
     """
     registered_unreached.add(name, explanation)
+
+
+if not TYPE_CHECKING:  # A type checker would otherwise accept any name.
+
+    def __getattr__(name: str) -> Any:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"{__name__}.erasing"), name)
