@@ -23,6 +23,11 @@ _LONGEST_HOLD = timedelta(hours=1)
 class OutboxError(Exception):
     """The base class of this package's exceptions, except those of ``django_outbox.encryption``."""
 
+    def __reduce__(self) -> tuple[object, ...]:
+        # By default, unpickling calls the class with ``args``, which most subclasses do not accept.
+        kind = type(self)
+        return kind.__new__, (kind,), {**vars(self), "args": self.args}
+
 
 class ImproperlyConfiguredOutbox(OutboxError):
     """A setting is invalid, so nothing was started. The message names the setting and the fix."""

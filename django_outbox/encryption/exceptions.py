@@ -45,7 +45,7 @@ class EncryptionError(Exception):
         return f"{', '.join(where)}: {self.reason}" if where else self.reason
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _rebuilt, (type(self), self.reason, self.kid, self.place, self.pk)
+        return _rebuilt, (type(self), self.reason, self.kid, self.place, self.pk), vars(self)
 
 
 def _rebuilt(
@@ -68,9 +68,6 @@ class KeyringError(EncryptionError):
     def __init__(self, reason: str, *, cause: str = "form", **where: Any) -> None:
         super().__init__(reason, **where)
         self.cause = cause
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return *super().__reduce__(), {"cause": self.cause}
 
 
 def provider_outage(error: BaseException) -> KeyringError | None:
@@ -139,9 +136,6 @@ class SearchRefused(EncryptionError):
     def __init__(self, reason: str, *, advice: str = "", **where: Any) -> None:
         super().__init__(reason, **where)
         self.advice = advice
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return *super().__reduce__(), {"advice": self.advice}
 
 
 class InvalidSubject(EncryptionError, ValueError):

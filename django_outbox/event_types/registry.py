@@ -24,7 +24,7 @@ from django_outbox.event_types.adapters import (
 )
 from django_outbox.event_types.schemas import FORMATS_OF_MODELS, CompiledSchema, Schema
 from django_outbox.event_types.sensitive_fields import Mark, SensitiveFields
-from django_outbox.exceptions import InvalidReceivedPayload, UnknownSchemaVersion
+from django_outbox.exceptions import InvalidReceivedPayload, OutboxError, UnknownSchemaVersion
 from django_outbox.messages.routing import form_problem
 
 #: The schema of an encrypted field: an object that wraps a JWE in compact form (RFC 7516).
@@ -50,6 +50,8 @@ class InvalidEventType(ValueError):
 
     def __init__(self, topic: str, version: int, reason: str) -> None:
         super().__init__(f"event type {topic!r} version {version}: {reason}")
+
+    __reduce__ = OutboxError.__reduce__
 
 
 @dataclass(frozen=True, slots=True)
