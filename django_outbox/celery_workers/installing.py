@@ -86,7 +86,9 @@ def _exit_if_misrouted() -> None:
         from django_outbox.checks.durable_inbox import worker_errors
 
         found += worker_errors()
-    errors = [str(message) for message in found if not message.is_silenced()]
+    errors = [
+        str(message) for message in found if message.is_serious() and not message.is_silenced()
+    ]
     if errors:
         raise SystemExit("\n".join(errors))
 

@@ -95,7 +95,6 @@ _FOR_DEPLOYMENT: Final = (
 _WITH_DATABASE: Final = (
     "checks.databases.check_server",
     "checks.durable_inbox.check_tables",
-    "checks.send_to.check_own_events",
     "checks.tenants.check_routing",
     "checks.event_types.check_index_tags",
     "checks.deliveries.check_relays",
@@ -114,7 +113,6 @@ _OF_ONE: Final = (
     "checks.deliveries.check_relays",
     "checks.deliveries.check_stored_consumers",
     "checks.event_types.check_index_tags",
-    "checks.send_to.check_own_events",
     "mongodb.checks.check_app",
     "mongodb.checks.check_routes",
     "mongodb.checks.check_server",

@@ -2,24 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
-from typing import Any, Final
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 from django.core import checks
 from django.core.checks import CheckMessage, Error
-from django.db import Error as DatabaseError
 
 from django_outbox.conf import local_publishers, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, registry_problems
-from django_outbox.databases import outbox_alias
-from django_outbox.databases.connecting import temporary_connection
-from django_outbox.deliveries.missed_topics import consumers_that_miss, may_miss_topics
 from django_outbox.messages.routing import Kind, Route, covers, intersection, may_subscribe
-from django_outbox.models import OutboxMessage
-
-#: How many of the newest rows show which topics the project enqueues.
-_LATEST_ROWS: Final = 10_000
 
 
 def check_consumers(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -29,33 +20,21 @@ def check_consumers(**kwargs: Any) -> Iterator[CheckMessage]:
     for consumer in all_consumers():
         for pattern in consumer.patterns:
             # The last route is the widest, so its correction often covers the others.
-            yield from list(_errors(consumer, pattern))[-1:]
+            by_level = {problem.level: problem for problem in _problems(consumer, pattern)}
+            yield from by_level.values()
 
 
-def check_own_events(
-    *, databases: Sequence[str] | None = None, **kwargs: Any
-) -> Iterator[CheckMessage]:
-    """Warn about each consumer of a durable inbox that has missed events which this project has enqueued."""
-    alias = outbox_alias()
-    if alias not in (databases or ()) or not may_miss_topics():
-        return
-    latest = OutboxMessage.objects.using(alias).order_by("-id").values_list("kind", "topic")
-    topics: set[str] = set()
-    # The checks also run before migrate. Other checks report a database that cannot be read.
-    with suppress(DatabaseError), temporary_connection(alias):
-        topics = {topic for kind, topic in latest[:_LATEST_ROWS] if kind == Kind.EVENT}
-    for topic in sorted(topics):
-        if route := outbox_settings().routes.route_for(topic):
-            yield from (
-                own_events_missed(it.name, topic, route) for it in consumers_that_miss(topic)
-            )
+def misses_own_events(consumer: Consumer, topic: str) -> bool:
+    """Return whether ``W360`` applies to this topic of the consumer, and is not silenced."""
+    found = _problems(consumer, topic)
+    return any(each.id == "django_outbox.W360" and not each.is_silenced() for each in found)
 
 
-def _errors(consumer: Consumer, pattern: str) -> Iterator[Error]:
+def _problems(consumer: Consumer, pattern: str) -> Iterator[CheckMessage]:
     settings = outbox_settings()
     send_to, local = settings.celery.send_to, local_publishers(settings.publishers)
     routes = settings.routes.routes
-    # Its events may all come from other services. check_own_events() looks for the project's own.
+    # Its events may all come from other services, which the settings do not say.
     may_receive = settings.celery.durable_inbox and not consumer.runs_tasks
     for position, part in _first_matches(pattern, [each.pattern for each in routes]):
         route = routes[position]
@@ -64,8 +43,8 @@ def _errors(consumer: Consumer, pattern: str) -> Iterator[Error]:
         queues = [each for each in route.publishers if each in send_to]
         is_called = [list(_calls(consumer, part, send_to[each])) for each in queues]
         if len(queues) == len(route.publishers) and not any(map(all, is_called)):
-            if not may_receive:
-                yield topic_taken(consumer.name, part, route)
+            report = own_events_missed if may_receive else topic_taken
+            yield report(consumer.name, part, route)
         elif set(local) & set(route.publishers) and any(map(any, is_called)):
             yield topic_doubled(consumer.name, part)
 
@@ -117,13 +96,15 @@ def topic_taken(consumer: str, pattern: str, route: Route) -> Error:
     )
 
 
-def own_events_missed(consumer: str, topic: str, route: Route) -> checks.Warning:
+def own_events_missed(consumer: str, pattern: str, route: Route) -> checks.Warning:
     return checks.Warning(
-        f"The consumer {consumer!r} handles {topic!r}, but does not get this project's own events of"
-        " that topic, because OUTBOX['CELERY']['SEND_TO'] sends them only to other services.",
-        hint="If it is only for received events, narrow its topics or silence this warning. If not, it"
-        f" needs a route, and then outbox_replay --consumer {consumer} for the events that it has"
-        f" missed. {_route_for_both(topic, route)}",
+        f"The consumer {consumer!r} handles {pattern!r}, but would miss this project's own events of"
+        " these topics, because OUTBOX['CELERY']['SEND_TO'] sends them only to other services.",
+        hint="If it is meant only for received events, narrow its topics or the patterns in SEND_TO. If"
+        " they must overlap, and no consumer needs the project's own events of such a topic, add"
+        " 'django_outbox.W360' to SILENCED_SYSTEM_CHECKS. Otherwise it needs a route, and then"
+        f" outbox_replay --consumer {consumer} for any events that it has missed."
+        f" {_route_for_both(pattern, route)}",
         id="django_outbox.W360",
     )
 

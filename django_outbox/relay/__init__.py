@@ -8,7 +8,7 @@ An ordinary event needs none of the other modules:
 
 * ``gate`` and ``paused_messages`` apply pauses.
 * ``forwarding`` serves the routes that have several publishers.
-* ``unroutable`` and ``missed_topics`` handle topics that reach nobody, or not everybody.
+* ``unroutable`` handles topics that reach nobody.
 * ``overtaking`` lets the messages of a recent commit go before a backlog.
 * ``jobs`` is the hook for recurring work, such as the schedules.
 * ``on_commit`` and ``runner`` run a relay inside another process.

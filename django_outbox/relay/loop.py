@@ -42,7 +42,6 @@ from django_outbox.relay.claim import ClaimResult, MessageClaimer, limits_of
 from django_outbox.relay.forwarding import Forwarder
 from django_outbox.relay.health import BrokerProbes, Heartbeat, TaskHeartbeat, Watcher
 from django_outbox.relay.jobs import RelayJob, jobs_for
-from django_outbox.relay.missed_topics import MissedTopics
 from django_outbox.relay.outcomes import DATABASE_BACKOFF, Totals
 from django_outbox.relay.policy import Postponements
 from django_outbox.relay.process import RelayShutdown, Wakeup, running_in_threads, wakeup_for
@@ -122,7 +121,6 @@ class Relay:
         else:
             heartbeat = Heartbeat(database, name, topics, probes)
         self._reporter = RelayReporter(name, label, self.totals, self._breakers, heartbeat, watcher)
-        self._missed_topics = MissedTopics()
         self._database_failures = 0
 
         self._jobs: list[RelayJob] = []
@@ -281,7 +279,6 @@ class Relay:
         self, batch: Batch, *, is_full: bool = False, publisher: str | None = None
     ) -> None:
         """Hand the batch to the publishers' threads, and call the publishers that need this thread."""
-        self._missed_topics.report(batch)
         self._in_flight.send(batch, publisher)
         if is_full:
             self._claimer.batch_size.grow(self._in_flight.publishers)

@@ -75,6 +75,7 @@ from django_outbox.signals import consumer_failed
 from django_outbox.testing.celery_tasks import (
     PublisherWithTasks,
     celery_publishers,
+    log_missed_events,
     log_skipped_tasks,
 )
 from django_outbox.testing.deliveries import DrainedDeliveries, only_to, raised_by_handler
@@ -303,6 +304,8 @@ class Outbox:
                     drained[alias] = self._latest(alias)
                 # A handler may have enqueued a message in an outbox that was already drained.
                 waiting = [alias for alias, last in drained.items() if last != self._latest(alias)]
+        if publisher is None:
+            log_missed_events(recorder.published)
         if publisher is None and celery_tasks is None:
             log_skipped_tasks(recorder.published)
         if recorder.failures and not allow_failures:

@@ -10,12 +10,12 @@ from django.db import transaction
 
 from django_outbox import enqueue
 from django_outbox.brokers.celery.task import ConsumerTask
+from django_outbox.celery_workers import installing
 from django_outbox.checks import durable_inbox, send_to
 from django_outbox.checks import settings as settings_checks
 from django_outbox.consumers.registry import isolated_registry, register_declared
 from django_outbox.contrib.celery import add_periodic_tasks
 from django_outbox.models import OutboxMessage
-from django_outbox.relay.loop import Relay
 from tests.support.databases import on_mongodb, on_postgresql
 from tests.support.stored_deliveries import consumer
 
@@ -148,7 +148,7 @@ def test_a_list_that_takes_a_topic_from_a_consumer_is_refused(configure, app):
     ("celery", "others"),
     [
         ({}, {}),
-        ({"SEND_TO": {"audit": ["#"]}}, {}),
+        ({"SEND_TO": {"audit": ["label.*"]}}, {}),
         ({}, {"ROUTES": [("invoice.*", {})]}),
         ({}, {"TOPOLOGY": {"EXCHANGE": "events", "QUEUES": {"parcels": {"BINDINGS": ["#"]}}}}),
     ],
@@ -167,26 +167,37 @@ def test_a_receiver_gets_no_false_warning(configure, app, monkeypatch, celery, o
 
 
 @on_postgresql
-def test_a_receiver_s_consumer_that_misses_an_own_event_is_reported(
-    database, configure, app, settings, caplog
+@pytest.mark.parametrize("sent", [["#"], ["parcel.sent"], {"parcel.*": "audit.record"}])
+@pytest.mark.parametrize("remedy", ["route", "silence"])
+def test_a_receiver_s_consumer_that_would_miss_own_events_is_reported(
+    database, configure, app, settings, caplog, outbox, sent, remedy
 ):
-    add_task(app, "ship", topics=["parcel.*"])
-    app.conf.broker_url = "memory://"  # The relay then connects to nothing.
-    configure(STORING | {"SEND_TO": {"audit": ["#"]}})
-    assert not ids(send_to.check_own_events(databases=["default"]))
-    with transaction.atomic():
-        enqueue("parcel.sent", {})
-        enqueue("label.printed", {})
-    [warning] = send_to.check_own_events(databases=["default"])
-    assert warning.id == "django_outbox.W360"
-    Relay().run_once()
-    logged = [each for each in caplog.records if getattr(each, "event", "") == "own_events_missed"]
-    assert [each.consumer for each in logged] == ["ship"]
+    def logged_by_drain():
+        caplog.clear()
+        with transaction.atomic():
+            enqueue("parcel.sent", {})
+        outbox.drain(celery_tasks=False)
+        return [
+            it.consumer for it in caplog.records if getattr(it, "event", "") == "own_events_missed"
+        ]
 
-    edited = dict(settings.OUTBOX)
-    exec(warning.hint.split("migrate: ")[1], {"OUTBOX": edited})
-    settings.OUTBOX = edited
-    assert not ids(send_to.check_own_events(databases=["default"]))
+    add_task(app, "ship", topics=["parcel.*"])
+    add_task(app, "print", topics=["label.*"] if sent != ["#"] else [])
+    configure(STORING | {"SEND_TO": {"audit": sent}})
+    [warning] = send_to.check_consumers()
+    assert warning.id == "django_outbox.W360"
+    assert warning in checks.run_checks(tags=["django_outbox"])
+    assert logged_by_drain() == ["ship"]
+    installing._exit_if_misrouted()  # A worker still starts.
+
+    if remedy == "route":
+        edited = dict(settings.OUTBOX)
+        exec(warning.hint.split("migrate: ")[1], {"OUTBOX": edited})
+        settings.OUTBOX = edited
+        assert not ids(send_to.check_consumers())
+    else:
+        settings.SILENCED_SYSTEM_CHECKS = [warning.id]
+    assert logged_by_drain() == []
 
 
 @on_postgresql
