@@ -50,8 +50,8 @@ def typed_message(message: Message, *classes: type[Instance]) -> TypedMessage[In
             if (each.topic, each.version) == (message.topic, message.schema_version):
                 given = {name: getattr(message, name) for name in _FIELDS}
                 typed = TypedMessage(**given, event=_instance(message, kind, each))
-                if isinstance(message, ErasedMessage):
-                    vars(typed)["payload"] = message.payload  # The body has null for the markers.
+                if isinstance(message, ErasedMessage) or WRAPPER in message.body:
+                    vars(typed)["payload"] = message.payload  # The body lacks its placeholders.
                 return typed
     raise UnhandledSchemaVersion(message, classes)
 

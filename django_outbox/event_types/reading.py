@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import fields, replace
 from functools import cached_property
@@ -80,6 +81,7 @@ def read_message(message: Message, *, may_decrypt: bool = True) -> Message:
     is_decrypted = received is None
     if received is not None:
         is_decrypted = _validate_and_decrypt(received, message, payload, may_decrypt)
+    is_foreign = may_decrypt and _other_source(message) != ""
     is_erased = False
     if may_decrypt and not is_decrypted:
         from django_outbox.event_types.sealing import find_erased_fields
@@ -89,14 +91,13 @@ def read_message(message: Message, *, may_decrypt: bool = True) -> Message:
     if version != message.schema_version:
         _check(message, version, payload, is_decrypted=is_decrypted)
     elif received is None or not received.has_personal:
-        return message
+        return _with_placeholders(message) if is_foreign else message
     if is_erased:
         # Converting an upcaster's result to JSON has turned the markers into empty strings.
         _mark_erased(find_event_type(message.topic, version), payload)
         return _erased_message(message, payload, version)
-    stays_encrypted = not is_decrypted and may_decrypt and _other_source(message) != ""
-    text = json.dumps(payload, ensure_ascii=False)
-    return _with_body(message, text, version, stays_encrypted=stays_encrypted)
+    read = replace(message, body=json.dumps(payload, ensure_ascii=False), schema_version=version)
+    return _with_placeholders(read) if is_foreign else read
 
 
 def _read_undescribed(message: Message) -> Message:
@@ -108,9 +109,13 @@ def _read_undescribed(message: Message) -> Message:
     store personal data in plaintext.
     """
     __traceback_hide__ = True
-    other_source = _other_source(message)
-    if not other_source or f'"{WRAPPER}"' not in message.body:
+    if f'"{WRAPPER}"' not in message.body:
         return message
+    from django_outbox.encryption.conf import topic_keys
+
+    topic, event_id = message.topic, message.canonical_event_id
+    if not topic_keys(topic):
+        return _with_placeholders(message) if _other_source(message) else message
     from django_outbox.event_types.sealing import (
         decrypt_fields,
         find_encrypted_fields,
@@ -118,31 +123,35 @@ def _read_undescribed(message: Message) -> Message:
     )
 
     payload = _parsed(message)
-    topic, event_id = message.topic, message.canonical_event_id
-    try:
-        is_open = decrypt_fields(
-            find_encrypted_fields(payload), None, topic, event_id, other_source
-        )
-    except DecryptionFailed:
-        return message  # Without a schema, nothing says that this field must be decryptable.
+    for field in list(find_encrypted_fields(payload)):
+        # Without a schema, nothing says that this field must be decryptable.
+        with suppress(DecryptionFailed):
+            decrypt_fields([field], None, topic, event_id, message.source or "/")
     if any(find_erased_fields(payload)):
         return _erased_message(message, payload, message.schema_version)
-    from django_outbox.encryption.conf import topic_keys
-
-    text = json.dumps(payload, ensure_ascii=False) if topic_keys(topic) else message.body
-    return _with_body(message, text, message.schema_version, stays_encrypted=not is_open)
+    return _with_placeholders(replace(message, body=json.dumps(payload, ensure_ascii=False)))
 
 
-def _with_body(message: Message, text: str, version: int, *, stays_encrypted: bool) -> Message:
+def _with_placeholders(message: Message) -> Message:
+    """Return another service's message, so that a handler cannot mistake ciphertext for a value.
+
+    A field is still encrypted if its key is missing, or if this service's event type does not mark it.
+    """
     __traceback_hide__ = True
-    if not stays_encrypted:
-        return replace(message, body=text, schema_version=version)
-    given = {each.name: getattr(message, each.name) for each in fields(message)}
-    return PartlySealedMessage(**{**given, "body": text, "schema_version": version})
+    if f'"{WRAPPER}"' not in message.body:
+        return message
+    from django_outbox.event_types.sealing import find_encrypted_fields
+
+    tokens = [field.value[WRAPPER] for field in find_encrypted_fields(_parsed(message))]
+    # A token without a key id is not in this package's format, and the handler may decrypt it itself.
+    if not any(SealedMember(token, message.topic, message.source).kid for token in tokens):
+        return message
+    given = {each.name: getattr(message, each.name) for each in fields(Message)}
+    return PartlySealedMessage(**given)
 
 
 class PartlySealedMessage(Message):
-    """A message from another service with fields that this service has no key to decrypt."""
+    """A message from another service with fields that this service has not decrypted."""
 
     @cached_property
     def payload(self) -> Any:
@@ -195,6 +204,8 @@ def _is_about_erased_person(received: EventType, payload: Any) -> bool:
 
 def _other_source(message: Message) -> str:
     """Return the message's source if it is another service, or else an empty string."""
+    if message.is_received:  # Both services may have the same SOURCE.
+        return message.source or "/"
     return "" if message.source in ("/", outbox_settings().source) else message.source
 
 

@@ -77,12 +77,20 @@ class SealedMember(dict[str, str]):
 
     def refuse(self, *args: object) -> NoReturn:
         """Raise ``UnknownKey``, which says how to get the missing key."""
+        from django_outbox.encryption.conf import topic_keys
         from django_outbox.encryption.jwe import member_subject_key
 
         if member_subject_key(self[WRAPPER]) is not None:
             raise UnknownKey(
                 f"is the key of a person in {self.source!r}, and cannot be exported. Ask that"
                 f' service to declare {self.topic} with encrypt_with="topic".',
+                kid=self.kid,
+            )
+        if any(key.kid == self.kid for key in topic_keys(self.topic)):
+            raise UnknownKey(
+                f"has not decrypted a field from {self.source!r}. If your event type of {self.topic}"
+                " does not mark the field with x-gdpr-sensitive, mark it. Otherwise the imported key"
+                " is another one with the same id, or the field was copied from another event.",
                 kid=self.kid,
             )
         raise UnknownKey(
