@@ -96,10 +96,10 @@ def fan_out(
     rows: list[NewDelivery] = []
     for message, destination_ids in pairs:
         # The aggregate of a task is its lock or its order header, to which the route's options do not apply.
-        # A received event has no route.
-        has_route = not (message.topic.startswith(_TASKS) or isinstance(message, ReceivedMessage))
-        route = routes.route_for(message.topic) if has_route else None
-        is_ordered = message.is_ordered and (route is None or route.ordering is not Ordering.NONE)
+        route = None if message.topic.startswith(_TASKS) else routes.route_for(message.topic)
+        # A received event stays ordered, because its sender may rely on that. W365 reports the option.
+        may_overtake = route and route.ordering is Ordering.NONE and not message.is_received
+        is_ordered = message.is_ordered and not may_overtake
         key = _ordering_key_of(message) if is_ordered else None
         blocks_when_dead = is_ordered and route is not None and route.on_dead is OnDead.BLOCK
         queue, niceness, limited_task, is_offered = _placement_of(message, has_limits)

@@ -318,7 +318,7 @@ class Kind(StrEnum):
     INCOMING_WEBHOOK = "incoming_webhook"
     """A webhook from another system, for which a relay creates deliveries to this project's consumers."""
     RECEIVED = "received"
-    """An event from another service. It is stored with its deliveries, and has no route. Relays ignore it."""
+    """An event from another service. It is stored with its deliveries, and relays ignore it."""
 
 
 #: The kinds of rows that ``enqueue()`` writes.

@@ -107,7 +107,7 @@ FAULTS = {
     "claims-ignore-a-stop": Fault("worker", "if leased.delivery.is_stopped:", "if False:"),
     # Locks and deadlines of tasks.
     "dead-tasks-keep-their-lock": Fault(
-        "worker", "not (message.topic.startswith(_TASKS) or ", "not ("
+        "worker", "None if message.topic.startswith(_TASKS) else routes", "routes"
     ),
     "late-tasks-run": Fault("worker", "_first_start(message, delivery) <= deadline", "True"),
     # The inbox.
