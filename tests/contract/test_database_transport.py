@@ -1,4 +1,4 @@
-"""What consumers can expect of the database transport, on every database."""
+"""What consumers can expect of the database transport, on every database. Their options are in test_options.py."""
 
 from datetime import timedelta
 
@@ -12,7 +12,6 @@ from django_outbox.consumers.registry import isolated_registry
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.deliveries.source import DatabaseSource
-from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import PostponeMessage, RejectMessage
 from django_outbox.models import Delivery, Destination, OutboxMessage, ProcessedMessage
 from django_outbox.relay.loop import Relay
@@ -48,37 +47,6 @@ def fan_out():
     Relay().drain()
 
 
-@pytest.mark.parametrize("options", [{}, {"mode": "seen"}, {"batch": 2}])
-def test_each_delivery_is_handled_once_and_recorded_in_the_inbox(options):
-    ledger(**options)
-    send(1, 2, 3)
-    consume()
-    assert states() == [("done", 1)] * 3
-    assert ProcessedMessage.objects.filter(consumer="ledger").count() == 3
-    store_for().reset(Delivery.objects.using("default"))
-    consume()
-    assert booked() == [1, 2, 3]
-    assert states() == [("done", 1)] * 3
-
-
-def test_a_failing_consumer_retries_until_its_delivery_is_dead_without_delaying_another():
-    ledger(failing={1})
-    consumer("order.#", name="mail")(lambda message: book(message, "mail"))
-    send(1, 2, aggregate="a")
-    consume()
-    assert (booked(), booked("mail")) == ([], [1, 2])
-    assert states() == [("pending", 1), ("blocked", 0)]
-    first = Delivery.objects.get(status="pending")
-    assert first.last_error == "ValueError"
-    assert first.available_at > timezone.now() + HOUR * 0.9
-    assert Delivery.objects.get(status="blocked").started_at is None
-    for _ in range(2):
-        make_due()
-        consume()
-    assert states() == [("dead", 3), ("done", 1)]
-    assert booked() == [2]
-
-
 def test_a_rejected_delivery_is_dead_after_one_attempt():
     ledger(failing={1}, error=RejectMessage("no such order"))
     send(1, 2)
@@ -95,42 +63,6 @@ def test_a_postponed_delivery_waits_for_its_delay_and_counts_no_attempt():
         consume()
     assert states() == [("pending", 0)]
     assert Delivery.objects.get().available_at > timezone.now() + 23 * HOUR
-
-
-@pytest.mark.parametrize("options", [{}, {"batch": 10}])
-@pytest.mark.parametrize(
-    ("topic", "error", "expected"),
-    [
-        ("order.placed", ValueError, [1]),
-        ("order.placed", RejectMessage("no"), [1, 3]),
-        ("order.blocking", RejectMessage("no"), [1]),
-    ],
-)
-def test_a_failed_delivery_blocks_only_its_own_aggregate(options, topic, error, expected):
-    failing = {2}
-    ledger(failing, error, **options)
-    send(1, 2, 3, topic=topic, aggregate="a")
-    send(11, 12, aggregate="b")
-    consume()
-    assert [n for n in booked() if n < 10] == expected
-    assert [n for n in booked() if n > 10] == [11, 12]
-    assert not Delivery.objects.exclude(lease_token=None).exists()
-    assert states()[2][1] == (3 in expected)
-    failing.clear()
-    store_for().requeue(Delivery.objects.using("default"))
-    make_due()
-    consume()
-    assert [n for n in booked() if n < 10] == [*expected, *sorted({2, 3} - set(expected))]
-
-
-def test_a_batch_takes_the_messages_of_one_aggregate_in_order():
-    batches = []
-    consumer("order.#", name="ledger", batch=3)(
-        lambda messages: batches.append([each.payload["n"] for each in messages])
-    )
-    send(1, 2, 3, 4, aggregate="a")
-    consume()
-    assert batches == [[1, 2, 3], [4]]
 
 
 @pytest.mark.parametrize("options", [{}, {"batch": 10}])

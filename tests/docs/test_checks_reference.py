@@ -26,7 +26,8 @@ def test_an_id_belongs_to_one_message():
 
 
 def test_a_check_has_a_test():
-    files = (ROOT / "tests/integration/checks").glob("test_*.py")
+    files = [*(ROOT / "tests/integration/checks").glob("test_*.py")]
+    files.append(ROOT / "tests/contract/test_options.py")
     tests = "".join(each.read_text() for each in files)
     assert [each for each in IN_CODE if each not in tests] == []
 

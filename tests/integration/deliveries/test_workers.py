@@ -23,7 +23,7 @@ from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.deliveries.grace import EndedLeases
 from django_outbox.deliveries.vendors import PostgreSQLStore, store_for
-from django_outbox.models import Delivery, ProcessedMessage
+from django_outbox.models import Delivery
 from django_outbox.relay.loop import Relay
 from django_outbox.runtime import recycling
 from tests.support.aliases import point_default_at
@@ -253,15 +253,6 @@ def test_an_outage_of_one_consumers_database_leaves_its_deliveries_pending_and_o
     consume()
     assert booked() == [1, 2]
     assert states("elsewhere") == [("pending", 0), ("pending", 0)]
-
-
-@on_postgresql
-def test_a_consumer_in_another_database_is_settled_after_its_commit():
-    consumer("order.#", name="ledger", database="sqlite")(lambda message: None)
-    send(1)
-    consume()
-    assert ProcessedMessage.objects.using("sqlite").all().delete()[0] == 1
-    assert states() == [("done", 1)]
 
 
 @pytest.mark.slow
