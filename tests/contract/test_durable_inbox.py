@@ -15,7 +15,6 @@ from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.receiving import DurableInbox
 from django_outbox.exceptions import DuplicateMessageId, RejectMessage, RetryMessage
 from django_outbox.models import Delivery, DestinationKind, OutboxMessage
-from django_outbox.relay.loop import Relay
 from tests.support.celery_shop import PATH, shop
 from tests.support.databases import on_every_database
 from tests.support.receiving import STORING, foreign, receive
@@ -118,27 +117,6 @@ def test_stored_events_are_handled_after_the_setting_is_turned_off(shop, outbox_
     handled = declare(shop, "plain", topics=())
     shop.tick()
     assert [(each.id, each.source) for each in handled] == [(event.id, "/billing")]
-
-
-def test_an_aggregate_waits_only_for_its_own_source(shop):
-    handled = declare(shop)
-    failing, behind = foreign({"fails": "ledger"}, aggregate=7), foreign(aggregate=7)
-    of_another = foreign(aggregate=7, source="/warehouse")
-    receive(failing, behind, of_another)
-    with transaction.atomic():
-        own = enqueue("order.placed", {}, aggregate=("order", "7"))
-    shop.tick()
-    assert set(ids(handled)) == {of_another.id, own.message_id}
-    assert Delivery.objects.blocked().get().message_id == behind.id
-
-
-def test_no_relay_sees_a_received_event(shop, outbox_settings):
-    outbox_settings(CELERY={"APP": PATH, **STORING, "SEND_TO": {"audit": {"#": "audit.record"}}})
-    handled = declare(shop)
-    receive(foreign(), foreign(topic="refund.issued"))
-    assert Relay().drain().claimed == 0
-    shop.tick()
-    assert len(handled) == 1
 
 
 @pytest.mark.parametrize("status", ["done", "dead", "discarded", "pending"])

@@ -105,6 +105,15 @@ FAULTS = {
     ),
     "unique-forgets-its-message": Fault("relay", "stored.message_id = message.message_id", "pass"),
     "claims-ignore-a-stop": Fault("worker", "if leased.delivery.is_stopped:", "if False:"),
+    # Received events.
+    "senders-share-their-aggregates": Fault(
+        "worker", "owner = (message.source, tenant_of(message))", "owner = (tenant_of(message),)"
+    ),
+    "received-events-ignore-on-dead": Fault(
+        "worker",
+        "route is not None and route.on_dead is OnDead.BLOCK",
+        "not message.is_received and route is not None and route.on_dead is OnDead.BLOCK",
+    ),
     # Locks and deadlines of tasks.
     "dead-tasks-keep-their-lock": Fault(
         "worker", "None if message.topic.startswith(_TASKS) else routes", "routes"

@@ -32,6 +32,7 @@ from django_outbox.operations.pauses import pause, resume
 from django_outbox.operations.prune import prune
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
 from django_outbox.operations.stopping import stop
+from django_outbox.testing import make_message
 from django_outbox.webhooks.outgoing.flow import flow_row
 from tests.contract.model import loops
 from tests.contract.model.loops import HOUR, LOOPS
@@ -52,6 +53,7 @@ from tests.contract.model.reference import (
 )
 from tests.contract.model.tables import Tables
 from tests.support.limits import QUOTA_TIMES
+from tests.support.origins import arrive
 from tests.support.tables import empty_tables
 from tests.support.threads import PATIENCE
 
@@ -65,6 +67,9 @@ DESTINATIONS = {
     "order": (CONSUMER, BROKER, ENDPOINT),
     "django-task": (TASKS,),
 }
+OWN_SOURCE = "/shop"
+#: The services whose events are received. One has the same source as this project.
+SENDERS = ("/billing", OWN_SOURCE)
 TASK = "django-task.default.work"
 _CANCELLATIONS = {"attempted": "too_late", "missing": "not_found"}
 
@@ -77,6 +82,8 @@ class Outbox:
         self.seen = Counter() if seen is None else seen
         self.reference, self.tables, self.numbers = Reference(self.seen), Tables(), count(1)
         self.ids, self.processes, self.history = {}, {}, []
+        self.arrived = {}
+        """The received events, by their numbers."""
         self.open = None
         """What to tell the reference if the second connection's open transaction commits."""
         self.request = ThreadPoolExecutor(1)
@@ -175,6 +182,22 @@ class Outbox:
         assert result == expected, f"cancel() returned {result} for {number}, which is {state}"
         self.seen[f"cancel: {state}"] += 1
         return lambda: state in CANCELLABLE and self.reference.cancelled(number)
+
+    def receive(self, topic, aggregate, source):
+        """Let the durable inbox store an event, whose aggregate has the same name as one of ours."""
+        number, family = next(self.numbers), topic.partition(".")[0]
+        payload = {"account": "a", "n": number}
+        sent = make_message(topic, payload, aggregate=aggregate and (family, aggregate))
+        self.arrived[number] = replace(sent, source=source)
+        self.ids[number], self.tables.numbers[sent.id] = sent.id, number
+        arrive(self.arrived[number])
+        own = aggregate and (family, aggregate, source)
+        message = Message(topic, own, (CONSUMER,), topic.endswith(".paid"), is_received=True)
+        self.reference.received(number, message)
+
+    def receive_again(self, number):
+        """A duplicate of a stored event changes nothing."""
+        arrive(self.arrived[number])
 
     def commit(self, action, *arguments):
         """Run the action "enqueue" or "cancel" in a transaction."""

@@ -16,7 +16,7 @@ from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.webhooks.outgoing import sender
 from tests.contract.model import loops
-from tests.contract.model.machine import DESTINATIONS, HAS_TASKS, HOUR
+from tests.contract.model.machine import DESTINATIONS, HAS_TASKS, HOUR, OWN_SOURCE
 from tests.contract.model.reference import (
     BROKER,
     CONSUMER,
@@ -38,6 +38,7 @@ def _settings():
         for pattern, on_dead in [(f"{family}.paid", "block"), (f"{family}.#", "pass")]
     ]
     outbox = dict(
+        SOURCE=OWN_SOURCE,
         PUBLISHERS={
             "default": {"BACKEND": DATABASE_PUBLISHER},
             BROKER: locmem,

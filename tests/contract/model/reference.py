@@ -36,6 +36,7 @@ class Message:
     destinations: tuple[str, ...]
     blocks_when_dead: bool
     is_cancelled: bool = False
+    is_received: bool = False
     # Only for tasks, whose aggregate is their lock.
     has_deadline: bool = False
     is_overdue: bool = False
@@ -244,6 +245,12 @@ class Reference:
         self._add(OUTBOX, number, is_delayed=is_delayed)
         if key:
             self.latest_with_key[key] = number
+
+    def received(self, number, message):
+        """Another service's event is published at once, and has only a consumer's delivery."""
+        self.messages[number] = message
+        self._add(OUTBOX, number, status=DONE, was_claimed=True, is_first_try=False)
+        self._add(CONSUMER, number)
 
     def cancellability(self, number):
         """Return "missing", "attempted", "discarded" for good, or one of ``CANCELLABLE``."""
@@ -502,6 +509,11 @@ class Reference:
         } - {ENDPOINT}
         reaches_nobody = barred and barred == set(self.messages[entry.number].destinations)
         if entry.status != DONE or reaches_nobody:
+            return
+        if self.messages[entry.number].is_received:  # It needs no relay.
+            self.seen["outbox: received event replayed"] += 1
+            self._add(CONSUMER, entry.number, status=DONE)  # It may have been pruned.
+            self.delivered_again(self.entries[CONSUMER, entry.number])
             return
         self.seen["outbox: replayed"] += 1
         entry.is_replay, entry.is_replay_old = True, False

@@ -11,7 +11,7 @@ from django.db import connection
 
 from django_outbox import Replace, Unique
 from tests.contract.model.loops import HOUR
-from tests.contract.model.machine import HAS_TASKS, TASK, Outbox
+from tests.contract.model.machine import HAS_TASKS, SENDERS, TASK, Outbox
 from tests.contract.model.reference import (
     BAN,
     BROKER,
@@ -29,7 +29,7 @@ from tests.contract.model.reference import (
     TASKS,
 )
 
-SEQUENCES = int(os.environ.get("TEST_SEQUENCES", "27"))
+SEQUENCES = int(os.environ.get("TEST_SEQUENCES", "30"))
 SEED = int(os.environ.get("TEST_SEED", "0"))
 STEPS = 200
 #: New messages are rare while this many are open at the place in focus.
@@ -53,8 +53,13 @@ THEMES = [
 #: Their handlers also raise ``PostponeConsumer``.
 LIMITS = [(1, None), (2, "3/h"), (None, None)]
 THEMES = THEMES * 2 + [(*THEMES[number], each) for each in LIMITS for number in (1, 4)]
-#: In the last ones, a dead delivery is often requeued while later ones of its aggregate are under way.
+#: In the next ones, a dead delivery is often requeued while later ones of its aggregate are under way.
 THEMES += [(*THEMES[number], (), True) for number in (1, 2, 5)]
+#: In the last ones, most events are received from two senders, whose aggregates have the names of ours.
+THEMES += [
+    (CONSUMER, "worker", topics, (), recovers, SENDERS)
+    for topics, recovers in [(ORDERS, False), (ACCOUNTS, True), (ACCOUNTS, False)]
+]
 
 
 def run_sequence(seed, number, seen):
@@ -68,12 +73,15 @@ def run_sequence(seed, number, seen):
 class Chooser:
     """Each move makes one step, or a few that belong together."""
 
-    def __init__(self, outbox, random, place, process, topics, limits=(), recovers=False):
+    def __init__(
+        self, outbox, random, place, process, topics, limits=(), recovers=False, senders=()
+    ):
         self.outbox, self.reference, self.do = outbox, outbox.reference, outbox.do
         self.random, self.pick = random, random.choice
         self.place, self.process, self.topics = place, process, topics
         self.is_idle = self.is_down = False
         self.limits, self.recovers = limits, recovers
+        self.senders = senders
         if limits:
             self.do("limit", *limits)
 
@@ -108,6 +116,9 @@ class Chooser:
                 self.prune: 0.7,
                 self.single_out: self.place in EXACTLY_ONCE and not self.is_down,
             }
+            if self.senders:
+                moves[self.receive] = 2 * moves[self.enqueue]
+                moves[self.receive_again] = 2
             if self.recovers:
                 moves[self.recover] = 30
                 del moves[self.change_weather]
@@ -155,7 +166,7 @@ class Chooser:
         self.is_down = not self.is_down
         if self.is_down and self.outbox.open is None:
             for aggregate in (None, None, "b", None):
-                self.do("commit", "enqueue", self.pick(self.topics), aggregate)
+                self._send(self.pick(self.topics), aggregate)
             self.do("run", ("relay", 0))
             self.do("run", (self.process, 0), self.answer)
 
@@ -163,7 +174,7 @@ class Chooser:
         """Let a message raise the error of an outage before and after another one succeeds."""
         which = self.process, self.pick([0, 1])
         for answer in (OUTAGE, SUCCEED):
-            self.do("commit", "enqueue", self.pick(self.topics))
+            self._send(self.pick(self.topics))
             self.do("run", ("relay", 0))
             self.do("run", which, lambda answer=answer: answer)
         self.do("pass_time")
@@ -210,6 +221,24 @@ class Chooser:
             self.do("commit", *self._message(self.pick([None, None, None, Unique])))
         self._hand_on()
 
+    def receive(self):
+        for _ in range(self.pick([1, 2, 3])):
+            aggregate = self.pick(["a", "a", "a", "b", None])
+            self.do("receive", self.pick(self.topics), aggregate, self.pick(self.senders))
+
+    def receive_again(self):
+        stored = [it for it in self.outbox.arrived if (OUTBOX, it) in self.reference.entries]
+        if stored:
+            self.do("receive_again", self.pick(stored))
+
+    def _send(self, topic, aggregate=None):
+        """Enqueue an event, or usually receive it if the sequence has senders."""
+        sender = self.senders and self.pick([None, *self.senders, self.senders[0]])
+        if sender:
+            self.do("receive", topic, aggregate, sender)
+        else:
+            self.do("commit", "enqueue", topic, aggregate)
+
     def use_key(self):
         self._transact(*self._message(self.pick([Unique, Replace])))
         self._hand_on()
@@ -243,12 +272,12 @@ class Chooser:
             self.do("resume", *each)
         self.do("pass_time")
         self.do("run", which)
-        self.do("commit", "enqueue", self.topics[0], "c")
+        self._send(self.topics[0], "c")
         self.do("run", ("relay", 0))
         self.do("run", which, lambda: REJECT)
         dead = [each.number for each in self.reference.at(self.place) if each.status == DEAD]
         for _ in range(self.pick([1, 2, 3])):
-            self.do("commit", "enqueue", self.topics[0], "c")
+            self._send(self.topics[0], "c")
         self.do("run", ("relay", 0))
         for _ in range(self.pick([0, 1, 2, 3])):
             self.do("step", which, self.answer)

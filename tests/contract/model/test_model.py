@@ -46,7 +46,7 @@ IN_FULL_RUN = [pytest.mark.thorough, pytest.mark.other_database]
 @pytest.mark.timeout(900)
 @on_databases("mysql", "sqlite")
 def test_every_fifth_sequence_holds_on_the_other_databases():
-    for number in range(0, SEQUENCES, 5):
+    for number in {*range(0, SEQUENCES, 5), SEQUENCES - 1}:  # The last has received events.
         run_sequence(SEED, number, Counter())
 
 
