@@ -66,6 +66,8 @@ class Cause(StrEnum):
     """The handler was interrupted because it ran for too long."""
     STOPPED = auto()
     """An operator stopped the handler."""
+    PARTLY_COMMITTED = auto()
+    """A statement of the handler committed its transaction early, and the attempt did not complete."""
     EXPIRED = auto()
     """A Django task had not started by its deadline."""
     MALFORMED = auto()

@@ -413,6 +413,26 @@ class TransactionMisused(EffectUndone):
         OutboxError.__init__(self, reason)
 
 
+class PartlyCommitted(RejectMessage, EffectUndone):
+    """A statement of a handler committed its transaction early, and the attempt did not complete.
+
+    The changes up to that statement are saved. The message becomes a dead letter, and is not recorded
+    as processed.
+    """
+
+    outbox_cause = Cause.PARTLY_COMMITTED
+
+    def __init__(self, message_ids: frozenset[UUID] = frozenset()) -> None:
+        self.reason = (
+            "a statement of the handler committed its transaction early, so a part of its work may have"
+            " taken effect. COMMIT does that, and on MySQL and MariaDB so do TRUNCATE, LOCK TABLES, other"
+            " DDL and some procedures. Remove that statement from the handler before a requeue"
+        )
+        OutboxError.__init__(self, self.reason)
+        #: The ids of the messages that the handler was called with.
+        self.message_ids = message_ids
+
+
 class UnsendableMessage(OutboxError):
     """The message cannot be encoded for this transport, so it was not sent.
 

@@ -3,7 +3,7 @@
 The handler receives a list, and all inbox rows are inserted with one statement. If the handler
 raises, the transaction is rolled back and each half of the batch is tried separately, until the
 failing message is found. The other messages are processed, and an attempt is counted only for the
-failing one.
+failing one. The exception is a handler that has committed early, which is not called again.
 """
 
 from __future__ import annotations
@@ -33,7 +33,12 @@ from django_outbox.consumers.registry import Consumer
 from django_outbox.consumers.sessions import end_spoiled_sessions
 from django_outbox.databases.transactions import INBOX_LOCK_TIMEOUT
 from django_outbox.event_types.reading import read_message
-from django_outbox.exceptions import HandlerStopped, MessageInProgress, is_interrupt
+from django_outbox.exceptions import (
+    HandlerStopped,
+    MessageInProgress,
+    PartlyCommitted,
+    is_interrupt,
+)
 from django_outbox.foundation.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.observers import Consuming, consuming
@@ -215,6 +220,16 @@ class _Batch:
             elif is_outage and self.in_a_row >= IN_A_ROW:
                 self.outage = waiting(class_name(error), pause_by_age(message))
 
+    def _fail_together(self, group: _Group, error: PartlyCommitted, failed: Failed) -> None:
+        """Dead-letter all messages that the handler has got, because another call would repeat changes."""
+        for position, message in group:
+            if message.id in error.message_ids:
+                self.results[position] = failed
+                self.on_failure(message, error, failed)
+            else:  # It was a duplicate or stale, and the inbox has it now.
+                self.results[position] = Processed.DUPLICATE
+        self.is_over = self.in_order and self.stop_at_dead
+
     def _process_all(self, group: _Group) -> None:
         size = self.consumer.batch or 1
         for start in range(0, len(group), size):
@@ -247,6 +262,8 @@ class _Batch:
                 self._process(group)
             elif len(group) == 1:
                 context.run(self._fail, group, error)
+            elif isinstance(error, PartlyCommitted):
+                self._fail_together(group, error, failed)
             elif any(message.id in stopped for message in messages):
                 # Fail the messages that an operator has stopped, and process the others again.
                 for is_stopped, run in groupby(group, lambda pair: pair[1].id in stopped):

@@ -11,6 +11,7 @@ from functools import update_wrapper
 from time import monotonic
 from typing import TypeAlias
 
+from django_outbox.consumers.early_commits import RefusingEarlyCommit
 from django_outbox.consumers.guard import restoring_state
 from django_outbox.consumers.lost_connections import count_lost_connection
 from django_outbox.consumers.registry import Consumer
@@ -42,6 +43,7 @@ def effect_transaction(
     consumer: Consumer,
     messages: Sequence[Message],
     before_commit: BeforeCommit | None,
+    early_commit: RefusingEarlyCommit,
 ) -> Iterator[list[Message]]:
     """Open the transaction in which a consumer's handler runs.
 
@@ -53,7 +55,8 @@ def effect_transaction(
     transaction commits, and their errors are not caught here.
 
     When the handler has returned, add its messages to the list that is yielded. A connection that
-    turns out to be lost after that, for example at the commit, is counted against them.
+    turns out to be lost after that, for example at the commit, is counted against them. Call
+    ``early_commit.begin()`` before the handler.
     """
     began = monotonic()
     handled: list[Message] = []
@@ -73,7 +76,7 @@ def effect_transaction(
         return update_wrapper(wrapped, callback)  # Django logs the name of a callback that fails.
 
     try:
-        with database.sharing_write_lock(), database.atomic():
+        with database.sharing_write_lock(), early_commit, database.atomic():
             if is_outermost:
                 # Callbacks run in the order of their registration, so this one precedes the handler's.
                 database.connection.on_commit(note_commit)
@@ -83,6 +86,8 @@ def effect_transaction(
                 compat.wrap_commit_callbacks(database.connection, 1, guard)
             if before_commit:
                 before_commit(messages, database.alias)
+            if is_outermost:
+                early_commit.end()
     except BaseException as error:
         note_failure()
         if handled and not is_committed and isinstance(error, Exception) and lost_connection(error):

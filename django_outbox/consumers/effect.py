@@ -13,6 +13,7 @@ from functools import partial
 from django.db import IntegrityError
 
 from django_outbox.consumers.commit import BeforeCommit, RetryingConflicts, effect_transaction
+from django_outbox.consumers.early_commits import RefusingEarlyCommit
 from django_outbox.consumers.guard import RefusingUndoneErasure, restoring_state
 from django_outbox.consumers.inbox import (
     inbox_alias,
@@ -86,6 +87,7 @@ class _InboxTransaction:
         self._known = processed_unbound(self._database.alias, inbox_name(consumer), messages)
         self._new: list[Message] = []
         self._handled: list[Message] = []
+        self._early_commit = RefusingEarlyCommit(self._database, consumer)
         # This must stay a block of its own around transaction(). If one context manager both committed
         # and suppressed a conflict of the commit, the block's return statement would still succeed.
         self.retrying_conflicts = RetryingConflicts(self._database, consumer, messages)
@@ -104,7 +106,7 @@ class _InboxTransaction:
         """Open the database transaction. At its end, it calls ``before_commit``."""
         __traceback_hide__ = True
         with effect_transaction(
-            self._database, self._consumer, self._messages, self._before_commit
+            self._database, self._consumer, self._messages, self._before_commit, self._early_commit
         ) as handled:
             self._handled = handled
             yield
@@ -131,6 +133,7 @@ class _InboxTransaction:
         consumer = self._consumer
         alias = self._database.alias
         new = self._new
+        self._early_commit.begin(new)
         savepoint = self._database.begin_effect()
         self.retrying_conflicts.is_in_handler = True
         with effect.prepared(consumer, new) as handler, CountingLosses(consumer.name, alias, new):

@@ -49,6 +49,7 @@ from django_outbox.exceptions import (
     HandlerStopped,
     InvalidReceivedPayload,
     MalformedMessage,
+    PartlyCommitted,
     PostponeConsumer,
     PostponeMessage,
     RejectMessage,
@@ -125,6 +126,15 @@ def record(
     for position, is_fresh in zip(new, are_fresh, strict=True):
         outcomes[position] = Processed.HANDLED if is_fresh else Processed.STALE
     return outcomes
+
+
+def unrecord(database: Database, consumer: Consumer, messages: Sequence[Message]) -> None:
+    """Undo a ``record()`` that was committed. ``messages`` are those whose outcome was ``HANDLED``."""
+    name = inbox_name(consumer)
+    with database.atomic():
+        if consumer.drop_stale:
+            _move_cursors_before(database.alias, name, messages)
+        InboxTable(database.alias).remove(name, [message.id for message in messages])
 
 
 def inbox_alias(consumer: Consumer) -> str:
@@ -269,6 +279,19 @@ def _move_cursor(alias: str, consumer: str, message: Message) -> bool:
         aggregate_type=kind, aggregate_id=identifier, sequence__lt=message.sequence
     )
     return behind.update(sequence=message.sequence) == 1
+
+
+def _move_cursors_before(alias: str, consumer: str, messages: Sequence[Message]) -> None:
+    """Make the messages fresh again, unless a later message of their aggregate has been applied."""
+    sequences: dict[tuple[str, str], list[int]] = defaultdict(list)
+    for message in messages:
+        if message.sequence is not None and message.is_ordered:
+            sequences[_aggregate(message)].append(message.sequence)
+    for (kind, identifier), numbers in sorted(sequences.items()):
+        at_last = _cursors(alias, consumer).filter(
+            aggregate_type=kind, aggregate_id=identifier, sequence=max(numbers)
+        )
+        at_last.update(sequence=min(numbers) - 1)
 
 
 def _create_cursors(alias: str, consumer: str, messages: Sequence[Message]) -> None:
@@ -548,7 +571,7 @@ def _classified(error: BaseException, alias: str) -> Failed:
         case MalformedMessage():
             return Failed(Failure.MALFORMED, str(error))
         case RejectMessage():  # A subclass may have set the attributes itself.
-            is_permanent = isinstance(error, UnstorableReturnValue)
+            is_permanent = isinstance(error, UnstorableReturnValue | PartlyCommitted)
             return Failed(
                 Failure.REJECTED,
                 reason_text(error.reason),

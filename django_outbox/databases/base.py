@@ -16,11 +16,13 @@ from functools import cached_property
 from time import monotonic
 from typing import TYPE_CHECKING, Any, ClassVar
 from uuid import UUID
+from weakref import WeakKeyDictionary
 
 from django.apps import apps
 from django.conf import settings
 from django.db import Error as DatabaseError
 from django.db import NotSupportedError, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 from django.db.models import Model, Q, QuerySet
 
@@ -118,6 +120,9 @@ class Database(Transactions):
     def __init__(self, alias: str) -> None:
         super().__init__(alias)
         self._locked_elsewhere: set[tuple[str, object]] = set()
+        self._last_inbox_rows: WeakKeyDictionary[BaseDatabaseWrapper, Mapping[str, object]] = (
+            WeakKeyDictionary()
+        )
 
     @abstractmethod
     def insert_messages(self, rows: Sequence[NewMessage]) -> dict[UUID, Inserted]:
@@ -314,6 +319,27 @@ class Database(Transactions):
         if was_locked:
             self._locked_elsewhere -= ids
         return new
+
+    @property
+    def last_inbox_row(self) -> Mapping[str, object] | None:
+        """Return the columns that identify one of the rows that this thread has last inserted into the inbox.
+
+        They tell it from a row that another worker inserts for the same message after a rollback. The
+        result is None on MongoDB.
+        """
+        return self._last_inbox_rows.get(self.connection)
+
+    def _note_inbox_row(self, consumer: str, message_id: UUID, **generated: object) -> None:
+        row = {"consumer": consumer, "message_id": message_id.hex, **generated}
+        self._last_inbox_rows[self.connection] = row
+
+    def has_inbox_row(self, row: Mapping[str, object]) -> bool:
+        """Return whether the inbox has this row, which is a value of ``last_inbox_row``."""
+        condition = " AND ".join(f"{column} = %s" for column in row)
+        with self.connection.cursor() as cursor:
+            values: list[Any] = list(row.values())
+            cursor.execute(f"SELECT 1 FROM {self.inbox_table} WHERE {condition}", values)
+            return cursor.fetchone() is not None
 
     def is_in_inbox(self, consumer: str, message_id: UUID) -> bool:
         """Return whether the consumer has an inbox row for the message.

@@ -11,13 +11,14 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from django.core.exceptions import FullResultSet
 from django.db import Error as DatabaseError
+from django.db import InterfaceError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.ddl_references import Statement
 from django.db.backends.utils import CursorWrapper
@@ -63,6 +64,21 @@ def was_closed_in_transaction(connection: BaseDatabaseWrapper) -> bool:
 def will_roll_back(connection: BaseDatabaseWrapper) -> bool:
     """Return whether Django knows that the open transaction cannot be committed."""
     return connection.needs_rollback or was_closed_in_transaction(connection)
+
+
+@contextmanager
+def beside_broken_transaction(connection: BaseDatabaseWrapper) -> Iterator[None]:
+    """Roll back a transaction that Django has marked as broken, and commit the block's statements instead."""
+    with connection.wrap_database_errors:
+        if connection.connection is None:
+            raise InterfaceError("The connection is closed.")
+        connection.connection.rollback()
+        connection.needs_rollback = False
+        try:
+            yield
+            connection.connection.commit()
+        finally:
+            connection.needs_rollback = True
 
 
 def commits_at_block_end(connection: BaseDatabaseWrapper) -> bool:

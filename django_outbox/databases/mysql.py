@@ -317,6 +317,10 @@ class MySQL(Database):
                 raise
             raise EffectUndone(self.alias) from None
 
+    def _unlock_tables(self) -> None:
+        with self.connection.cursor() as cursor:
+            cursor.execute("UNLOCK TABLES")
+
     def _insert_new(
         self, consumer: str, rows: Sequence[Mapping[str, object]], max_wait: float
     ) -> set[UUID]:
@@ -360,6 +364,9 @@ class MySQL(Database):
             for row in rows:
                 new |= self._insert_chunk(cursor, waiting, consumer, [row])
             return new
+        if not known:
+            first_id, *_ = values[0]
+            self._note_inbox_row(consumer, first_id, id=cursor.lastrowid)
         if savepoint:
             self.connection.savepoint_commit(savepoint)
         if known:

@@ -174,10 +174,13 @@ WITH inserted AS (
     SELECT %s, new.*
     FROM unnest(%s::uuid[], %s::text[], %s::text[], %s::text[], %s::bigint[]) AS new
     ON CONFLICT (consumer, message_id) DO NOTHING
-    RETURNING message_id
+    RETURNING message_id, id
 )
-SELECT ids, {wait_as_before}, {transaction}
-FROM (SELECT coalesce(string_agg(message_id::text, ' '), '') AS ids FROM inserted) AS finished
+SELECT ids, first_row, {wait_as_before}, {transaction}
+FROM (
+    SELECT coalesce(string_agg(message_id::text, ' ' ORDER BY id), '') AS ids, min(id) AS first_row
+    FROM inserted
+) AS finished
 """
 # Inserting a single row is the inbox's most common operation. Arrays would double its cost, and so
 # would separate statements that set and reset the lock timeout. The timeout is therefore set in
@@ -187,7 +190,7 @@ _INSERT_ONE_PROCESSED = """
 INSERT INTO {table} (consumer, message_id, topic, aggregate_type, aggregate_id, sequence)
 VALUES (%s, %s, CASE WHEN {wait_briefly} <> '' THEN %s END, %s, %s, %s)
 ON CONFLICT (consumer, message_id) DO NOTHING
-RETURNING {wait_as_before}, {transaction}
+RETURNING id, {wait_as_before}, {transaction}
 """
 _SET_LOCK_TIMEOUT = (
     "set_config('django_outbox.lock_timeout', current_setting('lock_timeout'), TRUE)"
@@ -647,9 +650,11 @@ class PostgreSQL(Database):
         by_digits = dict(zip(digits, ids, strict=True))
         arrays = (plain_array(digits), *map(text_array, texts), plain_array(sequences))
         params = (consumer, *arrays)
-        [(new_ids, _, identity)] = self._run_for_inbox(connection, statements, params)
+        [(new_ids, first_row, _, identity)] = self._run_for_inbox(connection, statements, params)
         note_transaction(connection, identity)
         new_digits = new_ids.replace("-", "").split()
+        if new_digits:
+            self._note_inbox_row(consumer, by_digits[new_digits[0]], id=first_row)
         return {by_digits[key] for key in new_digits}
 
     def _insert_one_processed(
@@ -659,8 +664,9 @@ class PostgreSQL(Database):
         sql = _inbox_sql(_INSERT_ONE_PROCESSED, self.inbox_table, max_wait)
         rows = self._run_for_inbox(connection, [sql], (consumer, message_id.hex, *details))
         if rows:
-            _, identity = rows[0]
+            row_id, _, identity = rows[0]
             note_transaction(connection, identity)
+            self._note_inbox_row(consumer, message_id, id=row_id)
             return {message_id}
         # The caller's transaction continues, so restore its timeout.
         if compat.in_nested_block(connection):

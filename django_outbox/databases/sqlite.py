@@ -96,7 +96,7 @@ SELECT %s, json_extract(value, '$[0]'), json_extract(value, '$[1]'), json_extrac
     json_extract(value, '$[3]'), json_extract(value, '$[4]')
 FROM json_each(%s) WHERE TRUE ORDER BY key
 ON CONFLICT (consumer, message_id) DO NOTHING
-RETURNING message_id
+RETURNING message_id, id, CAST(processed_at AS TEXT)
 """
 
 #: The first version of SQLite that supports UPDATE … RETURNING and MATERIALIZED.
@@ -179,7 +179,12 @@ class SQLite(Database):
             for chunk in chunks(rows):
                 values = [(id_.hex, *others) for id_, *others in map(processed_row, chunk)]
                 cursor.execute(sql, (consumer, json.dumps(values)))
-                new.update(UUID(message_id) for (message_id,) in cursor.fetchall())
+                inserted = cursor.fetchall()
+                new.update(UUID(message_id) for message_id, *_ in inserted)
+                if inserted:
+                    # SQLite gives the id of a row that was rolled back to the next row.
+                    message_id, row_id, time = inserted[0]
+                    self._note_inbox_row(consumer, UUID(message_id), id=row_id, processed_at=time)
         return new
 
     @contextmanager

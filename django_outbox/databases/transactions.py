@@ -230,6 +230,24 @@ class Transactions(ABC):
         if self._is_undone:
             raise EffectUndone(self.alias) from self.loss
 
+    @contextmanager
+    def after_failure(self) -> Iterator[None]:
+        """Let the block read and change what is committed, after a handler's ``atomic()`` has raised.
+
+        If the caller has a transaction open, it must be one that Django will roll back. That is done
+        now, and the caller still cannot continue it.
+        """
+        if not self.is_in_transaction:
+            self._unlock_tables()
+            yield
+            return
+        with compat.beside_broken_transaction(self.connection):
+            self._unlock_tables()
+            yield
+
+    def _unlock_tables(self) -> None:  # noqa: B027 - only MySQL needs this
+        """Release the locks of ``LOCK TABLES``, if they outlast a rollback."""
+
     @property
     def _is_undone(self) -> bool:
         return compat.will_roll_back(self.connection)

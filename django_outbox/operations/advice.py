@@ -89,6 +89,10 @@ _ADVICE: dict[str, Promise] = {
         "The handler ran for too long, and the error shows where it was interrupted. Make it faster or"
         " raise its time limit, then requeue any dead messages."
     ),
+    Cause.PARTLY_COMMITTED: _(
+        "A statement of the handler, such as TRUNCATE, saved a part of its changes. Check what has taken"
+        " effect, and deploy a handler without that statement before you requeue the message."
+    ),
     Cause.STOPPED: _("An operator stopped the handler. The audit log says who did it, and why."),
     Cause.EXPECTED: _(
         "The task lists this exception in its throws. If the work is still needed, call the task again."

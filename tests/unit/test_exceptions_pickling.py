@@ -20,6 +20,7 @@ ARGUMENTS = {
     "bool": True,
     "list[str]": ["one", "two"],
     "UUID": uuid4(),
+    "frozenset[UUID]": frozenset([uuid4()]),
     "datetime": datetime.now(UTC),
     "timedelta": timedelta(seconds=3),
     "timedelta | datetime | float": 3,

@@ -13,6 +13,7 @@ from kombu.exceptions import EncodeError
 
 from django_outbox.brokers.celery.state import is_worker_or_beat
 from django_outbox.consumers.commit import effect_transaction
+from django_outbox.consumers.early_commits import RefusingEarlyCommit
 from django_outbox.context import uncommitted_consumer
 from django_outbox.databases import Database, compat, set_to
 from django_outbox.databases.connection_cache import watched_connection
@@ -43,12 +44,14 @@ class TaskTransaction:
         database = self._database
         message = self._message
         savepoint = None
+        early_commit = RefusingEarlyCommit(database, CONSUMER)
 
         def effect() -> Any:
             __traceback_hide__ = True
             nonlocal savepoint
             if not record(database, message):
                 raise MessageInProgress
+            early_commit.begin([message])
             savepoint = database.begin_effect()
             self.has_begun = True
             with set_to(uncommitted_consumer, run.task.name):
@@ -63,7 +66,7 @@ class TaskTransaction:
                 each.new.write(database)
             database.refuse_undone(savepoint)
 
-        transaction = effect_transaction(database, CONSUMER, [message], before_commit)
+        transaction = effect_transaction(database, CONSUMER, [message], before_commit, early_commit)
         try:
             with watched_connection(database.alias) if is_worker_or_beat() else nullcontext():
                 returned = in_transaction(transaction, effect)

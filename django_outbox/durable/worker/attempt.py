@@ -66,7 +66,13 @@ from django_outbox.durable.worker.settling import (
     may_pass,
     store_outcome,
 )
-from django_outbox.exceptions import HandlerStopped, PostponeMessage, UnknownTask, is_interrupt
+from django_outbox.exceptions import (
+    HandlerStopped,
+    PartlyCommitted,
+    PostponeMessage,
+    UnknownTask,
+    is_interrupt,
+)
 from django_outbox.foundation.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.messages.policies import retry_delay
@@ -443,6 +449,8 @@ def _ending_of(run: Run) -> Ending:
     if run.error is None:
         return Ending.RETURNED if run.has_returned else Ending.NOT_BEGUN
     error = failures.cause_of(run.error) if isinstance(run.error, _Again) else run.error
+    if isinstance(error, PartlyCommitted):  # It may have replaced a request for a retry.
+        return Ending.RAISED
     if isinstance(error, Ignore | HandlerStopped):
         return Ending.EXCUSED if isinstance(error, Ignore) else Ending.RAISED
     if run.retry or (isinstance(error, Reject) and error.args[1]):

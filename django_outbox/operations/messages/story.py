@@ -67,7 +67,12 @@ _FOR_CONSUMERS: Final = (
     Kind.RECEIVED,
 )
 #: After any other failure, such as a crash, the end of the attempt was recorded late or not at all.
-_ENDED_IN_HANDLER: Final = (Cause.RAISED, Cause.HANDLER_REJECTED, Cause.TIMED_OUT)
+_ENDED_IN_HANDLER: Final = (
+    Cause.RAISED,
+    Cause.HANDLER_REJECTED,
+    Cause.TIMED_OUT,
+    Cause.PARTLY_COMMITTED,
+)
 
 
 class Progress(TextChoices):

@@ -21,7 +21,9 @@ from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.testing import make_message
 from tests.support.celery_apps import no_app_stays
 from tests.support.celery_shop import shop
+from tests.support.databases import on_mysql
 from tests.support.deliveries import book, booked, send, states
+from tests.support.early_commits import commit_early
 from tests.support.messages import received
 
 __all__ = ["no_app_stays", "shop"]
@@ -230,3 +232,16 @@ def test_an_assertion_about_a_consumer_task_is_referred_to_its_topics(shop, outb
     with pytest.raises(TypeError) as refused:
         outbox.assert_nothing_enqueued(ledger)
     assert repr(ledger.topics[0]) in str(refused.value)
+
+
+@on_mysql
+def test_autoretry_does_not_repeat_a_task_that_has_committed_early(database, shop):
+    @shop.task(autoretry_for=(Exception,))
+    def ledger(message):
+        commit_early()
+        raise ValueError
+
+    send(1)
+    shop.work()
+    assert states() == [("dead", 1)]
+    assert Delivery.objects.get().last_cause == "partly_committed"

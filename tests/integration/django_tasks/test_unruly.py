@@ -6,7 +6,11 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import close_old_connections
 
+from django_outbox.exceptions import PartlyCommitted
+from django_outbox.models import ProcessedMessage
+from tests.support.databases import on_mysql
 from tests.support.deliveries import SETTINGS, consume, make_due
+from tests.support.early_commits import commit_early
 from tests.support.tasks import task
 from tests.support.threads import PATIENCE
 
@@ -61,3 +65,18 @@ def test_a_keyboard_interrupt_from_a_task_is_a_failed_attempt(project, outbox_se
         pytest.fail("The task stopped the worker.")
     result.refresh()
     assert result.status == FAILED
+
+
+@task
+def truncate():
+    commit_early()
+
+
+@on_mysql
+def test_a_task_that_commits_early_fails_at_once(database, run):
+    result = truncate.enqueue()
+    assert run() == []
+    result.refresh()
+    assert result.status == FAILED
+    assert [each.exception_class for each in result.errors] == [PartlyCommitted]
+    assert not ProcessedMessage.objects.exists()

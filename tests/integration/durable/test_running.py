@@ -11,8 +11,9 @@ from django.db import OperationalError, connection, transaction
 
 from django_outbox.brokers.celery import early_calls
 from django_outbox.models import Delivery, Outage, OutboxMessage, Quota
-from tests.support.databases import on_every_database
+from tests.support.databases import on_every_database, on_mysql
 from tests.support.durable_shop import book, booked, outcomes
+from tests.support.early_commits import commit_early
 
 ORDER = {"headers": {"outbox-order-key": "invoice 7"}}
 
@@ -394,3 +395,28 @@ def test_an_atomic_task_may_return_anything_if_nobody_reads_it(
         assert (booked(), outcomes()) == ([1, 2], [("done", ""), ("done", "")])
     else:
         assert (booked(), outcomes()) == ([], [("dead", "raised")])
+
+
+@on_mysql
+@pytest.mark.parametrize("error", [None, ValueError], ids=["returns", "retries"])
+def test_an_atomic_task_that_commits_early_is_a_dead_letter_and_can_be_requeued(
+    database, durable, error
+):
+    is_fixed = False
+
+    @durable.task("shop.pay", atomic=True, autoretry_for=(Exception,))
+    def pay():
+        if not is_fixed:
+            commit_early()
+            if error:
+                raise error
+        book(1)
+
+    pay.delay()
+    durable.work()
+    assert outcomes() == [("dead", "partly_committed")]
+    assert booked() == []
+    is_fixed = True
+    requeue()
+    durable.later()
+    assert booked() == [1]
