@@ -156,7 +156,7 @@ class ConsumerProcess(models.Model):
 class WakeUpCount(models.Model):
     """A named time, such as a periodic job's last turn, and release 0.4's counts.
 
-    See turns.py and recreated_queues.py.
+    See turns.py, recreated_queues.py and projects.py.
     """
 
     job = ExactCharField(max_length=255, primary_key=True)

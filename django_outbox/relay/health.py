@@ -22,6 +22,7 @@ from django.db import Error as DatabaseError
 from django.db.models import F
 
 import django_outbox
+from django_outbox.consumers.projects import ProjectRecord
 from django_outbox.databases import Database
 from django_outbox.databases.claims import LEASED_BY_LENGTH
 from django_outbox.databases.clock import DatabaseNow
@@ -74,6 +75,7 @@ class Heartbeat:
         served = [pattern for pattern, chosen in topics.rules if chosen] or ["#"]
         self._topics = " ".join(served + left_out)
         self._has_begun = False
+        self._project = ProjectRecord(database.alias)
         self._next = 0.0
         self._outages: Mapping[str, Outage] = {}
 
@@ -131,6 +133,7 @@ class Heartbeat:
         if not processes.filter(name=self._name).update(**row):
             processes.create(name=self._name, **row)
         self._has_begun = True
+        self._project.renew()
 
     def beat_in_background(self) -> None:
         """Write a heartbeat from another thread while a consumer blocks the relay's own thread."""

@@ -28,7 +28,7 @@ from django_outbox.runtime.visiting import read_each
 #: The codes of the problems that fail the health check by default, in the order in which the
 #: response lists them.
 _BASIC: Final = ("too_old", "no_relay", "relay_missing", "broker_down", "calls_unresolved", "dead")
-#: Warnings that are a normal part of retrying or that delay no message, and never fail the check.
+#: Warnings that are a normal part of retrying, delay no message or may be intended. They never fail the check.
 _HARMLESS: Final = (
     "retrying",
     "blocked",
@@ -36,6 +36,7 @@ _HARMLESS: Final = (
     "not_pruned",
     "vacuum_blocked",
     "calls_missing",
+    "database_shared",
 )
 
 

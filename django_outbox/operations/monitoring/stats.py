@@ -520,6 +520,8 @@ class Stats:
     """The last error of each mailer whose server has refused every mail for a long time, by its topic."""
     vacuum_holders: tuple[VacuumHolder, ...] = field(default=(), kw_only=True)
     """What has kept PostgreSQL from removing old row versions for a long time, the oldest first."""
+    other_projects: tuple[str, ...] = field(default=(), kw_only=True)
+    """The ``SOURCE`` of each other project that has recently used this outbox's tables."""
     missing_calls: Mapping[str, int] = field(default_factory=dict, kw_only=True)
     """For each durable task, how many calls of the last day reached a worker but were not in the database."""
     unpruned_for: timedelta | None = field(default=None, kw_only=True)

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import ActivityReport
+from django_outbox.consumers.projects import other_projects
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.databases.vacuum import vacuum_holders
@@ -72,6 +73,7 @@ def collect_status(
         _with_destinations(stats, alias, with_brokers=with_brokers),
         unpruned_for=unpruned_for(alias, stats.taken_at),
         vacuum_holders=tuple(vacuum_holders(alias, outbox_settings().alert_age)),
+        other_projects=other_projects(alias),
     )
 
 
