@@ -100,7 +100,7 @@ class InvalidSequence(RefusedMessage):
 
 
 class InvalidMessageId(RefusedMessage):
-    """The message id is not a UUID, or is the nil UUID."""
+    """The message id is not a UUID, is the nil UUID, or is one that MariaDB cannot store."""
 
 
 class DuplicateMessageId(RefusedMessage):

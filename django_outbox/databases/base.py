@@ -358,6 +358,10 @@ class Database(Transactions):
         Only a worker that owns its connection should turn this on.
         """
 
+    def accepts_uuid(self, value: UUID) -> bool:
+        """Return whether a column for UUIDs can hold these 128 bits. Only MariaDB refuses some."""
+        return True
+
     def insert_missing(self, rows: Sequence[Model], *, in_order: bool = False) -> None:
         """Insert instances of one model in the caller's transaction. ``rows`` must not be empty.
 

@@ -300,6 +300,16 @@ class MySQL(Database):
         cursor.execute(_EXISTING.format(table=self.table, ids=places(ids)), ids)
         return {_uuid(message_id) for (message_id,) in cursor.fetchall()}
 
+    def accepts_uuid(self, value: UUID) -> bool:
+        # MariaDB's UUID type reorders the bytes of old versions, and reserves some values of the versions
+        # above 7 for that. Its releases differ in which ones, so the server is asked.
+        version = value.bytes[6] >> 4
+        if version <= 7 or not self.connection.features.has_native_uuid_field:
+            return True
+        with self.connection.cursor() as cursor:
+            cursor.execute("SELECT CAST(%s AS UUID) IS NOT NULL", [value.hex])
+            return bool(cursor.fetchone()[0])
+
     def begin_effect(self) -> str | None:
         # A deadlock rolls back the whole transaction. If the handler catches the error, Django does
         # not notice, and the next statement starts a new transaction. A savepoint reveals this,

@@ -15,6 +15,7 @@ from uuid import UUID
 
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
+from django_outbox.databases import database_for
 from django_outbox.databases.rows import NewMessage
 from django_outbox.encryption.exceptions import SubjectErased
 from django_outbox.encryption.subjects import Subject
@@ -23,6 +24,7 @@ from django_outbox.event_types.adapters import plain_payload
 from django_outbox.event_types.registry import EventType
 from django_outbox.exceptions import (
     InvalidIdentifier,
+    InvalidMessageId,
     InvalidPayload,
     InvalidSchedule,
     MessageTooLarge,
@@ -71,6 +73,10 @@ _AT_ONCE = (None, timedelta(0))
 _EVENT = Kind.EVENT.value
 _DEBEZIUM = Kind.DEBEZIUM.value
 _TASKS = f"{DJANGO_TASKS}."
+_NO_UUID_FOR_MARIADB = (
+    "has bits that MariaDB's UUID type refuses, as about one in four ULIDs and digests do. Derive all"
+    " such ids with uuid.uuid5(), as in uuid5(NAMESPACE_URL, str(your_id))."
+)
 _PUBLISHED_AT_ONCE = (
     "Debezium publishes this topic immediately, so it cannot be delayed. Remove this argument, or set"
     " 'published_by': 'relay' in the topic's route."
@@ -133,6 +139,8 @@ class Draft:
                 self.message_id = own_id(self.message_id, sharing_tenant(OutboxMessage))
             if self.aggregate_id:
                 self.aggregate_type = stored_aggregate_type(topic, self.aggregate_type)
+        if not (self.is_fresh or database_for(alias).accepts_uuid(self.message_id)):
+            raise InvalidMessageId(topic, "message_id", _NO_UUID_FOR_MARIADB)
         self.sequence = None if sequence is None else sequence_of(topic, sequence)
 
         self.due: tuple[datetime | None, timedelta] = _AT_ONCE

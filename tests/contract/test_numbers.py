@@ -2,6 +2,7 @@
 
 import json
 import random
+from uuid import UUID
 
 import pytest
 from django.db import connection, transaction
@@ -9,7 +10,7 @@ from django.db import connection, transaction
 from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.databases import compat
 from django_outbox.encryption.scanning.bulk_update import Change, update_rows
-from django_outbox.exceptions import InvalidPayload
+from django_outbox.exceptions import InvalidMessageId, InvalidPayload
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
@@ -70,3 +71,22 @@ def test_a_huge_integer_is_stored_exactly_or_refused(database):
         else:
             enqueue("a.b", huge)
             assert OutboxMessage.objects.get().payload == huge
+
+
+@pytest.mark.parametrize("byte", [0x00, 0x01, 0x80, 0x81])
+def test_any_128_bits_are_stored_as_an_id_or_refused_by_name(database, byte):
+    odd = UUID(bytes=bytes([1, 2, 3, 4, 5, 6, 0xC0, 7, byte, 8, 9, 10, 11, 12, 13, 14]))
+    refusals = []
+    with transaction.atomic():
+        try:
+            enqueue_many([Event("order.placed", {}), Event("order.placed", {}, message_id=odd)])
+        except InvalidMessageId as error:
+            refusals.append(error)
+    if refusals:
+        assert compat.is_mariadb(connection)
+        assert byte in {0x01, 0x80}
+        assert refusals[0].position == 1
+        assert "uuid5" in str(refusals[0])
+        assert not OutboxMessage.objects.exists()
+    else:
+        assert OutboxMessage.objects.latest("id").message_id == odd
