@@ -23,7 +23,6 @@ from django.utils.functional import Promise
 from django_outbox.encryption.hooks import Registry
 
 if TYPE_CHECKING:
-    from django_outbox.encryption.erasure.erasing import begin_anew, erase, export_subject
     from django_outbox.encryption.erasure.places import Place
 
 __all__ = [
@@ -78,9 +77,8 @@ def register_unreached(name: str, explanation: str | Promise) -> None:
     registered_unreached.add(name, explanation)
 
 
-if not TYPE_CHECKING:  # A type checker would otherwise accept any name.
-
-    def __getattr__(name: str) -> Any:
-        if name not in __all__:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module(f"{__name__}.erasing"), name)
+def __getattr__(name: str) -> Any:
+    # Type checkers get no import of these names either, because ``erasing`` imports this module.
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"{__name__}.erasing"), name)
