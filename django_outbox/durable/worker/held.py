@@ -34,7 +34,7 @@ from django_outbox.durable.worker.attempt import DurableAttempt
 from django_outbox.durable.worker.claiming import Offer
 from django_outbox.durable.worker.executing import PoolReport, log_error, run_offer
 from django_outbox.durable.worker.keeper import CallKeeper, JobSeries
-from django_outbox.durable.worker.line import Place
+from django_outbox.durable.worker.line import LONGEST_DELAY, Place
 from django_outbox.durable.worker.missing import MissingCalls
 from django_outbox.durable.worker.outcomes import RunOutcome
 from django_outbox.durable.worker.prefetch import Share
@@ -53,8 +53,6 @@ from django_outbox.messages.routing import DURABLE_CONSUMER
 
 #: The seconds after which the keeper tries a locked row again.
 _AGAIN: Final = 0.5
-#: An envelope that arrived more seconds ago is not handed on. RabbitMQ ends a worker that holds one for too long.
-_OLDEST_SHARE: Final = 60.0
 
 
 class Holder(Protocol):
@@ -154,7 +152,7 @@ class HeldCall:
 
     def give_up_share(self) -> Share | None:
         """Leave the acknowledgement of the envelope to the next call, if it is still to be done."""
-        if self._is_acknowledged or monotonic() > self._received_at + _OLDEST_SHARE:
+        if self._is_acknowledged or monotonic() > self._received_at + LONGEST_DELAY:
             return None
         self._is_acknowledged = True
         self.is_in_broker = False

@@ -7,6 +7,7 @@ stays here until the pool has a free slot. There are three rules:
 2. A ticket (see tickets.py) may go ahead of the messages of its own queue whose priority is not higher.
    When its turn comes, it borrows the slot, and is then exchanged for a call or leaves.
 3. If rule 2 has kept the other messages from starting for a ``SLICE``, they go first for just as long.
+4. No ticket goes ahead of a message that has waited here for ``LONGEST_DELAY``.
 """
 
 from __future__ import annotations
@@ -27,6 +28,9 @@ from django_outbox.durable.worker.slots import Slots
 SLICE: Final = 1.0
 #: The seconds for which a call that is not ready also blocks the messages that do not need its database.
 BLOCKS_OTHERS: Final = 5.0
+#: A message that arrived more seconds ago must not wait for a further call. A broker that gets no
+#: acknowledgement in time delivers the message again, or ends the worker.
+LONGEST_DELAY: Final = 60.0
 
 
 @dataclass(slots=True, eq=False)
@@ -43,6 +47,8 @@ class Place:
     is_ticket: bool = False
     number: int = field(default_factory=count().__next__)
     """A later place has a higher number."""
+    joined_at: float = inf
+    """The monotonic time at which it joined the end of the line."""
     blocks_since: float = inf
     """The monotonic time at which it was first found not to be ready."""
 
@@ -102,13 +108,14 @@ class Line:
             self._overtaken_since = min(self._overtaken_since, monotonic())
 
     def must_yield(self) -> bool:
-        """Return whether it is the turn of the messages that have been overtaken."""
+        """Return whether it is the turn of the messages that have been overtaken, or have waited for long."""
         with self._lock:
             now = monotonic()
             seconds = now - self._overtaken_since
             if seconds >= SLICE:
                 self._yields_until = now + seconds
-            return now < self._yields_until
+            is_overdue = bool(self._arrived) and now > self._arrived[0].joined_at + LONGEST_DELAY
+            return is_overdue or now < self._yields_until
 
     # Entering and leaving.
 
@@ -117,6 +124,7 @@ class Line:
         with self._lock:
             if place.is_message and not self._arrived:
                 self._overtaken_since = inf  # No message in the line has been overtaken.
+            place.joined_at = monotonic()
             self._arrived.append(place)
 
     def go_ahead(self, ticket: Place) -> None:

@@ -1,17 +1,21 @@
 """Count a call that is taken from its row against the prefetch limit, if the worker must not prefetch.
 
 The broker knows nothing of such a call, so it would send one message too many. That message would wait
-behind the call, although another worker may be idle. So the call needs a *share* of the limit:
+behind the call, although another worker may be idle, and could exceed the broker's timeout for its
+acknowledgement. So the call needs a *share* of the limit:
 
 - Redis sends a message only when the worker asks for it. So the call reserves a slot, and the worker
   does not ask.
 - Other brokers send one after each acknowledgement. So the call takes over an unacknowledged wake-up, or
   the envelope of a call that has just ended. Only the rows matter for those, so a late acknowledgement is
-  safe. After any other task, the call reserves a slot here too: see subscription.py.
+  safe. After any other task, the call can reserve a slot only if subscription.py allows that.
+
+A call that gets no share waits for a wake-up, and so for its queue again.
 """
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from functools import partial
 from time import monotonic
@@ -44,6 +48,7 @@ class Prefetch:
         """Whether the worker can stop asking for messages."""
         self._subscription: Subscription | None = None
         self._reserved: set[object] = set()
+        self._lock = threading.Lock()
 
     def connect(self, consumer: Any, driver: str) -> None:
         """Read the settings of a worker that has connected to this kind of broker."""
@@ -55,7 +60,7 @@ class Prefetch:
         if self._can_pull:
             compat.ask_for_messages_only_if(consumer, self._has_room)
         elif driver == "amqp" and self._is_minimal and consumer.hub:
-            self._subscription = Subscription(consumer, self._line.slots, self.count_reserved)
+            self._subscription = Subscription(consumer, self._line.slots, self._count_reserved)
 
     def disconnect(self) -> None:
         """Note that the worker has lost its broker."""
@@ -73,14 +78,21 @@ class Prefetch:
         ack()
         return share
 
-    def share_after_task(self, take_over: Callable[[], Share | None]) -> Share:
-        """Return a share for the slot of a task that has ended. Call this before its acknowledgement.
+    def share_after_task(self, take_over: Callable[[], Share | None]) -> Share | None:
+        """Return a share for the slot of a task that has ended, or None if there is none.
 
+        Call this before the task's acknowledgement.
         ``take_over`` returns the task's own share, or None if its acknowledgement must not be delayed.
         """
         if self._can_pull:
             return self._reserve()
-        return take_over() or self._reserve()
+        if share := take_over():
+            return share
+        subscription = self._subscription
+        with self._lock:
+            if subscription and subscription.can_reserve():
+                return self._reserve()
+        return None
 
     def _reserve(self) -> Share:
         key = object()
@@ -96,7 +108,7 @@ class Prefetch:
         if self._subscription:
             self._subscription.update()
 
-    def count_reserved(self) -> int:
+    def _count_reserved(self) -> int:
         """Return the number of shares that have no message."""
         return len(self._reserved)
 

@@ -5,8 +5,8 @@ RabbitMQ sends the next message as soon as the worker acknowledges one, so the r
 - If Celery's prefetch limit applies to the channel, it is lowered by the number of reserved slots.
 - A limit cannot be 0, so the worker unsubscribes while all of its slots are reserved, if that does no harm.
 
-A limit that applies to each subscription cannot be changed. Celery uses one with quorum queues and with
-RabbitMQ 4. For each reserved slot, one message then waits for the worker's next free slot.
+If neither is possible, no slot may be reserved. A limit that applies to each subscription cannot be
+changed, and Celery uses one with quorum queues and with RabbitMQ 4.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from django_outbox.parts import has_celery_publisher
 
 
 class Subscription:
-    """A worker's subscription to its queues, until it reconnects. Only its event loop may use it."""
+    """A worker's subscription to its queues, until it reconnects."""
 
     def __init__(self, consumer: Any, slots: Slots, count_reserved: Callable[[], int]) -> None:
         self._consumer = consumer
@@ -30,13 +30,21 @@ class Subscription:
         self._count_reserved = count_reserved
         self._reserved = 0
         """The number of reserved slots that the broker's settings reflect."""
+        self._is_per_channel = False
+        """Celery's event loop sets its limit before it receives a message, which reveals this."""
         self._is_updating = False
         self._is_suspended = False
         compat.before_each_ack(self._reader, self.update)
         compat.adjust_prefetch_limit(self._reader, self._adjusted)
 
+    def can_reserve(self) -> bool:
+        """Return whether the broker can be kept from sending a message for one more slot."""
+        if self._count_reserved() + 1 < self._all_slots():
+            return self._is_per_channel
+        return self._may_suspend()
+
     def update(self) -> None:
-        """Tell the broker if the number of reserved slots has changed."""
+        """Tell the broker if the number of reserved slots has changed. Call this in the event loop."""
         # While the worker waits for an answer, it receives messages and may acknowledge them.
         if self._is_updating:
             return
@@ -51,14 +59,17 @@ class Subscription:
 
     def _tell_broker(self) -> None:
         compat.send_prefetch_limit(self._limit)
-        all_slots = compat.pool_size(self._consumer.pool) + self._slots.growth()
-        if self._reserved < all_slots:
+        if self._reserved < self._all_slots():
             self._resume()
         elif self._may_suspend():
             self._is_suspended = True
             self._reader.cancel()
 
+    def _all_slots(self) -> int:
+        return compat.pool_size(self._consumer.pool) + self._slots.growth()
+
     def _adjusted(self, limit: int, is_per_channel: bool) -> int:
+        self._is_per_channel = is_per_channel
         if is_per_channel:
             return max(limit - self._reserved, 1)
         if self._is_suspended:

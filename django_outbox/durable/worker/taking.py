@@ -9,6 +9,7 @@ worker takes the call from its row instead, under these rules:
 3. A call goes ahead only of messages of its own queue whose priority is not higher. The line checks
    the prefetched messages. A worker that does not prefetch asks the broker.
 4. A call waits for its queue once. It has done so when a message that was sent after it has started.
+   It waits again if the other rules, or those of the line, leave no other way.
 """
 
 from __future__ import annotations
@@ -188,7 +189,7 @@ class Taking:
             self._tickets.await_share(self._ticket_for(lane))
             if backlog is Backlog.MIXED and len(taken) < len(tickets):
                 return Ways(taken, left, WakeUps.AHEAD)
-        # A wake-up is replaced, in case this worker's tasks are long and another worker is idle.
+        # A wake-up is replaced, in case this worker gets no share, or another worker is idle.
         return Ways(taken, left, WakeUps.AT_ONCE if wake_ups else WakeUps.SLOWLY)
 
     def _may_pass(self, lane: Lane, backlog: Backlog) -> bool:

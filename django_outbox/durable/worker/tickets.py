@@ -123,6 +123,8 @@ class Tickets:
         if not self._line.has_slot_for_ticket() or self._line.must_yield():
             return False
         ticket.share = self.prefetch.share_after_task(get_share)
+        if ticket.share is None:
+            return False
         self._enter(ticket, self._line.join)
         return True
 

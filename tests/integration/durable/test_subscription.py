@@ -9,6 +9,8 @@ from celery import Celery
 from celery.worker.consumer.tasks import Tasks
 from kombu import Queue
 
+from django_outbox.durable.worker.line import Line
+from django_outbox.durable.worker.prefetch import Prefetch
 from django_outbox.durable.worker.slots import Slots
 from django_outbox.durable.worker.subscription import Subscription
 from tests.support.threads import PATIENCE
@@ -33,6 +35,8 @@ class Worker(Slots):
             app=app,
             connection=connection,
             pool=pool,
+            hub=True,
+            prefetch_multiplier=1,
             initial_prefetch_count=size,
             update_strategies=lambda: None,
             on_decode_error=None,
@@ -45,6 +49,7 @@ class Worker(Slots):
         self.subscription = Subscription(consumer, self, lambda: self.reserved)
         consumer.task_consumer.on_message = self.messages.append
         consumer.task_consumer.consume()
+        consumer.qos.update()  # Celery's event loop begins with this.
         self.wait_for(size)
 
     def wait_for(self, received):
@@ -52,6 +57,7 @@ class Worker(Slots):
             self.connection.drain_events(timeout=PATIENCE)
 
     def reserve_after(self, index):
+        assert self.subscription.can_reserve()
         self.reserved += 1
         self.messages[index].ack()
 
@@ -115,15 +121,12 @@ def test_a_worker_whose_only_slot_is_reserved_gets_no_message(worker_of, is_per_
     assert worker.left() == (BACKLOG - 2, 1)
 
 
-def test_a_new_subscription_has_the_full_limit_because_it_cannot_be_raised_later(worker_of):
+def test_one_of_several_slots_cannot_be_reserved_under_a_limit_for_each_subscription(worker_of):
     worker = worker_of(2, is_per_channel=False)
-    worker.reserved = 1
-    worker.reserve_after(0)
-    worker.messages[1].ack()
-    worker.free_one()
-    worker.free_one()
-    worker.wait_for(4)
-    assert worker.left() == (BACKLOG - 4, 1)
+    prefetch = Prefetch(None, Line(print))
+    prefetch.connect(worker.consumer, "amqp")
+    worker.consumer.qos.callback(prefetch_count=2)
+    assert prefetch.share_after_task(lambda: None) is None
 
 
 def test_a_worker_that_is_stopping_asks_nothing_of_its_broker(worker_of):
@@ -169,14 +172,10 @@ def test_a_new_subscription_does_not_keep_the_room_for_messages_with_an_eta(work
 )
 def test_a_worker_stays_with_a_queue_that_needs_its_consumer(worker_of, options):
     worker = worker_of(1, is_per_channel=False, **options)
-    worker.reserve_after(0)
-    worker.wait_for(2)
-    assert worker.left() == (BACKLOG - 2, 1)
+    assert not worker.subscription.can_reserve()
 
 
 def test_a_worker_stays_with_a_queue_that_is_declared_elsewhere(worker_of):
     worker = worker_of(1, is_per_channel=False)
     worker.consumer.task_consumer.queues[0].no_declare = True
-    worker.reserve_after(0)
-    worker.wait_for(2)
-    assert worker.left() == (BACKLOG - 2, 1)
+    assert not worker.subscription.can_reserve()

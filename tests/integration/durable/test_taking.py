@@ -101,6 +101,15 @@ def test_a_long_lane_and_the_other_tasks_take_turns(durable, worker, call, clock
     assert 3 <= sum(each >= 10 for each in booked()) <= 5
 
 
+def test_a_call_does_not_pass_a_message_that_has_waited_behind_a_long_task(
+    durable, worker, call, clock
+):
+    call_together(1, 2, task=paying(durable, max_concurrency=1))
+    call(10), worker.take()
+    clock.now += line.LONGEST_DELAY + 1
+    assert worker.finish() == [1, 10, 2]
+
+
 def test_what_a_limit_allows_beyond_the_workers_slots_reaches_an_idle_worker(durable, worker, call):
     call_together(*range(6), task=paying(durable, max_concurrency=3))
     for each in durable.shop.take():
@@ -255,14 +264,10 @@ class CarefulWorker(LinedWorker):
 
     def fetch(self):
         queues = self.consumer.task_consumer.queues
-        while self._has_room() and (message := self._next_in(queues)):
+        while self.received == len(self.acknowledged) and (message := self._next_in(queues)):
             self.received += 1
             self.receive(message)
         assert not self.line.is_busy
-
-    def _has_room(self):
-        is_reserved = self.main.reception.tickets.prefetch.count_reserved() > 0
-        return self.received == len(self.acknowledged) and not is_reserved
 
     def _next_in(self, queues):
         flush_wake_ups()
@@ -355,10 +360,11 @@ def test_a_call_can_end_after_its_pool_has_stopped(durable, worker, call):
 
 
 def test_an_old_envelope_is_acknowledged_instead_of_being_handed_on(
-    durable, careful, late, monkeypatch
+    durable, careful, late, clock, monkeypatch
 ):
-    monkeypatch.setattr(held, "_OLDEST_SHARE", 0)
+    monkeypatch.setattr(held, "LONGEST_DELAY", 0)
     call_together(1, 2, task=paying(durable, max_concurrency=1, acks_late=True))
     late(10, 11), careful.fetch(), careful.step()
-    assert len(careful.acknowledged) == careful.received
-    assert careful.finish() == [1, 2, 10, 11]
+    clock.now += 3
+    careful.run_jobs(within=1)  # The call that is left gets a wake-up.
+    assert careful.finish() == [1, 10, 11, 2]
