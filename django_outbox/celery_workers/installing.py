@@ -31,6 +31,7 @@ from django_outbox.brokers.celery.state import uses_outbox
 from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.brokers.celery.wakeups.other_apps import warn_of_second_app
 from django_outbox.celery_workers.shutdown import Shutdown, recognise_shutdowns
+from django_outbox.celery_workers.tracebacks import send_short_tracebacks
 from django_outbox.conf import celery_app_path, has_durable_setting, outbox_settings
 from django_outbox.foundation.libraries.missing import log_features, require
 from django_outbox.foundation.libraries.names import CELERY, DJANGO, DURABLE_CALLS
@@ -99,6 +100,7 @@ def _install(worker: Any) -> None:
     signals.worker_ready.connect(shutdown.watch_signals)
     inherit(recognise_shutdowns, shutdown)
     inherit(watch_calls)
+    inherit(send_short_tracebacks)
     choose_queues(app)
     for blueprint, step in _bootsteps(app):
         app.steps[blueprint].add(f"{__package__}.{step}")

@@ -235,7 +235,7 @@ def test_no_event_retry_or_dead_letter_is_lost_or_repeated(pair):
     billing, ledger = pair.billing, pair.ledger
     queue = ledger.env["QUEUE"]
     worker = f"{WORKER} -Q {queue},{queue}-ledger"
-    # Celery 5.7's prefork pool may never stop if a task fails just then, as many do here.
+    # With 0.8.0's large results, the prefork pool may never stop if a task fails just then.
     old = pair.start(ledger, "old worker", f"{worker} --pool=threads")
     old_for_tasks = pair.start(ledger, "old worker for tasks", f"{WORKER} -Q {queue}-ledger")
     pair.start(billing, "relay", "django outbox_relay")
@@ -290,7 +290,8 @@ def test_both_services_upgrade_use_the_durable_inbox_and_roll_back(pair, tmp_pat
 
     def deploy_receiver(release, package):
         use(ledger, release, package)
-        command = f"{WORKER} -Q {queue},{queue}-ledger --pool=threads"
+        pool = "prefork" if package == ROOT else "threads"  # See the previous test.
+        command = f"{WORKER} -Q {queue},{queue}-ledger --pool={pool}"
         worker = pair.start(ledger, f"{release} worker", command)
         pair.wait(lambda: " ready." in worker.text, f"the {release} worker is ready")
         if workers:

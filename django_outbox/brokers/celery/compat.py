@@ -31,6 +31,7 @@ from django_outbox.foundation.libraries.names import (
     RATE_LIMITS,
     RECONNECTING,
     REDIS_AND_SQS,
+    SHORT_TRACEBACKS,
     STORED_CALLS,
     TASK_DISCOVERY,
     WHOLE_REPORTS,
@@ -609,6 +610,12 @@ def read_whole_reports(task_pool: Any, seconds: float) -> None:
 
     patient = type(handler.__name__, (handler,), {"_recv_message": read})
     task_pool.Pool = type(pool.__name__, (pool,), {"ResultHandler": patient})
+
+
+@needs(SHORT_TRACEBACKS, otherwise=skip)
+def pickle_for_pool(cls: type, reduce: Callable[[Any], Any]) -> None:
+    """Use ``reduce`` for instances of the class, but only in what the processes of a pool send each other."""
+    symbol_by_name("billiard.reduction:register")(cls, reduce)
 
 
 @needs(WORKER_REPORTS, otherwise=lambda _: "")

@@ -56,6 +56,10 @@ WHOLE_REPORTS: Final = Feature(
         "celery.concurrency.asynpool:ResultHandler": "_recv_message",
     },
 )
+SHORT_TRACEBACKS: Final = Feature(
+    "a worker may hang if a task fails while the worker stops",
+    {"billiard.reduction": "register"},
+)
 WORKER_REPORTS: Final = Feature(
     "the reports and warnings about Celery's workers are incomplete",
     {
@@ -120,6 +124,7 @@ CELERY: Final = (
     BUSY_WORKERS,
     SAFE_FORKS,
     WHOLE_REPORTS,
+    SHORT_TRACEBACKS,
     WORKER_REPORTS,
     QUEUE_LENGTHS,
     MESSAGE_GUARD,
