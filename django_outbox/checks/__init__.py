@@ -80,6 +80,7 @@ _FOR_DEPLOYMENT: Final = (
     "checks.settings.check_retention",
     "checks.settings.check_source_is_set",
     "checks.settings.check_seen_in_cache",
+    "idempotency.url_checks.check_views",
     "brokers.celery.checks.check_dead_letters",
     "durable.checks.check_task_classes",
     "brokers.celery.events.checks.check_tasks",

@@ -143,6 +143,26 @@ def leave_atomic_blocks(connection: BaseDatabaseWrapper, depth: int) -> bool:
     return bool(blocks)
 
 
+@contextmanager
+def outside_atomic_blocks(connection: BaseDatabaseWrapper, depth: int) -> Iterator[None]:
+    """End the open ``atomic()`` blocks beyond the first ``depth``, and begin them again afterwards."""
+    blocks = connection.atomic_blocks[depth:]
+    for block in reversed(blocks):
+        block.__exit__(None, None, None)
+    yield
+    for block in blocks:
+        block.__enter__()
+
+
+def skip_release(connection: BaseDatabaseWrapper) -> None:
+    """Let the innermost ``atomic()`` block succeed without releasing its savepoint.
+
+    On MySQL, a deadlock that the block has caught removes the savepoint, and releasing it would fail.
+    """
+    if not connection.needs_rollback:
+        connection.savepoint_ids[-1] = None  # type: ignore[call-overload]  # as with savepoint=False
+
+
 def take_closed_in_transaction(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the connection was closed inside ``atomic()``, and forget it if that block has ended."""
     was_closed = connection.closed_in_transaction

@@ -1,17 +1,23 @@
 """Wrappers for the private framework APIs that ``@idempotent_request`` uses.
 
-The APIs belong to Django, Django REST framework and django-ninja. Each use has a test in
+The APIs belong to Django, asgiref, Django REST framework and django-ninja. Each use has a test in
 tests/integration/consumers/test_http_compat.py, which fails when a new release changes what this
 module relies on.
 """
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from contextvars import Context
 from tempfile import SpooledTemporaryFile
 from typing import IO, Any
 
+from asgiref.sync import AsyncToSync, sync_to_async
 from django.conf import settings
 from django.http import HttpRequest, UnreadablePostError
 
@@ -113,3 +119,82 @@ def skip_finalizing(request: Any, finished: Any) -> None:
         return finalize_response(request, response, *args, **kwargs)
 
     view.finalize_response = unless_finished
+
+
+def add_renderer(request: Any, response: Any) -> bool:
+    """Give a response the renderer of the request's REST framework view, and return True.
+
+    Return False if there is no such view, or if it overrides ``finalize_response()``, which must not
+    run twice.
+    """
+    view = getattr(request, "parser_context", {}).get("view")
+    if view is None or overrides_finalizing(type(view)):
+        return False
+    headers = dict(view.headers)
+    type(view).finalize_response(view, request, response)
+    view.headers = headers  # Finalizing removes Vary, which the view's final response needs.
+    return True
+
+
+def overrides_finalizing(view_class: type | None) -> bool:
+    """Return whether this is a REST framework view with a ``finalize_response()`` of its own."""
+    owners = [
+        each for each in getattr(view_class, "__mro__", ()) if "finalize_response" in vars(each)
+    ]
+    return len(owners) > 1
+
+
+def finish_rendering(response: Any, content: Any) -> Any:
+    """Do the same as ``SimpleTemplateResponse.render()``, with content that is computed already."""
+    __traceback_hide__ = True
+    response.content = content
+    final = response
+    for callback in response._post_render_callbacks:
+        replacement = callback(final)
+        if replacement is not None:
+            final = replacement
+    return final
+
+
+def is_ninja_view(view: Any) -> bool:
+    """Return whether this is django-ninja's view of a URL pattern, or an operation's ``run()``."""
+    return getattr(view, "__module__", None) == "ninja.operation"
+
+
+def ninja_functions(view: Any) -> Iterator[Any]:
+    """Yield ``run()`` and the project's function for each operation behind django-ninja's view."""
+    if not is_ninja_view(view):
+        return
+    function = inspect.unwrap(view)
+    paths = getattr(function, "__self__", None)
+    if paths is None:
+        paths = inspect.getclosurevars(function).nonlocals.get("self")
+    for operation in getattr(paths, "operations", ()):
+        yield operation.run
+        yield operation.view_func
+
+
+def wrap_ninja_checks(operation_class: Any, wrap: Callable[[Any], Any]) -> None:
+    """Replace the method that authenticates and throttles with ``wrap(method)``."""
+    operation_class._run_checks = wrap(operation_class._run_checks)
+
+
+@contextmanager
+def sparing_background_tasks(outside: Context) -> Iterator[None]:
+    """Let tasks that are created in the block use ``sync_to_async()`` after the block has ended.
+
+    Use it in a coroutine that ``async_to_sync()`` runs. A task inherits the executor of that call,
+    which quits with the call. Later work is therefore run as if the task had been created in the
+    context ``outside``.
+    """
+    loop = asyncio.get_running_loop()
+    executor = AsyncToSync.executors.current
+
+    def submit(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        work = sync_to_async(function)(*args, **kwargs)
+        return outside.copy().run(asyncio.run_coroutine_threadsafe, work, loop)
+
+    try:
+        yield
+    finally:
+        executor.submit = submit

@@ -6,6 +6,7 @@ import inspect
 import sys
 from collections.abc import Callable, Collection, Iterator
 from contextlib import nullcontext, suppress
+from contextvars import copy_context
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial, wraps
@@ -30,7 +31,7 @@ from django_outbox.exceptions import (
     ResponseNotStorable,
 )
 from django_outbox.foundation.logs import forget_frames
-from django_outbox.idempotency import compat, converted
+from django_outbox.idempotency import compat, frameworks, rendering
 from django_outbox.idempotency.calls import insert_if_missing, own_transaction
 from django_outbox.idempotency.identity import (
     MalformedKey,
@@ -40,6 +41,7 @@ from django_outbox.idempotency.identity import (
     parse_key,
 )
 from django_outbox.idempotency.sealing import encrypted_response, response_in
+from django_outbox.idempotency.view_transaction import ViewTransaction
 from django_outbox.models import StoredResponse
 from django_outbox.models.encrypted_json import verify_key
 from django_outbox.tenants import current_tenant
@@ -236,6 +238,7 @@ def _replay(found: StoredResponse) -> HttpResponse:
 # use the format of RFC 9457.
 
 HEADER = "Idempotency-Key"
+_POLICIES = "_outbox_idempotency_policies"
 View = TypeVar("View", bound=Callable[..., Any])
 
 
@@ -298,6 +301,29 @@ class IdempotencyPolicy:
             )
 
 
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class _Call:
+    """One call of a decorated view."""
+
+    request: HttpRequest
+    run: Callable[[], Any]
+    is_atomic: bool
+    """Whether the decorator must apply ``ATOMIC_REQUESTS``, if that is set."""
+    has_checks: bool
+    """Whether ``run`` begins with a framework's authentication and throttles."""
+
+    def is_atomic_on(self, alias: str) -> bool:
+        return self.is_atomic and _has_atomic_requests(alias)
+
+    def transaction_on(self, alias: str) -> ViewTransaction:
+        return ViewTransaction(
+            self.request,
+            alias,
+            has_checks=self.has_checks,
+            is_atomic_request=self.is_atomic_on(alias),
+        )
+
+
 @overload
 def idempotent_request(view: View, /) -> View: ...
 @overload
@@ -315,6 +341,7 @@ def idempotent_request(view: Any = None, /, **options: Any) -> Any:
 
     The view runs in a transaction, with or without a key. If there is a key, the transaction also
     stores the response. It replaces the one that ``ATOMIC_REQUESTS`` would open on the same database.
+    If the view fails, the work of REST framework's or django-ninja's authentication and throttles is kept.
 
     :param view: The view, if the decorator is used without parentheses.
     :param options: Any of ``required``, ``methods``, ``expires``, ``lease``, ``max_body``,
@@ -350,12 +377,20 @@ def _decorate(view: Any, policy: IdempotencyPolicy) -> Any:
         # dispatch() is a plain function, but returns a coroutine if the handlers of its class are async.
         is_of_async_class = is_dispatch and bool(args) and getattr(args[0], "view_is_async", False)
         answer = _answer_async if is_async or is_of_async_class else _answer
-        call = partial(view, *args, **kwargs)
-        # Inside a view of REST framework, Django has applied ATOMIC_REQUESTS already.
-        return answer(
-            request, call, _for_tenant(policy), is_atomic and not _is_of_rest_framework(request)
+        # Inside a view of REST framework, its checks have run, and Django has applied ATOMIC_REQUESTS.
+        is_inside = _is_of_rest_framework(request)
+        instance = (
+            args[0] if is_dispatch and args and args[0] is not request else _instance_of(view)
         )
+        call = _Call(
+            request=request,
+            run=partial(view, *args, **kwargs),
+            is_atomic=is_atomic and not is_inside,
+            has_checks=not is_inside and frameworks.is_entry(view, instance),
+        )
+        return answer(call, _for_tenant(policy))
 
+    vars(wrapper)[_POLICIES] = (*policies_of(view), policy)
     if iscoroutinefunction(view):
         markcoroutinefunction(wrapper)
     if "ninja" in sys.modules and inspect.isfunction(view):
@@ -363,6 +398,11 @@ def _decorate(view: Any, policy: IdempotencyPolicy) -> Any:
         with suppress(Exception):
             vars(wrapper)["__signature__"] = inspect.signature(view, eval_str=True)
     return transaction.non_atomic_requests(using=policy.using)(wrapper)
+
+
+def policies_of(view: Any) -> tuple[IdempotencyPolicy, ...]:
+    """Return the options of each ``@idempotent_request`` that decorates this function."""
+    return tuple(getattr(view, _POLICIES, ()))
 
 
 def _for_tenant(policy: IdempotencyPolicy) -> IdempotencyPolicy:
@@ -395,61 +435,69 @@ def _is_of_rest_framework(request: Any) -> bool:
 
 def _is_async(view: Any) -> bool:
     """Return whether the view is an async function or the ``dispatch()`` of an async class."""
-    if iscoroutinefunction(view):
-        return True
-    # method_decorator passes a partial of the bound method. dispatch() itself is never async.
+    return iscoroutinefunction(view) or bool(getattr(_instance_of(view), "view_is_async", False))
+
+
+def _instance_of(view: Any) -> Any:
+    """Return the object whose method ``method_decorator`` has passed as the view, or else None."""
     bound = inspect.unwrap(view, stop=lambda wrapped: isinstance(wrapped, partial))
-    instance = getattr(getattr(bound, "func", None), "__self__", None)
-    return bool(getattr(instance, "view_is_async", False))
+    return getattr(getattr(bound, "func", None), "__self__", None)
 
 
-async def _answer_async(
-    request: HttpRequest, call: Callable[[], Any], policy: IdempotencyPolicy, is_atomic: bool
-) -> Any:
+async def _answer_async(call: _Call, policy: IdempotencyPolicy) -> Any:
     # A transaction belongs to a thread. The view's coroutine runs in this event loop as before, but
     # its thread-sensitive calls, Django's database calls among them, run in the thread below, and so
     # inside the transaction that is open there.
+    outside = copy_context()
+
     async def awaited() -> Any:
-        response = call()
+        response = call.run()
         return await response if inspect.isawaitable(response) else response
 
-    if _is_exempt(request, policy) and not _wants_transaction(policy.using, is_atomic):
+    async def in_transaction() -> Any:
+        with compat.sparing_background_tasks(outside):
+            return await awaited()
+
+    if _is_exempt(call.request, policy) and not call.is_atomic_on(policy.using):
         return await awaited()
-    return await sync_to_async(_answer)(request, async_to_sync(awaited), policy, is_atomic)
+    return await sync_to_async(_answer)(replace(call, run=async_to_sync(in_transaction)), policy)
 
 
-def _answer(
-    request: HttpRequest, call: Callable[[], Any], policy: IdempotencyPolicy, is_atomic: bool
-) -> Any:
+def _answer(call: _Call, policy: IdempotencyPolicy) -> Any:
+    request = call.request
     if _is_exempt(request, policy):
         # Behave like the undecorated view, which includes applying ATOMIC_REQUESTS.
-        atomic = _wants_transaction(policy.using, is_atomic)
+        atomic = call.is_atomic_on(policy.using)
         with transaction.atomic(using=policy.using) if atomic else nullcontext():
-            return call()
+            return call.run()
     if HEADER not in request.headers and not policy.required:
-        return _answer_without_key(request, call, policy.using, is_atomic)
+        return _answer_without_key(call, policy.using)
     if not _is_of_rest_framework(request):
-        return _answer_once(request, call, policy)
-    response = _answer_once(request, lambda: compat.finalize(request, call()), policy)
+        return _answer_once(call, policy)
+    finalized = replace(call, run=lambda: compat.finalize(request, call.run()))
+    response = _answer_once(finalized, policy)
     compat.skip_finalizing(request, response)
     return response
 
 
-def _answer_without_key(
-    request: HttpRequest, call: Callable[[], Any], alias: str, is_atomic: bool
-) -> Any:
+def _answer_without_key(call: _Call, alias: str) -> Any:
     connection = connections[alias]
-    if not uses_sql(connection):
-        return call()
+    # If an outer decorator still waits for the framework's checks, it covers the same view.
+    if not uses_sql(connection) or alias in frameworks.watch(call.request).after_checks:
+        return call.run()
     # With ATOMIC_REQUESTS, Django lets a view call set_rollback() and still report success.
-    may_be_undone = _wants_transaction(alias, is_atomic or connection.in_atomic_block)
-    with transaction.atomic(using=alias):
-        return _run_view(request, call, alias, may_be_undone=may_be_undone)
+    may_be_undone = _has_atomic_requests(alias) and (call.is_atomic or connection.in_atomic_block)
+    work = call.transaction_on(alias)
+    with work.opened():
+        response = call.run()
+        if not work.has_failed(response) and not work.is_broken():
+            rendering.render_ahead(call.request, response)
+        work.judge(response, may_be_undone=may_be_undone)
+    return response
 
 
-def _answer_once(
-    request: HttpRequest, call: Callable[[], Any], policy: IdempotencyPolicy
-) -> HttpResponseBase:
+def _answer_once(call: _Call, policy: IdempotencyPolicy) -> HttpResponseBase:
+    request = call.request
     header = request.headers.get(HEADER)
     if header is None:
         return _problem(HTTPStatus.BAD_REQUEST, "missing", f"This request needs an {HEADER}.")
@@ -469,7 +517,7 @@ def _answer_once(
         return reserved
     _reserved_in(request).add(policy.using)
     try:
-        return _handle(request, reserved, call, policy)
+        return _handle(call, reserved, policy)
     finally:
         _reserved_in(request).discard(policy.using)
 
@@ -490,20 +538,17 @@ def _is_exempt(request: HttpRequest, policy: IdempotencyPolicy) -> bool:
     return request.method not in policy.methods or policy.using in _reserved_in(request)
 
 
-def _wants_transaction(alias: str, is_atomic: bool) -> bool:
-    return is_atomic and bool(connections[alias].settings_dict["ATOMIC_REQUESTS"])
+def _has_atomic_requests(alias: str) -> bool:
+    return bool(connections[alias].settings_dict["ATOMIC_REQUESTS"])
 
 
-def _handle(
-    request: HttpRequest,
-    reservation: Reservation,
-    call: Callable[[], Any],
-    policy: IdempotencyPolicy,
-) -> HttpResponseBase:
+def _handle(call: _Call, reservation: Reservation, policy: IdempotencyPolicy) -> HttpResponseBase:
     try:
-        with transaction.atomic(using=policy.using):
-            response: HttpResponseBase = _run_view(request, lambda: _rendered(call()), policy.using)
-            is_stored = _store(reservation, response, policy)
+        work = call.transaction_on(policy.using)
+        with work.opened():
+            response = rendering.rendered(call.run())
+            work.judge(response)
+            is_stored = not work.is_refused and _store(reservation, response, policy)
     except _LeaseLost:
         return _in_progress()
     except BaseException:
@@ -511,31 +556,6 @@ def _handle(
         raise
     if not is_stored:
         reservation.release()
-    return response
-
-
-def _run_view(
-    request: HttpRequest, call: Callable[[], Any], alias: str, *, may_be_undone: bool = False
-) -> Any:
-    """Call the view in the open transaction, and mark that for rollback if the view has failed.
-
-    A view has failed if its status is 500 or above, or if its framework has converted an exception
-    into the response. Unless ``may_be_undone`` is true, raise ``EffectUndone`` if the view reports
-    success although its changes cannot be committed.
-    """
-    database = database_for(alias)
-    effect = database.begin_effect()
-    from_exceptions = converted.watch(request)
-    response = call()
-    # Without a key, the view may leave it to its framework to build the response.
-    status = response.status_code if isinstance(response, HttpResponseBase) else HTTPStatus.OK
-    # Compare the status, because a response may be replaced on its way here, and because a view may
-    # recover from the failure of another view that it has called.
-    has_raised = any(each.status_code == status for each in from_exceptions)
-    if has_raised or status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-        transaction.set_rollback(True, using=alias)
-    elif status < HTTPStatus.BAD_REQUEST and not may_be_undone:
-        database.refuse_undone(effect)
     return response
 
 
@@ -555,20 +575,6 @@ def _store(reservation: Reservation, response: HttpResponseBase, policy: Idempot
         body = None
     reservation.store(response, body, policy.keep_headers)
     return True
-
-
-def _rendered(response: Any) -> HttpResponseBase:
-    __traceback_hide__ = True
-    if not isinstance(response, HttpResponseBase):
-        raise ImproperlyConfiguredOutbox(
-            f"The function under @idempotent_request returned {type(response).__name__}, not an"
-            " HttpResponse, so its changes were rolled back. Put the decorator on the view that returns the"
-            " response. With django-ninja, write @decorate_view(idempotent_request)."
-        )
-    # Render a lazy response now, because its content must be stored inside the transaction.
-    render = getattr(response, "render", None)
-    rendered: HttpResponseBase = render() if callable(render) else response
-    return rendered
 
 
 def _in_progress() -> HttpResponse:

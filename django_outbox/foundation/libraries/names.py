@@ -279,6 +279,14 @@ DJANGO: Final = (
             "rest_framework.request:Request": "_request parser_context",
         },
     ),
+    Feature(
+        "views with @idempotent_request may fail",
+        {
+            "asgiref.sync:AsyncToSync": "executors",
+            "django.template.response:SimpleTemplateResponse": "_post_render_callbacks",
+            "ninja.operation:Operation": "_run_checks",
+        },
+    ),
 )
 
 # pika.

@@ -1,10 +1,16 @@
 """Canaries for idempotency/compat.py. If one fails, a library has changed a private API that the module uses."""
 
+import asyncio
+from contextvars import copy_context
+
 import pytest
+from asgiref.sync import async_to_sync, sync_to_async
 from django.db import transaction
 from django.http import HttpResponse
+from django.template import engines
+from django.template.response import SimpleTemplateResponse
 from django.test import RequestFactory
-from ninja import Router
+from ninja import NinjaAPI, Router
 from rest_framework.response import Response
 from rest_framework.views import APIView
 
@@ -66,6 +72,40 @@ def test_rest_framework_wraps_the_request_and_finalizes_through_the_view(posted)
 
     response = View.as_view()(posted)
     assert (response.content, finalized) == (b"[1]", [response]), changed("APIView.dispatch()")
+
+
+def test_a_lazy_response_keeps_its_callbacks():
+    response = SimpleTemplateResponse(engines["django"].from_string("unused"))
+    response.add_post_render_callback(lambda done: HttpResponse(done.content.upper()))
+    final = compat.finish_rendering(response, "text")
+    assert final.content == b"TEXT", changed("SimpleTemplateResponse._post_render_callbacks")
+
+
+def test_a_task_outlives_the_executor_of_async_to_sync():
+    async def outlive():
+        outside = copy_context()
+
+        async def start():
+            with compat.sparing_background_tasks(outside):
+                return asyncio.create_task(sync_to_async(int)("7"))
+
+        task = await sync_to_async(async_to_sync(start))()
+        return await task
+
+    assert asyncio.run(outlive()) == 7, changed("AsyncToSync.executors")
+
+
+def test_ninja_runs_its_checks_in_one_method_of_an_operation(posted):
+    def order(request):
+        return {}
+
+    api = NinjaAPI(urls_namespace="canary", auth=lambda request: None)
+    api.post("order")(order)
+    view = next(each.callback for each in api.urls[0] if each.name == "order")
+    assert compat.is_ninja_view(view), changed("The module of PathView")
+    run, function = compat.ninja_functions(view)
+    assert (compat.is_ninja_view(run), function) == (True, order), changed("PathView.operations")
+    assert run.__self__._run_checks(posted).status_code == 401, changed("Operation._run_checks()")
 
 
 def test_ninja_marks_the_functions_that_it_registers():
