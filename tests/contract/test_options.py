@@ -476,6 +476,21 @@ def test_an_event_is_decrypted_whatever_its_source_is(
     assert [each.payload for each in got] == [{"note": "private"}]
 
 
+def test_a_typed_message_has_the_same_placeholders(shop):
+    @event_type(TOPIC)
+    @dataclass
+    class Placed:
+        n: int = 0
+
+    got = []
+    function(got.append, Placed)
+    store_consumers()
+    arrive(encrypted("/billing"))
+    shop.tick()
+    with pytest.raises(UnknownKey):
+        str(got[0].payload["note"])
+
+
 @pytest.mark.parametrize("cause", ["no key", "not marked", "only another field marked", "copied"])
 def test_a_handler_cannot_use_a_field_that_stays_encrypted(
     shop, settings, outbox_settings, declare, cause

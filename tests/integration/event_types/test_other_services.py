@@ -203,6 +203,15 @@ def test_a_topic_that_nobody_registered_here_is_no_other(database, settings, any
     assert handled(received(body=json.dumps(theirs))) == theirs
 
 
+def test_an_imported_key_is_used_although_the_sender_has_our_source(
+    database, settings, outbox_settings
+):
+    forget_event_type(TOPIC, 1)
+    outbox_settings(SOURCE="/billing")
+    settings.OUTBOX_ENCRYPTION = {"TOPIC_KEYS": {TOPIC: EXPORTED}}
+    assert handled(received())["customer"] == PERSON
+
+
 def test_a_keyring_that_services_share_opens_no_topic_that_nobody_registered(database, settings):
     """A handler that keeps every event as it came would keep personal members in clear."""
     forget_event_type(TOPIC, 1)
