@@ -121,6 +121,16 @@ def seal_member_as_sender(
     return _seal(plaintext_json, header, topic_key.secret, None, None)
 
 
+def seal_member_as_receiver(
+    plaintext_json: str, *, keyring: Keyring, topic: str, message_id: UUID | str, pointer: str
+) -> str:
+    """Encrypt one field of a received event, and note in its header that the key is not the sender's."""
+    __traceback_hide__ = True
+    key = keyring.primary
+    header = _header_text(key.kid, topic, message_id, pointer, ',"by":"receiver"')
+    return _seal(plaintext_json, header, wrapping_key(key, topic), None, None)
+
+
 def erased_member(*, keyring: Keyring, topic: str, message_id: UUID | str, pointer: str) -> str:
     """Return the JWE string that replaces a payload field whose value has been erased.
 
@@ -300,6 +310,13 @@ def is_erased_member(token: str) -> bool:
     """Return whether an encrypted payload field is only the marker for an erased value."""
     with suppress(EncryptionError):
         return _header(_parts(token)[0]).get("erased") is True
+    return False
+
+
+def is_receivers_member(token: str) -> bool:
+    """Return whether the token says that it comes from ``seal_member_as_receiver()``."""
+    with suppress(EncryptionError):
+        return _header(_parts(token)[0]).get("by") == "receiver"
     return False
 
 

@@ -24,6 +24,7 @@ from django_outbox.encryption.exceptions import (
 from django_outbox.encryption.subjects import Erased
 from django_outbox.encryption.wrapper import WRAPPER, wrap
 from django_outbox.event_types.erased_message import ErasedMessage
+from django_outbox.event_types.plaintext import refuse_plaintext
 from django_outbox.event_types.registry import (
     EventType,
     find_event_type,
@@ -221,7 +222,10 @@ def _validate_and_decrypt(
     received: EventType, message: Message, payload: Any, may_decrypt: bool
 ) -> bool:
     __traceback_hide__ = True
-    _refuse(message, received.version, received.wire.violations(payload))
+    violations = received.wire.violations(payload)
+    if violations and _other_source(message):
+        refuse_plaintext(message.topic, received.version, payload)
+    _refuse(message, received.version, violations)
     _refuse_forbidden(message, received, payload)
     if not received.has_personal:
         return True

@@ -112,8 +112,7 @@ class Message:
         usual = str(self.id)
         if self.event_id in ("", usual):
             return usual
-        found = _uuid_of(self.event_id)
-        return self.event_id if found is None else str(found)
+        return canonical_id(self.event_id)
 
     @property
     def unbound_id(self) -> UUID | None:
@@ -204,6 +203,12 @@ def event_identity(source: str, event_id: str) -> UUID:
         return found
     named = event_id if found is None else str(found)
     return uuid5(_NAMESPACE, json.dumps([source or "/", named]))
+
+
+def canonical_id(event_id: str) -> str:
+    """Return an event id unchanged, or in lower case and with hyphens if it is a UUID."""
+    found = _uuid_of(event_id)
+    return event_id if found is None else str(found)
 
 
 def original_id(message: Message, source: str) -> UUID:

@@ -9,7 +9,8 @@ dead, it fails the run. In a finished message it is skipped, and the inventory r
 Encrypted fields are found by scanning the payload, not by reading its schema. Re-encryption
 therefore works even if the message's event type has been removed.
 
-The fields of a received event stay as they have arrived, and are counted against the sender's keys.
+The fields of a received event stay as they have arrived, and are counted against the sender's keys. Only
+those in plaintext get this project's key. Version 0.9.0 has stored such fields, and a field can be marked later.
 """
 
 from __future__ import annotations
@@ -32,10 +33,11 @@ from django_outbox.encryption.exceptions import EncryptionError, PlaintextFound,
 from django_outbox.encryption.jwe import (
     WRAPPER,
     is_erased_member,
-    is_wrapper,
+    is_receivers_member,
     member_binding,
     member_subject_key,
     open_member,
+    seal_member_as_receiver,
     wrap,
 )
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
@@ -43,11 +45,13 @@ from django_outbox.encryption.keys.persons import secret_reader
 from django_outbox.encryption.rotation import Census, Source, Step, Task, UnchangedRow
 from django_outbox.encryption.scanning.bulk_update import Change, in_statements, update_rows
 from django_outbox.encryption.scanning.locations import databases_with
-from django_outbox.event_types.registry import UNSEALED_SECRETS, all_event_types, find_event_type
+from django_outbox.event_types.plaintext import is_plaintext, plaintext_fields
+from django_outbox.event_types.registry import all_event_types, find_event_type
 from django_outbox.event_types.sealing import CONTENT, find_encrypted_fields, is_foreign, tag_of
 from django_outbox.event_types.sensitive_fields import Mark, Member
 from django_outbox.exceptions import MessageTooLarge
 from django_outbox.foundation.orm.tables import has_table, is_configured
+from django_outbox.messages import canonical_id
 from django_outbox.messages.batches import first_within
 from django_outbox.messages.routing import MAIL, Kind
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status, TaskRun
@@ -176,7 +180,7 @@ class PayloadSource:
         if database.connection.features.has_select_for_update_skip_locked:
             locking = locking.select_for_update(skip_locked=True)
         written = ("payload", "index_tag", "size")
-        columns = ("message_id", "kind", "topic", "schema_version", *written)
+        columns = ("message_id", "kind", "topic", "schema_version", "event_id", *written)
         fields = [OutboxMessage._meta.get_field(name) for name in written]
 
         def seal() -> tuple[int, list[UnchangedRow]]:
@@ -218,6 +222,8 @@ def _reencrypt_message(
         except EncryptionError:
             if is_unfinished:
                 raise
+    if not is_own:
+        _encrypt_received(message)
     if name := contents.plaintext_in(topic, payload):
         payload[name] = encrypted_content(
             payload[name], name, topic, message.message_id, task.using
@@ -225,6 +231,16 @@ def _reencrypt_message(
     if is_own and task.index and (is_unfinished or _can_retag(message, task.using)):
         message.index_tag = _new_tag(message, task)
     message.size = max(0, message.size + byte_length(json_text(topic, payload)) - before)
+
+
+def _encrypt_received(message: OutboxMessage) -> None:
+    """Encrypt the personal and forbidden fields that have arrived in plaintext."""
+    __traceback_hide__ = True
+    event_id = canonical_id(message.event_id or "")
+    for member in _unsealed(message):
+        place = member.binding(message.topic, event_id)
+        token = seal_member_as_receiver(json.dumps(member.value), keyring=keyring(), **place)
+        member.replace(wrap(token))
 
 
 def _decrypted(row: _Row | OutboxMessage, using: str) -> Any:
@@ -307,7 +323,11 @@ def _batch(
     if not after and not has_table(OutboxMessage, using):
         return [], False  # This database has only the task results.
     contents = Contents()
-    marked = {each.topic for each in all_event_types() if each.has_personal or each.index_by}
+    marked = {
+        each.topic
+        for each in all_event_types()
+        if each.index_by or any(map(each.sensitive_fields.any, Mark))
+    }
     # The condition is in the SELECT list instead of the WHERE clause, so that each batch is a
     # contiguous range of the primary key index.
     is_wanted = may_be_encrypted("payload") | Q(topic__in=marked) | contents.messages
@@ -354,7 +374,8 @@ def _is_outdated(row: _Row, task: Task) -> bool:
     tokens = (member.value[WRAPPER] for member in _own_members(row))
     if row.is_unfinished and row.kind != Kind.RECEIVED:
         return any(_unsealed(row)) or any(kid_of(each) != keyring().primary.kid for each in tokens)
-    return has_keyring() and any(map(can_renew, tokens))
+    has_plaintext = row.kind == Kind.RECEIVED and any(_unsealed(row))
+    return has_keyring() and (has_plaintext or any(map(can_renew, tokens)))
 
 
 def _has_outdated_tag(row: _Row, using: str) -> bool:
@@ -413,8 +434,8 @@ def _foreign_topic(member: Member, row: _Row | OutboxMessage) -> str:
     token = member.value[WRAPPER]
     place = binding_of(token)
     if row.kind == Kind.RECEIVED:
-        if is_erased_member(token) and can_decrypt(token):
-            return ""  # An erasure in this project has written it.
+        if (is_erased_member(token) or is_receivers_member(token)) and can_decrypt(token):
+            return ""  # An erasure or a re-encryption in this project has written it.
         return str(place["topic"]) if place else row.topic
     if place is None or place == member.binding(row.topic, row.message_id) or can_decrypt(token):
         return ""
@@ -426,14 +447,14 @@ def _tag_kid(row: _Row) -> str:
     return row.index_tag.partition(":")[0]
 
 
-def _unsealed(message: _Row | OutboxMessage) -> Iterator[Any]:
-    """Yield the fields that the schema marks as personal but that are stored in plaintext."""
-    event_type = find_event_type(message.topic, message.schema_version)
-    if event_type is not None and message.payload is not None:
-        for member in event_type.sensitive_fields.members(message.payload, Mark.SENSITIVE):
-            is_masked_secret = member.is_secret and member.value in UNSEALED_SECRETS
-            if not is_wrapper(member.value) and not is_masked_secret:
-                yield member
+def _unsealed(message: _Row | OutboxMessage) -> Iterator[Member]:
+    """Yield the personal fields that are stored in plaintext, and a received event's forbidden ones."""
+    if message.kind == Kind.RECEIVED:
+        for _, member in plaintext_fields(message.topic, message.schema_version, message.payload):
+            yield member
+    elif event_type := find_event_type(message.topic, message.schema_version):
+        personal = event_type.sensitive_fields.members(message.payload, Mark.SENSITIVE)
+        yield from filter(is_plaintext, personal)
 
 
 def sources() -> dict[str, Source]:

@@ -14,10 +14,12 @@ from django_outbox.encryption.conf import keyring, topic_keys
 from django_outbox.encryption.exceptions import DecryptionFailed, EncryptionError, SubjectErased
 from django_outbox.encryption.jwe import (
     erased_member,
+    is_receivers_member,
     member_binding,
     member_kid,
     open_member,
     seal_member,
+    seal_member_as_receiver,
 )
 from django_outbox.encryption.rotation import Census
 
@@ -84,7 +86,8 @@ def renewed(token: str) -> str:
     ring = keyring()
     if (place := member_binding(token)) is None:
         raise DecryptionFailed("the encrypted field is damaged: its header is incomplete.")
+    seal = seal_member_as_receiver if is_receivers_member(token) else seal_member
     try:
-        return seal_member(open_member(token, keyring=ring, **place), keyring=ring, **place)
+        return seal(open_member(token, keyring=ring, **place), keyring=ring, **place)
     except SubjectErased:
         return erased_member(keyring=ring, **place)

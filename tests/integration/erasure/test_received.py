@@ -17,12 +17,13 @@ from django_outbox.encryption.erasure.outbox.messages import LeftoverSource
 from django_outbox.encryption.exceptions import StillInUse
 from django_outbox.encryption.jwe import exported_jwk, member_kid, seal_member, wrap
 from django_outbox.encryption.keys.keyrings import Key, Keyring
+from django_outbox.event_types import event_type
 from django_outbox.event_types.reading import read_message
 from django_outbox.models import Delivery, OutboxMessage, StoredFailure
 from django_outbox.operations.personal_data.reencryption import PayloadSource
 from django_outbox.testing import make_message
 from tests.integration.encryption.conftest import destroys_keys, entry
-from tests.integration.erasure.conftest import SHARED, patient, run, subject
+from tests.integration.erasure.conftest import SHARED, TYPED, patient, run, subject
 from tests.support.celery_shop import PATH, shop
 from tests.support.databases import on_every_database
 from tests.support.receiving import STORING, foreign, receive
@@ -90,8 +91,8 @@ def test_the_same_id_of_version_5_from_two_sources_is_decrypted_and_handled_twic
 
 
 def test_rotating_the_receivers_key_of_the_same_name_leaves_the_events_alone(shop, rings, handled):
-    damaged = foreign({"name": wrap("damaged")}, SHARED)
-    receive(sent(), foreign({"name": "in plaintext"}, SHARED), damaged)
+    damaged = foreign({"name": wrap("d.a.m.a.ged")}, SHARED)
+    receive(sent(), damaged)
     before = payloads()
     rings(default=ROTATED, TOPIC_KEYS=imported(BILLING))
     run("outbox_reencrypt", "--index")
@@ -100,6 +101,28 @@ def test_rotating_the_receivers_key_of_the_same_name_leaves_the_events_alone(sho
     assert payloads() == before
     shop.tick()
     assert [each.payload["name"] for each in handled] == ["Ada"]
+
+
+@on_every_database
+def test_reencrypting_protects_the_plaintext_that_is_stored_and_rotates_it(shop, rings, handled):
+    schema = {"type": "object", "properties": {"card": {"x-gdpr-forbidden": True}}}
+    event_type(TYPED)(type("Paid", (), {"schema": schema}))
+    event_id = str(uuid5(NAMESPACE_URL, "patient 7")).upper()
+    plain = foreign({"uid": "7", "name": "Ada Lovelace"}, SHARED, event_id=event_id)
+    receive(plain, foreign({"card": "4000 0002"}, TYPED))  # As 0.9.0 has stored them.
+    shop.tick()
+    assert "the sender did not encrypt it" in Delivery.objects.get(status="dead").last_error
+
+    run("outbox_reencrypt")
+    assert "Ada Lovelace" not in str(payloads())
+    assert "4000 0002" not in str(payloads())
+    for key, former in ("ba", "cb"):
+        rings(default=f"{entry(key)} {entry(former, 'retired')}", TOPIC_KEYS=imported(BILLING))
+        run("outbox_reencrypt")
+    assert member_kid(payloads()[0]["name"]["$jwe"]) == "c"
+    run("outbox_dead_letters", "--requeue", "--all")
+    shop.tick()
+    assert [each.payload["name"] for each in handled] == ["Ada Lovelace"]
 
 
 @on_every_database

@@ -1,0 +1,61 @@
+"""Find the fields of a received payload that are in plaintext, although this project marks them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from django_outbox.encryption.wrapper import is_wrapper
+from django_outbox.event_types.registry import (
+    UNSEALED_SECRETS,
+    EventType,
+    all_event_types,
+    find_event_type,
+    latest_version,
+    version_after_upcasting,
+)
+from django_outbox.event_types.sensitive_fields import Mark, Member
+from django_outbox.exceptions import InvalidReceivedPayload
+
+_PROBLEMS = {
+    Mark.FORBIDDEN: "must not be sent, because the schema marks it as forbidden, and the sender did"
+    " not encrypt it",
+    Mark.SENSITIVE: "is personal, but the sender did not encrypt it. Mark it in the sender's event"
+    " type too",
+}
+
+
+def plaintext_fields(topic: str, version: int, payload: Any) -> Iterator[tuple[Mark, Member]]:
+    """Yield each personal or forbidden field that is not encrypted, with its annotation.
+
+    The caller may replace a field with its encrypted form. The fields inside it are then skipped.
+    """
+    __traceback_hide__ = True
+    for event_type in _event_types_for(topic, version):
+        for mark in _PROBLEMS:
+            for field in event_type.sensitive_fields.members(payload, mark):
+                if is_plaintext(field) and not is_wrapper(field.container):
+                    yield mark, field
+
+
+def is_plaintext(field: Member) -> bool:
+    """Return whether the field is neither encrypted nor a secret that pydantic has masked."""
+    __traceback_hide__ = True
+    is_masked_secret = field.is_secret and field.value in UNSEALED_SECRETS
+    return not is_wrapper(field.value) and not is_masked_secret
+
+
+def refuse_plaintext(topic: str, version: int, payload: Any) -> None:
+    """Raise ``InvalidReceivedPayload`` if a personal or forbidden field is not encrypted."""
+    __traceback_hide__ = True
+    for mark, field in plaintext_fields(topic, version, payload):
+        raise InvalidReceivedPayload(topic, version, f"{field.shown} {_PROBLEMS[mark]}")
+
+
+def _event_types_for(topic: str, version: int) -> list[EventType]:
+    """Return the version's event type. For a version that no consumer can read yet, return the topic's others."""
+    if event_type := find_event_type(topic, version):
+        return [event_type]
+    if latest_version(topic) is None or version_after_upcasting(topic, version) != version:
+        return []
+    return [each for each in all_event_types() if each.topic == topic]
