@@ -26,6 +26,7 @@ from django_outbox.databases.lifecycle import WITHOUT_RELAY
 from django_outbox.databases.mysql_json import json_value
 from django_outbox.deliveries.destinations import database_publishers, store_destinations
 from django_outbox.deliveries.fan_out import fan_out
+from django_outbox.deliveries.former_ids import was_recorded
 from django_outbox.deliveries.loading import messages_of
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
@@ -57,6 +58,8 @@ class Arrival:
     queue: str
     consumer: str = ""
     """The consumer of the task that a Celery message names. It is empty for a plain CloudEvent."""
+    former: Message | None = None
+    """For a whole CloudEvent without its content type, the message as 0.9.0 has read it."""
 
 
 class DurableInbox:
@@ -90,6 +93,11 @@ class DurableInbox:
         if subscribers is not self._released_for and self._release(subscribers):
             return False
         self._released_for = subscribers
+        arrivals = [
+            each
+            for each in arrivals
+            if not (each.former and was_recorded(each.former, self._alias))
+        ]
 
         def write() -> list[Lane]:
             __traceback_hide__ = True

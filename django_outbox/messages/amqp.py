@@ -18,8 +18,11 @@ from zlib import crc32
 from django_outbox.messages import JSON_CONTENT_TYPE, HeaderValue, Message
 from django_outbox.messages.cloudevents import (
     PREFIXES,
+    STRUCTURED_CONTENT_TYPES,
+    Unusable,
     attributes_of,
     header_value,
+    is_unlabelled_event,
     read_event,
     split_headers,
 )
@@ -206,18 +209,35 @@ def is_plain_event(headers: Mapping[str, Any], content_encoding: object) -> bool
     return "ce-id" in headers and not content_encoding and not {"task", "id"} <= headers.keys()
 
 
+def has_unlabelled_event(properties: ReceivedProperties, body: bytes) -> bool:
+    """Return whether the body is a whole CloudEvent that the content type does not announce.
+
+    A message that names its own type is an event itself, whatever its payload looks like.
+    """
+    if properties.type:
+        return False
+    headers = properties.headers if isinstance(properties.headers, Mapping) else {}
+    attributes, _ = split_headers(headers)
+    if attributes.get("type"):
+        return False
+    return is_unlabelled_event(body, properties.content_type, properties.content_encoding)
+
+
 def from_amqp(
     properties: ReceivedProperties,
     body: bytes,
     *,
     routing_key: str = "",
     attempt: int = 1,
+    is_structured: bool = False,
+    unusable: Unusable | None = None,
 ) -> Message:
     """Build a ``Message`` from the properties and body of an AMQP delivery.
 
     If a CloudEvents header is missing, the equivalent AMQP property is used instead. The routing
     key is the last fallback for the topic. The body is not parsed as JSON until ``payload`` is
-    read.
+    read. With ``is_structured``, it is a whole CloudEvent, whatever the content type says. For
+    ``unusable``, see ``message_from()``.
 
     :raises MalformedMessage: If a part of the message is invalid. The error names that part.
     """
@@ -233,9 +253,10 @@ def from_amqp(
         attributes,
         received_headers(_moved_back(others)),
         body,
-        properties.content_type,
+        STRUCTURED_CONTENT_TYPES[0] if is_structured else properties.content_type,
         properties.content_encoding,
         attempt=attempt,
+        unusable=unusable,
     )
 
 

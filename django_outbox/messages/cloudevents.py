@@ -16,12 +16,12 @@ import binascii
 import json
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from functools import lru_cache
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, TypeAlias, TypeVar
 from urllib.parse import quote
 
 from django_outbox.context import fitted
@@ -37,9 +37,7 @@ from django_outbox.messages import (
 
 SPECVERSION: Final = "1.0"
 #: The content types of an event in structured mode. JSON is assumed if there is no suffix.
-STRUCTURED_CONTENT_TYPES: Final = frozenset(
-    {"application/cloudevents+json", "application/cloudevents"}
-)
+STRUCTURED_CONTENT_TYPES: Final = ("application/cloudevents+json", "application/cloudevents")
 BATCH_CONTENT_TYPE: Final = "application/cloudevents-batch"
 #: The JSON text that is used as the payload if a received event has no data.
 NO_DATA: Final = "null"
@@ -69,6 +67,13 @@ ATTRIBUTES: Final = (
 #: router can only create one header for each table column.
 PACKED_HEADERS: Final = "headers"
 
+#: Collects the errors of optional attributes, by name, for a caller that can do without them.
+Unusable: TypeAlias = dict[str, MalformedMessage]
+_Value = TypeVar("_Value")
+
+_REQUIRED: Final = ("specversion", "id", "source", "type")
+#: The attributes without which an event can be neither identified nor kept in order.
+_ESSENTIAL: Final = frozenset({*_REQUIRED, "subject", "aggregatetype"})
 #: The longest topic that the tables can store. A longer topic could not be recorded in the inbox.
 _LONGEST_TYPE: Final = 255
 #: The attributes that a handler may copy into the events it enqueues, with the maximum length that
@@ -163,10 +168,12 @@ def message_from(
     headers: Mapping[str, HeaderValue] | None = None,
     *,
     attempt: int = 1,
+    unusable: Unusable | None = None,
 ) -> Message:
     """Build a ``Message`` from unprefixed CloudEvents attributes and a body.
 
-    Unknown and empty attributes are ignored.
+    Unknown and empty attributes are ignored. If ``unusable`` is given, so are invalid optional ones,
+    and their errors are added to it.
 
     :raises MalformedMessage: If a required attribute is missing or an attribute is invalid.
     """
@@ -176,7 +183,12 @@ def message_from(
             if type(value) is str and value.isascii() and "\0" not in value:
                 texts[name] = value  # This usual case saves a function call.
             else:
-                texts[name] = _text(name, value)
+                try:
+                    texts[name] = _text(name, value)
+                except MalformedMessage as error:
+                    if unusable is None or name in _ESSENTIAL:
+                        raise
+                    unusable[name] = error
     version = texts.get("specversion", SPECVERSION)
     if version.partition(".")[0] != "1":
         raise MalformedMessage("specversion", "is not 1.x")
@@ -199,17 +211,29 @@ def message_from(
         topic=_topic(texts),
         body=body,
         headers=all_headers,
-        schema_version=_schema_version(texts.get("schemaversion")),
+        schema_version=_optional(_schema_version, texts.get("schemaversion"), unusable),
         aggregate_type=_fitted_attribute(texts, "aggregatetype"),
         aggregate_id=_fitted_attribute(texts, "subject"),
-        sequence=_sequence(texts.get("sequence")),
+        sequence=_optional(_sequence, texts.get("sequence"), unusable),
         correlation_id=_fitted_attribute(texts, "correlationid"),
         causation_id=_fitted_attribute(texts, "causationid"),
         source=source,
-        created_at=_time(texts.get("time")),
+        created_at=_optional(_time, texts.get("time"), unusable),
         attempt=attempt,
         event_id=event_id,
     )
+
+
+def _optional(
+    parse: Callable[[str | None], _Value], text: str | None, unusable: Unusable | None
+) -> _Value:
+    try:
+        return parse(text)
+    except MalformedMessage as error:
+        if unusable is None:
+            raise
+        unusable[error.part] = error
+        return parse(None)
 
 
 def read_event(
@@ -220,6 +244,7 @@ def read_event(
     content_encoding: object = None,
     *,
     attempt: int = 1,
+    unusable: Unusable | None = None,
 ) -> Message:
     """Build a ``Message`` from a received CloudEvent in either binary or structured mode.
 
@@ -237,10 +262,22 @@ def read_event(
                 "content_type", "is a batch of CloudEvents; send each event separately"
             )
         if bare_type in STRUCTURED_CONTENT_TYPES:
-            return parse_structured(text, headers, attempt=attempt)
+            return parse_structured(text, headers, attempt=attempt, unusable=unusable)
         if text and not is_json(content_type):
             raise MalformedMessage("content_type", "is not JSON")
-    return message_from(attributes, text or NO_DATA, headers, attempt=attempt)
+    return message_from(attributes, text or NO_DATA, headers, attempt=attempt, unusable=unusable)
+
+
+def is_unlabelled_event(body: bytes, content_type: object, content_encoding: object) -> bool:
+    """Return whether the body is a whole CloudEvent, although its content type is plain JSON or missing."""
+    if media_type(str(content_type or "")) not in ("", JSON_CONTENT_TYPE, "text/json"):
+        return False
+    try:
+        text = _body_text(body, content_encoding)
+        event = json.loads(text) if '"specversion"' in text else None
+    except (MalformedMessage, ValueError, RecursionError):
+        return False
+    return isinstance(event, dict) and all(event.get(name) not in (None, "") for name in _REQUIRED)
 
 
 def _body_text(body: bytes, encoding: object) -> str:
@@ -321,7 +358,11 @@ def structured_text(message: Message) -> str:
 
 
 def message_from_structured(
-    event: object, headers: Mapping[str, HeaderValue] | None = None, *, attempt: int = 1
+    event: object,
+    headers: Mapping[str, HeaderValue] | None = None,
+    *,
+    attempt: int = 1,
+    unusable: Unusable | None = None,
 ) -> Message:
     """Build a ``Message`` from a structured CloudEvent that has already been parsed from JSON.
 
@@ -329,19 +370,27 @@ def message_from_structured(
     """
     if not isinstance(event, Mapping):
         raise MalformedMessage("event", "is not a JSON object")
-    return _from_event(event, _data(event), headers, attempt)
+    return _from_event(event, _data(event), headers, attempt, unusable)
 
 
 def _from_event(
-    event: Mapping[str, Any], data: str, headers: Mapping[str, HeaderValue] | None, attempt: int
+    event: Mapping[str, Any],
+    data: str,
+    headers: Mapping[str, HeaderValue] | None,
+    attempt: int,
+    unusable: Unusable | None,
 ) -> Message:
     if data != NO_DATA and not is_json(event.get("datacontenttype")):
         raise MalformedMessage("datacontenttype", "is not JSON")
-    return message_from(event, data, headers, attempt=attempt)
+    return message_from(event, data, headers, attempt=attempt, unusable=unusable)
 
 
 def parse_structured(
-    text: str, headers: Mapping[str, HeaderValue] | None = None, *, attempt: int = 1
+    text: str,
+    headers: Mapping[str, HeaderValue] | None = None,
+    *,
+    attempt: int = 1,
+    unusable: Unusable | None = None,
 ) -> Message:
     """Build a ``Message`` from the JSON text of a structured CloudEvent.
 
@@ -356,7 +405,7 @@ def parse_structured(
         data = _data(event)
     else:
         _, data = fields["data"]
-    return _from_event(event, data, headers, attempt)
+    return _from_event(event, data, headers, attempt, unusable)
 
 
 def _parse_fields(text: str) -> dict[str, tuple[Any, str]]:

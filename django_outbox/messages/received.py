@@ -8,10 +8,15 @@ from datetime import datetime
 from typing import Any, Final
 from uuid import UUID, uuid5
 
+from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import Message, event_identity
 
 #: The columns that are NULL unless a row has a received event, in the order that ``as_stored()`` takes.
 RECEIVED_COLUMNS: Final = ("event_id", "source", "event_time")
+
+
+class NotStorableYet(MalformedMessage):
+    """The reader has refused a valid message. A requeue stores it once the reason no longer applies."""
 
 
 @dataclass(frozen=True, kw_only=True)

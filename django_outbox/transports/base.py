@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
 from django_outbox.foundation.logs.safety import get_logger
-from django_outbox.messages import Message
+from django_outbox.messages import Message, event_identity
 from django_outbox.transports.queues import ConsumedQueue
 from django_outbox.transports.wire import decode
 
@@ -244,7 +244,10 @@ class Source(ABC):
         """Return the message's id for use in logs. This must work even if the message is malformed."""
         if item.message:
             return str(item.message.id)
-        return str(item.headers.get("ce-id", ""))
+        # The sender's own id can be personal data, such as an e-mail address.
+        source = str(item.headers.get("ce-source", ""))
+        event_id = item.headers.get("ce-id")
+        return str(event_identity(source, str(event_id))) if event_id else ""
 
     def is_lost(self, item: Incoming) -> bool:
         """Return whether a fetched message can no longer be acknowledged, for example after a

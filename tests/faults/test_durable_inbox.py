@@ -2,13 +2,16 @@
 
 import json
 import signal
+from datetime import timedelta
 
+import pika
 import pytest
 from django.core.management import call_command
 from django.db import connection
 from django.utils import timezone
 
 from django_outbox.brokers.celery.events.format import to_celery
+from django_outbox.messages import event_identity
 from django_outbox.messages.amqp import to_amqp
 from django_outbox.models import Delivery, OutboxMessage, StoredDeadLetter
 from django_outbox.operations.dead_letters.inboxes import Inboxes
@@ -166,6 +169,33 @@ def test_events_wait_for_a_task_that_is_deployed_later(receiver):
     task = json.dumps({"name": "refunds", "topics": ["refund.*"]})
     receiver.worker(CHILD_TASK=task, CHILD_NAMED="named")
     assert sorted(receiver.handled(2)) == sorted(ids)
+
+
+@on_postgresql
+def test_a_call_that_is_not_due_runs_after_a_requeue_and_its_id_is_not_logged(receiver):
+    sender = receiver.sender
+    worker = receiver.worker()
+    worker.wait_for_line(READING)
+    early = foreign(event_id="ada@example.com")
+    call = to_celery(early, "order")
+    due = timezone.now() + timedelta(seconds=5)
+    sender.publish(call.body, {**call.headers, "eta": due.isoformat(), "argsrepr": "()"})
+    wait_until(StoredDeadLetter.objects.exists, "it is in the table")
+    letter = StoredDeadLetter.objects.get()
+    assert "countdown" in letter.reason
+    assert letter.cause == ""  # The advice for a malformed message would be to discard it.
+    worker.wait_for_line(f"Message '{letter.message_id}' from the queue")
+    wait_until(lambda: timezone.now() > due, "it is due")
+    call_command("outbox_dead_letters", "--requeue", "--all")
+    assert receiver.handled(1) == [str(early.id)]
+
+    whole = {"specversion": "1.0", "id": "7", "source": "/shop", "type": "order.placed", "data": {}}
+    for message_id in "ab":
+        properties = pika.BasicProperties(message_id=message_id)
+        sender.broker.channel.basic_publish("", sender.queue, json.dumps(whole), properties)
+    [last] = sender.send(foreign())
+    assert sorted(receiver.handled(3)[1:]) == sorted([str(event_identity("/shop", "7")), last])
+    worker.wait_for_line("has whole CloudEvents")
 
 
 @on_postgresql

@@ -35,7 +35,7 @@ from django_outbox.brokers.kafka.records import PREFIX, from_kafka, has_attribut
 from django_outbox.conf import outbox_settings
 from django_outbox.foundation.background.agenda import agenda
 from django_outbox.foundation.logs.safety import get_logger
-from django_outbox.messages import Message
+from django_outbox.messages import Message, event_identity
 from django_outbox.messages.routing import matches
 from django_outbox.transports import Incoming, Source, SourceMisconfigured, SourceUnavailable
 from django_outbox.transports.handling import log_dead_letter
@@ -287,8 +287,10 @@ class KafkaSource(Source):
         return require_json(message) if message.topic and is_bound else None
 
     def id_of(self, item: Incoming) -> str:
-        """Return the event's id from its headers, or else the record's topic, partition and offset."""
-        return str(item.headers.get(f"{PREFIX}id") or item.handle)
+        """Return the id by which consumers know the event, or else the record's topic, partition and offset."""
+        source = str(item.headers.get(f"{PREFIX}source", ""))
+        event_id = item.headers.get(f"{PREFIX}id")
+        return str(event_identity(source, str(event_id)) if event_id else item.handle)
 
     def is_lost(self, item: Incoming) -> bool:
         """Return whether the record's partition was taken from this process after it was fetched.

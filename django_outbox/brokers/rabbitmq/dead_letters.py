@@ -39,12 +39,14 @@ from django_outbox.brokers.rabbitmq.topology import (
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.foundation.logs.pika import quiet_pika
+from django_outbox.messages import Message
 from django_outbox.messages.amqp import (
     BUCKETS,
     NEEDS_DURABLE_INBOX,
     NO_TASK,
     bucket_of,
     from_amqp,
+    has_unlabelled_event,
     is_plain_event,
 )
 from django_outbox.publishers.base import Outcome, Receipt
@@ -61,6 +63,7 @@ from django_outbox.transports.dead_letters import (
     letter_of,
     text_of,
 )
+from django_outbox.transports.headers import QUEUE
 
 #: The maximum number of dead letters that are read from RabbitMQ into memory at a time.
 _PORTION: Final = 100
@@ -459,13 +462,38 @@ def _argument(value: str) -> int | bool | str:
     return int(value) if value.removeprefix("-").isdecimal() else value
 
 
+def dead_letter_id(delivery: AmqpDelivery) -> str:
+    """Return the id under which the message is listed as a dead letter.
+
+    Unlike the id that its sender has chosen, this is always a UUID, so it may be logged.
+    """
+    return str(_letter(delivery).id)
+
+
+def _decode(delivery: AmqpDelivery, queue: str) -> Message:
+    """Read a message as the consumer of its queue does, so that its personal fields are found."""
+    __traceback_hide__ = True
+    properties = delivery.properties
+    key = first_routing_key(delivery)
+    if queue not in outbox_settings().celery.stored_queues:
+        return from_amqp(properties, delivery.body, routing_key=key)
+    is_structured = has_unlabelled_event(properties, delivery.body)
+    return from_amqp(
+        properties, delivery.body, routing_key=key, is_structured=is_structured, unusable={}
+    )
+
+
 def _letter(delivery: AmqpDelivery) -> DeadLetter:
     death = _death_of(delivery.headers)
     properties, key = delivery.properties, first_routing_key(delivery)
     return letter_of(
         delivery.headers,
         delivery.body,
-        partial(from_amqp, properties, delivery.body, routing_key=key),
+        partial(
+            _decode,
+            delivery,
+            text_of(delivery.headers.get(QUEUE), death.get("queue"), delivery.queue),
+        ),
         broker_id=properties.message_id,
         topic=text_of(properties.type, key),
         reason=_reason_of(death, delivery),

@@ -16,6 +16,7 @@ from typing import Final
 from pika import spec
 
 from django_outbox.brokers.rabbitmq.connection import CloseReason
+from django_outbox.brokers.rabbitmq.dead_letters import dead_letter_id
 from django_outbox.brokers.rabbitmq.options import ConnectionOptions
 from django_outbox.brokers.rabbitmq.retries import Republisher, first_routing_key
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery, Subscription
@@ -218,8 +219,8 @@ class RabbitMQSource(Source):
         return require_json(message)
 
     def id_of(self, item: Incoming) -> str:
-        """Return an id for the received message in logs: its AMQP ``message_id``, if it has one."""
-        return str(item.handle.properties.message_id or super().id_of(item))
+        """Return the id under which the message would be listed as a dead letter."""
+        return dead_letter_id(item.handle)
 
     def ack(self, item: Incoming) -> None:
         """Acknowledge the message. Acks are collected for up to 50 ms and sent together."""

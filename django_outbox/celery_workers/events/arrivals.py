@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from datetime import UTC, datetime
 from typing import Any, Final
 
-from django_outbox.brokers.celery.events.format import from_task_message
+from django_outbox.brokers.celery.events.format import call_in, from_celery
+from django_outbox.brokers.celery.events.options import refuse_lost_options
 from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.brokers.rabbitmq.retries import first_routing_key
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
-from django_outbox.consumers.registry import MAX_NAME, REACTION_SUFFIX
+from django_outbox.consumers.registry import MAX_NAME, REACTION_SUFFIX, all_consumers, consumers_for
 from django_outbox.deliveries.receiving import Arrival
+from django_outbox.event_types.registry import find_event_type, latest_version
 from django_outbox.exceptions import MalformedMessage
-from django_outbox.messages import Message
-from django_outbox.messages.amqp import DEBEZIUM_HEARTBEAT_PREFIX, from_amqp, named_task
-from django_outbox.messages.cloudevents import is_json
+from django_outbox.messages.amqp import (
+    DEBEZIUM_HEARTBEAT_PREFIX,
+    from_amqp,
+    has_unlabelled_event,
+    named_task,
+)
+from django_outbox.messages.cloudevents import Unusable, is_json
+from django_outbox.messages.received import NotStorableYet
 from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.producer.received import refuse_unstorable
 
@@ -32,15 +40,59 @@ def arrival_of(amqp: AmqpDelivery, tasks: Mapping[str, Any]) -> Arrival | None:
         return None
     if amqp.properties.fault:
         raise MalformedMessage("message:", amqp.properties.fault)
+    unusable: Unusable = {}
     if _is_from_celery(amqp.headers):
-        consumer = _consumer_of(amqp.headers["task"], tasks)
-        message = _from_celery(amqp, consumer)
+        arrival = _from_celery(amqp, _consumer_of(amqp.headers["task"], tasks), unusable)
+    elif has_unlabelled_event(amqp.properties, amqp.body):
+        arrival = _from_unlabelled(amqp, unusable)
     else:
-        consumer = ""
         key = first_routing_key(amqp)
-        message = from_amqp(amqp.properties, amqp.body, routing_key=key)
-    refuse_unstorable(message)
-    return Arrival(message, amqp.queue, consumer)
+        message = from_amqp(amqp.properties, amqp.body, routing_key=key, unusable=unusable)
+        arrival = Arrival(message, amqp.queue)
+    for name, error in unusable.items():
+        if user := _user_of(name, arrival):
+            raise MalformedMessage(f"{error},", f"and {user} needs it")
+    refuse_unstorable(arrival.message)
+    return arrival
+
+
+def _from_unlabelled(amqp: AmqpDelivery, unusable: Unusable) -> Arrival:
+    __traceback_hide__ = True
+    message = from_amqp(amqp.properties, amqp.body, is_structured=True, unusable=unusable)
+    try:
+        former = from_amqp(amqp.properties, amqp.body, routing_key=first_routing_key(amqp))
+    except MalformedMessage:  # No release has handled it, for example because it has no message_id.
+        return Arrival(message, amqp.queue)
+    for consumer in consumers_for(former.topic):
+        if not consumer.handles(message.topic):
+            # It has got these envelopes so far, and would now miss them without any sign.
+            raise NotStorableYet(
+                "body",
+                f"is a whole CloudEvent of the type {message.topic!r}, but the consumer"
+                f" {consumer.name!r} handles only its routing key. Add the type to its topics, use"
+                " message.payload as the event's data, and requeue the message",
+            )
+    return Arrival(message, amqp.queue, former=former)
+
+
+def _user_of(attribute: str, arrival: Arrival) -> str:
+    """Name the event type or consumer that cannot do without an optional attribute, or return ""."""
+    message = arrival.message
+    if attribute == "schemaversion" and latest_version(message.topic) is not None:
+        return "the topic's event type"
+    if attribute != "sequence":
+        return ""
+    event_type = find_event_type(message.topic, message.schema_version)
+    if event_type is not None and event_type.sequence:
+        return "the topic's event type"
+    if arrival.consumer:
+        consumers = [each for each in all_consumers() if each.name == arrival.consumer]
+    else:
+        consumers = consumers_for(message.topic)
+    for consumer in consumers:
+        if consumer.drop_stale and message.is_ordered:
+            return f"drop_stale of the consumer {consumer.name!r}"
+    return ""
 
 
 def _is_from_celery(headers: Mapping[str, Any]) -> bool:
@@ -48,12 +100,19 @@ def _is_from_celery(headers: Mapping[str, Any]) -> bool:
     return named_task(headers) is not None and {"id", "lang"} <= headers.keys()
 
 
-def _from_celery(amqp: AmqpDelivery, consumer: str) -> Message:
+def _from_celery(amqp: AmqpDelivery, consumer: str, unusable: Unusable) -> Arrival:
     __traceback_hide__ = True
     if not is_json(amqp.properties.content_type):
         raise MalformedMessage("content_type", "is not JSON")
+    argument, keywords, embedded = call_in(amqp.headers, amqp.body)
+    if keywords:
+        raise MalformedMessage("task", "is called with keyword arguments, but takes only the event")
+    refuse_lost_options(amqp.headers, embedded, datetime.now(UTC))
     task_id = str(amqp.headers["id"])
-    return from_task_message(amqp.headers, amqp.body, consumer, task_id)
+    message = from_celery(
+        argument, headers=amqp.headers, task_id=task_id, task=consumer, unusable=unusable
+    )
+    return Arrival(message, amqp.queue, consumer)
 
 
 def _consumer_of(name: object, tasks: Mapping[str, Any]) -> str:

@@ -20,6 +20,7 @@ from django.db import Error as DatabaseError
 
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work
+from django_outbox.brokers.rabbitmq.dead_letters import dead_letter_id
 from django_outbox.brokers.rabbitmq.retries import Republisher
 from django_outbox.brokers.rabbitmq.sole_subscription import SoleSubscription
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
@@ -40,10 +41,16 @@ from django_outbox.databases.connection_cache import (
 from django_outbox.databases.errors import is_transient, is_unfit_value, is_unmigrated
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes, outbox_for_tenant
 from django_outbox.deliveries.receiving import Arrival, DurableInbox
-from django_outbox.exceptions import InvalidPayload, MalformedMessage, OutboxError
+from django_outbox.exceptions import (
+    InvalidPayload,
+    InvalidReceivedPayload,
+    MalformedMessage,
+    OutboxError,
+)
 from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs import class_name, raised_at
 from django_outbox.messages.batches import first_within
+from django_outbox.messages.received import NotStorableYet
 from django_outbox.models import ConsumerProcess
 from django_outbox.observers import untraced
 from django_outbox.tenants import in_served_outbox, tenant_of
@@ -68,6 +75,12 @@ _NO_OUTBOX: Final = "its tenant is missing or unknown, and only tenants have an 
 class _Unstored(NamedTuple):
     amqp: AmqpDelivery
     arrival: Arrival
+
+
+class _Refused(NamedTuple):
+    amqp: AmqpDelivery
+    reason: str
+    cause: str = Cause.MALFORMED
 
 
 class QueueReader:
@@ -97,8 +110,9 @@ class QueueReader:
         """The received events that have yet to be committed, in the order of their arrival."""
         self._suspects = 0
         """How many events are stored one at a time, because the database has refused one of them."""
-        self._refused: list[tuple[AmqpDelivery, str]] = []
-        """The messages that must become dead letters, each with the reason."""
+        self._refused: list[_Refused] = []
+        """The messages that must become dead letters."""
+        self._has_reported_unlabelled = False
         self._dead_letters_at = -inf
         self._not_before = -inf
         self._is_stopped = False
@@ -210,15 +224,21 @@ class QueueReader:
         __traceback_hide__ = True
         try:
             arrival = arrival_of(amqp, self._tasks)
+        except InvalidReceivedPayload as error:
+            self._refused.append(_Refused(amqp, str(error), Cause.INVALID))
+        except NotStorableYet as error:  # The advice for a malformed message is to discard it.
+            self._refused.append(_Refused(amqp, str(error), cause=""))
         except MalformedMessage as error:
-            self._refused.append((amqp, str(error)))
+            self._refused.append(_Refused(amqp, str(error)))
         except Exception as error:  # The message must not block its queue.
-            self._refused.append((amqp, f"reading it raised {class_name(error)}"))
+            self._refused.append(_Refused(amqp, f"reading it raised {class_name(error)}"))
         else:
             if arrival is None:
                 amqp.ack()
             else:
                 self._unstored.append(_Unstored(amqp, arrival))
+                if arrival.former:
+                    self._report_unlabelled(arrival.message.topic)
 
     def _store_first(self) -> None:
         """Commit and acknowledge the first events of one tenant."""
@@ -267,23 +287,36 @@ class QueueReader:
 
     def _refuse(self, batch: Sequence[_Unstored], reason: str) -> None:
         self._remove(batch)
-        self._refused += [(event.amqp, reason) for event in batch]
+        self._refused += [_Refused(event.amqp, reason) for event in batch]
 
     def _dead_letter_first(self) -> None:
         """Move one refused message to the dead-letter queue. If that fails, hold it and read on."""
-        amqp, reason = self._refused[0]
+        amqp, reason, cause = self._refused[0]
         try:
-            self._republisher.dead_letter(amqp, reason, Cause.MALFORMED.value)
+            self._republisher.dead_letter(amqp, reason, cause)
         except SourceUnavailable as error:
             self._dead_letters_at = monotonic() + _DEAD_LETTER_AGAIN
             self._set_state(ReaderState.READING, f"it holds a dead letter, because {error}")
             self._declare()
             return
         del self._refused[0]
-        message_id = amqp.properties.message_id or amqp.headers.get("ce-id", "")
-        log_dead_letter(str(message_id), self.queue, reason)
+        log_dead_letter(dead_letter_id(amqp), self.queue, reason)
 
     # Reporting.
+
+    def _report_unlabelled(self, topic: str) -> None:
+        if self._has_reported_unlabelled:
+            return
+        self._has_reported_unlabelled = True
+        logger.warning(
+            "The queue %r has whole CloudEvents, such as %r, that are not labelled"
+            " application/cloudevents+json. Their message.payload is the event's data, and no longer"
+            " the envelope, so change any handler that unwraps them. Ask the sender to set that"
+            " content type.",
+            self.queue,
+            topic,
+            extra={"event": "events_unlabelled", "queue": self.queue, "topic": topic},
+        )
 
     def _set_state(self, state: ReaderState, problem: str = "") -> None:
         if (state, problem) == (self.state, self.problem):

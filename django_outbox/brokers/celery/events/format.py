@@ -21,6 +21,7 @@ from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import JSON_CONTENT_TYPE, Message
 from django_outbox.messages.amqp import MOVED_PREFIX, named_task, received_headers, to_amqp
 from django_outbox.messages.cloudevents import (
+    Unusable,
     message_from,
     message_from_structured,
     payload_text,
@@ -140,6 +141,7 @@ def from_celery(
     task_id: str,
     task: str,
     attempt: int = 1,
+    unusable: Unusable | None = None,
 ) -> Message:
     """Convert a task's argument and headers to a ``Message``, or raise ``MalformedMessage``.
 
@@ -162,12 +164,15 @@ def from_celery(
             "id": attributes.get("id") or argument.get("id") or task_id,
             "source": attributes.get("source") or argument.get("source"),
         }
-        return message_from_structured({**argument, **named}, own, attempt=attempt)
+        return message_from_structured(
+            {**argument, **named}, own, attempt=attempt, unusable=unusable
+        )
     return message_from(
         {"id": task_id, "type": task, **attributes},
         payload_text("argument", argument),
         own,
         attempt=attempt,
+        unusable=unusable,
     )
 
 
@@ -185,11 +190,19 @@ def from_task_message(
     ``MalformedMessage`` if the task does not have exactly one positional argument, or if the event
     is invalid.
     """
+    argument, _, _ = call_in(headers, body)
+    return from_celery(argument, headers=headers, task_id=task_id, task=task)
+
+
+def call_in(headers: Mapping[str, Any], body: bytes) -> tuple[object, object, object]:
+    """Return a raw task message's only positional argument, its keyword arguments and its embedded options."""
     try:
-        (argument,), _, _ = json.loads(decompressed(body) if headers.get("compression") else body)
+        (argument,), keywords, embedded = json.loads(
+            decompressed(body) if headers.get("compression") else body
+        )
     except (ValueError, TypeError):
         raise MalformedMessage("task", "is not called with one argument, the event") from None
-    return from_celery(argument, headers=headers, task_id=task_id, task=task)
+    return argument, keywords, embedded
 
 
 def decompressed(body: bytes) -> bytes:
