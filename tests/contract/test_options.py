@@ -7,7 +7,6 @@ check that says that it does not apply, and a test with ``@reports``.
 import inspect
 import json
 import os
-from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from threading import Event
@@ -30,7 +29,7 @@ from django_outbox.encryption.jwe import exported_jwk, is_wrapper, seal_member, 
 from django_outbox.encryption.keys.keyrings import Key, Keyring
 from django_outbox.event_types import event_type, upcasts
 from django_outbox.event_types.sensitive_fields import Mark
-from django_outbox.exceptions import InvalidPayload, RejectMessage
+from django_outbox.exceptions import InvalidPayload, InvalidReceivedPayload, RejectMessage
 from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
@@ -401,7 +400,7 @@ def test_a_personal_field_is_stored_encrypted_and_decrypted_unless_the_consumer_
 def test_a_forbidden_field_reaches_no_handler(origin, shop):
     describe(marks=[Mark.FORBIDDEN])
     function(book)
-    with nullcontext() if origin.is_received else pytest.raises(InvalidPayload):
+    with pytest.raises(InvalidReceivedPayload if origin.is_received else InvalidPayload):
         origin.send(TOPIC, {"n": 1, "name": "Ada Lovelace"})
     send(origin, 2)
     shop.tick()
