@@ -399,6 +399,7 @@ class EffectUndone(OutboxError):
         super().__init__(
             f"An error on the database {alias!r} was caught, but it aborted the whole transaction."
             " Wrap the statement that may fail in its own transaction.atomic() inside the try block."
+            " On MySQL and MariaDB, the cause can also be a statement that commits, such as TRUNCATE."
         )
 
 

@@ -19,9 +19,17 @@ from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 
 from django_outbox.databases import compat, database_for
-from django_outbox.exceptions import EffectUndone
+from django_outbox.exceptions import EffectUndone, TransactionMisused
+from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.idempotency import frameworks
 
+logger = get_logger("django_outbox.consumers")
+
+_COMMITTED_EARLY = (
+    "A statement in a view with @idempotent_request has committed its transaction early, so a part of"
+    " the request may have taken effect, and a retry repeats it. On MySQL and MariaDB, TRUNCATE, LOCK"
+    " TABLES, other DDL and some procedures do that. Remove that statement from the view."
+)
 #: Statements whose effect ends with the transaction. A permission may lock a row for the view, and
 #: an authentication may choose the tenant for row-level security. A false match costs only the
 #: early commit.
@@ -69,7 +77,11 @@ class ViewTransaction:
                     self._savepoint,
                     self._awaiting_checks() if self._has_checks else nullcontext(),
                 ):
-                    yield
+                    try:
+                        yield
+                    except Exception:
+                        self._refuse_early_commit()
+                        raise
                     if self._has_savepoint:
                         compat.skip_release(self._connection)
             except BaseException:
@@ -85,9 +97,26 @@ class ViewTransaction:
         view reports success although its changes cannot be committed.
         """
         if self.has_failed(response):
+            self._refuse_early_commit()
             transaction.set_rollback(True, using=self.alias)
         elif _status(response) < HTTPStatus.BAD_REQUEST and not (may_be_undone or self.is_refused):
+            self._refuse_early_commit()
             self._database.refuse_undone(self._effect)
+
+    def _refuse_early_commit(self) -> None:
+        """Raise ``TransactionMisused`` if a statement of the view has ended the transaction on MySQL.
+
+        A deadlock removes the savepoint too, so this decides nothing after a database error.
+        """
+        if self._effect is None or compat.had_errors(self._connection) or self.is_broken():
+            return
+        effect = self._effect
+        self._effect = None  # The check releases the savepoint.
+        try:
+            self._database.refuse_undone(effect)
+        except EffectUndone:
+            logger.error(_COMMITTED_EARLY, extra={"event": "view_partly_committed"})
+            raise TransactionMisused(_COMMITTED_EARLY) from None
 
     def has_failed(self, response: Any) -> bool:
         """Return whether the response means that the view's work must be rolled back."""

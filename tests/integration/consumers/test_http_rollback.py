@@ -7,7 +7,7 @@ import pytest
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.core.management import call_command
 from django.db import connection, connections
-from django.http import HttpResponse
+from django.http import Http404, HttpResponse
 from django.template import engines
 from django.template.response import TemplateResponse
 from django.test import Client, RequestFactory
@@ -15,9 +15,10 @@ from rest_framework.response import Response
 from rest_framework.views import APIView
 
 from django_outbox.consumers import idempotent_request
-from django_outbox.exceptions import EffectUndone
+from django_outbox.exceptions import EffectUndone, TransactionMisused
 from django_outbox.models import StoredResponse
 from tests.support.databases import on_every_database, on_mysql, on_postgresql_and_mysql
+from tests.support.early_commits import commit_early
 from tests.support.guarded_views import DATABASE_CACHE, serve
 from tests.testapp.models import Balance, LedgerEntry
 
@@ -218,3 +219,22 @@ def test_a_background_task_of_an_async_view_can_use_the_database_afterwards(head
 
     asyncio.run(serve_one())
     assert take_entries() == ["later"]
+
+
+@on_mysql
+@pytest.mark.parametrize("headers", [{}, {"Idempotency-Key": str(uuid4())}], ids=["no key", "key"])
+@pytest.mark.parametrize("ending", [201, 503, Http404])
+def test_a_view_that_commits_early_fails_and_logs_the_cause(database, headers, ending, caplog):
+    @idempotent_request
+    def view(request):
+        commit_early()
+        LedgerEntry.objects.create(account="after", amount=1)
+        if ending is Http404:
+            raise Http404
+        return HttpResponse(status=ending)
+
+    with pytest.raises(TransactionMisused):
+        view(RequestFactory().post("/", headers=headers))
+    assert [each.event for each in caplog.records] == ["view_partly_committed"]
+    assert take_entries() == []
+    assert not StoredResponse.objects.exists()
