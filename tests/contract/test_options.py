@@ -405,6 +405,7 @@ def test_a_forbidden_field_reaches_no_handler(origin, shop):
     send(origin, 2)
     shop.tick()
     assert booked() == [2]
+    assert "Lovelace" not in stored_payloads()
 
 
 @covers("event_type subject", "event_type encrypt_with")
