@@ -34,6 +34,7 @@ from django_outbox.encryption.exceptions import is_about_erased
 from django_outbox.event_types.reading import read_message
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
+from django_outbox.messages.unlabelled import guard_payload
 from django_outbox.tenants import restoring_tenant
 
 logger = get_logger("django_outbox.consumers")
@@ -260,6 +261,8 @@ class Effect:
         if not self._is_read:
             new = [read_message(message, may_decrypt=consumer.open) for message in new]
         copies = [message.unread() for message in new]
+        for message in copies:
+            guard_payload(message)
         argument = copies if consumer.batch else copies[0]
         if len(copies) == 1:
             cause: AbstractContextManager[object] = caused_by(consumer.name, copies[0])

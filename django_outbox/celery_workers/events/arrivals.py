@@ -24,6 +24,7 @@ from django_outbox.messages.amqp import (
 from django_outbox.messages.cloudevents import Unusable, is_json
 from django_outbox.messages.received import NotStorableYet
 from django_outbox.messages.routing import TASK_CONSUMERS
+from django_outbox.messages.unlabelled import marked
 from django_outbox.producer.received import refuse_unstorable
 
 _NO_CONSUMER: Final = "is not a consumer task. Give it ConsumerMixin, or send it to another queue"
@@ -72,7 +73,7 @@ def _from_unlabelled(amqp: AmqpDelivery, unusable: Unusable) -> Arrival:
                 f" {consumer.name!r} handles only its routing key. Add the type to its topics, use"
                 " message.payload as the event's data, and requeue the message",
             )
-    return Arrival(message, amqp.queue, former=former)
+    return Arrival(marked(message), amqp.queue, former=former)
 
 
 def _user_of(attribute: str, arrival: Arrival) -> str:

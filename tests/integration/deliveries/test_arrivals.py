@@ -8,6 +8,7 @@ from uuid import uuid4
 import pika
 import pytest
 
+from django_outbox import enqueue
 from django_outbox.brokers.celery.events.format import ARGS_REPR
 from django_outbox.brokers.rabbitmq.dead_letters import _letter, dead_letter_id
 from django_outbox.brokers.rabbitmq.frames import parse_properties
@@ -192,6 +193,29 @@ def test_a_consumer_of_the_routing_key_does_not_miss_a_whole_cloudevent_silently
     declare_task(shop, topics=[QUEUE])
     with pytest.raises(MalformedMessage, match="'ledger' handles only its routing key"):
         arrival_of(unlabelled({}), {})
+
+
+@pytest.mark.parametrize("key", ["data", "type"])
+def test_a_handler_that_unwraps_a_whole_cloudevent_fails_loudly(shop, key):
+    shop.task(topics=["#"])(lambda message: message.payload.get(key))
+    store_consumers()
+    store(shop, unlabelled({"n": 1}))
+    shop.work()
+    delivery = Delivery.objects.get()
+    assert delivery.status == "dead"
+    assert "no longer its envelope" in delivery.last_error
+
+
+def test_a_handler_that_accepts_both_forms_gets_the_data_and_can_pass_it_on(shop):
+    @shop.task(topics=[TOPIC])
+    def ledger(message):
+        data = message.payload.get("data", message.payload)
+        enqueue("copy.made", data, headers=message.headers)
+
+    store_consumers()
+    store(shop, unlabelled({"n": 1}))
+    shop.work()
+    assert OutboxMessage.objects.get(topic="copy.made").payload == {"n": 1}
 
 
 def test_an_optional_attribute_that_cannot_be_used_is_left_out(shop):
