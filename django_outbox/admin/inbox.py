@@ -230,7 +230,7 @@ class AggregateCursorAdmin(ReadOnlyAdmin[AggregateCursor]):
     Consumers use these numbers to skip stale messages.
     """
 
-    list_display = ("aggregate_type", "aggregate_id", "consumer", "sequence")
+    list_display = ("aggregate_type", "aggregate_id", "source", "consumer", "sequence")
     ordering = ("consumer", "aggregate_type", "aggregate_id")
     fields = list_display
     search_fields = ("aggregate_id",)
@@ -245,10 +245,11 @@ class AggregateCursorAdmin(ReadOnlyAdmin[AggregateCursor]):
         if not search_term.strip():
             return queryset, False
         from django_outbox.admin.lists import split_aggregate
+        from django_outbox.consumers.cursors import of_type
         from django_outbox.operations.messages.pasted import readings
 
         own = queryset.filter(consumer__in=consumer_names(queryset.order_by()))
         for kind, number in map(split_aggregate, readings(search_term.strip())):
-            if (found := own.filter(aggregate_type=kind, aggregate_id=number)).exists():
+            if (found := own.filter(of_type(kind), aggregate_id=number)).exists():
                 return found, False
         return queryset.none(), False

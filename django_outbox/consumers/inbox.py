@@ -11,22 +11,19 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from functools import reduce
-from operator import or_
 from uuid import NAMESPACE_URL, UUID, uuid5
 
 from django.core.cache import BaseCache, caches
 from django.db import Error as DatabaseError
 from django.db import connections
-from django.db.models import F, Q, QuerySet
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.cursors import advance, advance_all, rewind
 from django_outbox.consumers.failures import report_of
 from django_outbox.consumers.lost_connections import IDLED_OUT
 from django_outbox.consumers.policy import MAX_REASON, Failed, Failure, Processed
 from django_outbox.consumers.registry import MAX_NAME, Consumer, Mode
-from django_outbox.consumers.stale import log_stale
 from django_outbox.context import fitted
 from django_outbox.databases import Database, alias_for, compat, database_for
 from django_outbox.databases.errors import (
@@ -68,7 +65,7 @@ from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.logs.error_details import error_message
 from django_outbox.foundation.logs.text import printable, shortened
 from django_outbox.messages import Message
-from django_outbox.models import AggregateCursor, ProcessedMessage
+from django_outbox.models import ProcessedMessage
 from django_outbox.runtime.limits import process
 from django_outbox.tenants import (
     TenantRefused,
@@ -133,7 +130,7 @@ def unrecord(database: Database, consumer: Consumer, messages: Sequence[Message]
     name = inbox_name(consumer)
     with database.atomic():
         if consumer.drop_stale:
-            _move_cursors_before(database.alias, name, messages)
+            rewind(database.alias, name, messages)
         InboxTable(database.alias).remove(name, [message.id for message in messages])
 
 
@@ -179,159 +176,6 @@ def inbox_row(message: Message) -> Mapping[str, object]:
         "aggregate_id": message.aggregate_id,
         "sequence": message.sequence,
     }
-
-
-# Stale messages: a message is stale if the consumer has already applied the same or a higher
-# sequence number of its aggregate.
-#
-# A cursor is a row that stores the highest sequence number that one consumer has applied for one
-# aggregate. It only increases, and it is updated in the handler's transaction. The row stays locked
-# until that transaction ends, so two messages of one aggregate never run concurrently.
-
-#: The length of the column ``AggregateCursor.aggregate_type``.
-_TYPE_LENGTH = 100
-#: The initial sequence of a new ``AggregateCursor`` row. It is lower than any real sequence number.
-BEFORE_FIRST = -(2**63)
-
-
-def advance(alias: str, consumer: str, message: Message) -> bool:
-    """Store the message's sequence as the highest that the consumer has seen for its aggregate.
-
-    Return False and leave the stored sequence unchanged if the message is stale, which means that
-    the consumer has already seen the same or a higher sequence. Otherwise return True, also for a
-    message without a sequence or an aggregate. The ``AggregateCursor`` row is updated in the
-    caller's transaction.
-    """
-    if not _has_sequence(message):
-        return True
-    # A known aggregate needs only one statement. For a new aggregate, the row is inserted first,
-    # because on every database an INSERT waits for a concurrent INSERT of the same row.
-    if _move_cursor(alias, consumer, message):
-        return True
-    _create_cursors(alias, consumer, [message])
-    if _move_cursor(alias, consumer, message):
-        return True
-    cursor = _cursors(alias, consumer).filter(_any_of({_aggregate(message): message}))
-    # A locking read sees the newest value at every isolation level.
-    highest = cursor.select_for_update().values_list("sequence", flat=True)
-    log_stale(alias, consumer, [(message, sequence) for sequence in highest])
-    return False
-
-
-def advance_all(alias: str, consumer: str, messages: Sequence[Message]) -> list[bool]:
-    """Store each aggregate's highest sequence, and return for each message False if it is stale.
-
-    The results are the same as from calling ``advance`` for each message in order, but only a few
-    SQL statements are needed.
-
-    Rows are always created and locked in sorted order, so that two batches with common aggregates
-    cannot deadlock.
-    """
-    counted = {_aggregate(message): message for message in messages if _has_sequence(message)}
-    if not counted:
-        return [True] * len(messages)
-    _create_cursors(alias, consumer, [counted[key] for key in sorted(counted)])
-    locked = (
-        _cursors(alias, consumer)
-        .filter(_any_of(counted))
-        .order_by("aggregate_type", "aggregate_id")
-        .select_for_update()
-    )
-    cursors = {(cursor.aggregate_type, cursor.aggregate_id): cursor for cursor in locked}
-    moved: dict[tuple[str, str], AggregateCursor] = {}
-    passed: list[bool] = []
-    dropped: list[tuple[Message, int]] = []
-    for message in messages:
-        is_fresh = True
-        if message.sequence is not None and message.is_ordered:
-            key = _aggregate(message)
-            is_fresh = message.sequence > cursors[key].sequence
-            if is_fresh:
-                cursors[key].sequence = message.sequence
-                moved[key] = cursors[key]
-            else:
-                dropped.append((message, cursors[key].sequence))
-        passed.append(is_fresh)
-    _cursors(alias, consumer).bulk_update(moved.values(), ["sequence"])
-    log_stale(alias, consumer, dropped)
-    return passed
-
-
-def _has_sequence(message: Message) -> bool:
-    return message.sequence is not None and message.is_ordered
-
-
-def _aggregate(message: Message) -> tuple[str, str]:
-    """Return the aggregate's type and id.
-
-    Events from other producers may have no aggregate type. Their source is used instead.
-    """
-    return message.aggregate_type or fitted(message.source, _TYPE_LENGTH), message.aggregate_id
-
-
-def _cursors(alias: str, consumer: str) -> QuerySet[AggregateCursor]:
-    return AggregateCursor.objects.using(alias).filter(consumer=consumer)
-
-
-def _move_cursor(alias: str, consumer: str, message: Message) -> bool:
-    kind, identifier = _aggregate(message)
-    behind = _cursors(alias, consumer).filter(
-        aggregate_type=kind, aggregate_id=identifier, sequence__lt=message.sequence
-    )
-    return behind.update(sequence=message.sequence) == 1
-
-
-def _move_cursors_before(alias: str, consumer: str, messages: Sequence[Message]) -> None:
-    """Make the messages fresh again, unless a later message of their aggregate has been applied."""
-    sequences: dict[tuple[str, str], list[int]] = defaultdict(list)
-    for message in messages:
-        if message.sequence is not None and message.is_ordered:
-            sequences[_aggregate(message)].append(message.sequence)
-    for (kind, identifier), numbers in sorted(sequences.items()):
-        at_last = _cursors(alias, consumer).filter(
-            aggregate_type=kind, aggregate_id=identifier, sequence=max(numbers)
-        )
-        at_last.update(sequence=min(numbers) - 1)
-
-
-def _create_cursors(alias: str, consumer: str, messages: Sequence[Message]) -> None:
-    """Create an ``AggregateCursor`` row for each aggregate that does not have one yet.
-
-    A new row normally starts below every sequence number. If the event has no aggregate type, its
-    CloudEvents ``source`` is stored as the type. That row starts at the sequence of the consumer's
-    row with the same aggregate id and an empty type, if there is one.
-    """
-    subjects = {
-        message.aggregate_id
-        for message in messages
-        if message.source and not message.aggregate_type
-    }
-    stored = _without_source(alias, consumer, subjects) if subjects else {}
-    cursors = []
-    for message in messages:
-        kind, identifier = _aggregate(message)
-        sequence = BEFORE_FIRST
-        if not message.aggregate_type:
-            sequence = stored.get(identifier, BEFORE_FIRST)
-        cursors.append(
-            AggregateCursor(
-                consumer=consumer, aggregate_type=kind, aggregate_id=identifier, sequence=sequence
-            )
-        )
-    database_for(alias).insert_missing(cursors)
-
-
-def _without_source(alias: str, consumer: str, subjects: Iterable[str]) -> dict[str, int]:
-    rows = _cursors(alias, consumer).filter(aggregate_type="", aggregate_id__in=subjects)
-    return dict(rows.values_list("aggregate_id", "sequence"))
-
-
-def _any_of(aggregates: dict[tuple[str, str], Message]) -> Q:
-    ids_by_type: dict[str, list[str]] = defaultdict(list)
-    for kind, identifier in aggregates:
-        ids_by_type[kind].append(identifier)
-    conditions = [Q(aggregate_type=kind, aggregate_id__in=ids) for kind, ids in ids_by_type.items()]
-    return reduce(or_, conditions)
 
 
 # Storage for mode="seen": the inbox table or Django's cache.
@@ -457,21 +301,12 @@ def forget(consumer: Consumer, messages: Sequence[Message]) -> None:
             received = [unscoped(message.identified()) for message in group]
             ids: set[UUID] = set()
             for message in received:
-                if consumer.drop_stale and _has_sequence(message):
-                    _rewind_cursor(alias, name, message)
+                if consumer.drop_stale:
+                    rewind(alias, name, [message])
                 ids.add(message.id)
                 if message.unbound_id:
                     ids.add(message.unbound_id)
             inbox_for(alias, consumer.mode).remove(name, ids)
-
-
-def _rewind_cursor(alias: str, consumer: str, message: Message) -> None:
-    """If the message is the latest of its aggregate, move the cursor back so that it is not stale."""
-    kind, identifier = _aggregate(message)
-    at_message = _cursors(alias, consumer).filter(
-        aggregate_type=kind, aggregate_id=identifier, sequence=message.sequence or 0
-    )
-    at_message.update(sequence=F("sequence") - 1)
 
 
 def remember(consumer: Consumer, messages: Sequence[Message]) -> None:

@@ -4,15 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Final
+from uuid import UUID
 
+from django_outbox.conf import has_receive_setting, outbox_settings
+from django_outbox.context import fitted
+from django_outbox.databases import outbox_alias
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
-from django_outbox.models import ProcessedMessage
+from django_outbox.models import OutboxMessage, ProcessedMessage
 
 logger = get_logger("django_outbox.consumers")
 
 #: The number of inbox rows that are searched for a repeated sequence. No index has the aggregate.
 LATEST: Final = 10_000
+#: The source of the project's own events. It is not ``SOURCE``, which a sender may have too.
+OWN_SOURCE: Final = "(own)"
+
+
+def source_of(message: Message) -> str | None:
+    """Return the source whose sequences the message's is compared with.
+
+    It is None for another service's event at a direct receiver, which does not tell sources apart.
+    """
+    if message.is_received:
+        return fitted(message.source)
+    return OWN_SOURCE if message.source == outbox_settings().source else None
 
 
 def log_stale(alias: str, consumer: str, dropped: Sequence[tuple[Message, int]]) -> None:
@@ -28,7 +44,7 @@ def log_stale(alias: str, consumer: str, dropped: Sequence[tuple[Message, int]])
         words = (consumer, message.id, message.topic, message.sequence)
         extra = {"consumer": consumer, "message_id": str(message.id), "topic": message.topic}
         others = ids.get((message.aggregate_type, message.aggregate_id, message.sequence), set())
-        if message.sequence == highest or others - {message.id}:
+        if message.sequence == highest or _has_same_source(message, others - {message.id}):
             logger.error(
                 "%s: %s (%r) was dropped as stale, because another message of its aggregate had the"
                 " same sequence, %s. If the producer's database was restored, run outbox_consumers"
@@ -45,9 +61,21 @@ def log_stale(alias: str, consumer: str, dropped: Sequence[tuple[Message, int]])
             )
 
 
+def _has_same_source(message: Message, others: set[UUID]) -> bool:
+    """Return whether any of the other messages may have this one's source. Only the outbox knows that."""
+    source = source_of(message)
+    if not others or source is None or not has_receive_setting():
+        return bool(others)
+    rows = OutboxMessage.objects.using(outbox_alias()).filter(message_id__in=others)
+    for message_id, stored in rows.values_list("message_id", "source"):
+        if source != (OWN_SOURCE if stored is None else fitted(stored)):
+            others = others - {message_id}
+    return bool(others)
+
+
 def _ids_by_sequence(
     alias: str, consumer: str, messages: Sequence[Message]
-) -> dict[tuple[str, str, int | None], set[object]]:
+) -> dict[tuple[str, str, int | None], set[UUID]]:
     """Return the ids of recently processed messages, by aggregate type, aggregate id and sequence."""
     rows = ProcessedMessage.objects.using(alias)
     times = rows.order_by("-processed_at").values_list("processed_at", flat=True)
@@ -59,7 +87,7 @@ def _ids_by_sequence(
         aggregate_id__in={message.aggregate_id for message in messages},
         sequence__in={message.sequence for message in messages},
     )
-    found: dict[tuple[str, str, int | None], set[object]] = {}
+    found: dict[tuple[str, str, int | None], set[UUID]] = {}
     columns = ("aggregate_type", "aggregate_id", "sequence", "message_id")
     for kind, identifier, sequence, message_id in rows.values_list(*columns):
         found.setdefault((kind, identifier, sequence), set()).add(message_id)

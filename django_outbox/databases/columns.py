@@ -17,11 +17,13 @@ from django_outbox.databases.mysql_json import JSONText
 
 if TYPE_CHECKING:
     _CharField = CharField[str, str]
+    _OptionalCharField = CharField[str | None, str | None]
     _TextField = TextField[str, str]
     _OptionalTextField = TextField[str | None, str | None]
 else:
     # They are generic only in the type stubs.
     _CharField = CharField
+    _OptionalCharField = CharField
     _TextField = TextField
     _OptionalTextField = TextField
 
@@ -49,11 +51,21 @@ class ExactCharField(_CharField):
     """
 
     def db_parameters(self, connection: BaseDatabaseWrapper) -> Any:
-        parameters: dict[str, Any] = dict(super().db_parameters(connection))
-        if connection.vendor == "mysql":
-            parameters["type"] += " CHARACTER SET utf8mb4"
-            parameters["collation"] = exact_collation(connection)
-        return parameters
+        return _compared_exactly(super().db_parameters(connection), connection)
+
+
+class OptionalExactCharField(_OptionalCharField):
+    """The same as ``ExactCharField``, for a column that may be NULL."""
+
+    def db_parameters(self, connection: BaseDatabaseWrapper) -> Any:
+        return _compared_exactly(super().db_parameters(connection), connection)
+
+
+def _compared_exactly(given: Any, connection: BaseDatabaseWrapper) -> dict[str, Any]:
+    parameters = _with_all_characters(given, connection)
+    if connection.vendor == "mysql":
+        parameters["collation"] = exact_collation(connection)
+    return parameters
 
 
 class UnicodeTextField(_TextField):

@@ -14,7 +14,7 @@ from django.db.models import Q
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.columns import ExactCharField
+from django_outbox.databases.columns import ExactCharField, OptionalExactCharField
 from django_outbox.models.features import DATABASE_FEATURES
 
 
@@ -62,6 +62,10 @@ class AggregateCursor(models.Model):
     aggregate_type = ExactCharField(_("aggregate type"), max_length=100)
     aggregate_id = ExactCharField(_("aggregate id"), max_length=255)
     sequence = models.BigIntegerField(_("sequence"))
+    # Whose aggregate it is. NULL if only direct receivers or earlier releases have used the row.
+    source = OptionalExactCharField(
+        _("source"), max_length=255, null=True, blank=True, editable=False
+    )
 
     class Meta:
         required_db_features = DATABASE_FEATURES

@@ -62,6 +62,7 @@ ACTION_LABELS: dict[str, StrOrPromise] = {
     "consumers.merge": _("Merge two stored consumers"),
     "consumers.remove": _("Remove a stored consumer"),
     "consumers.remove_patterns": _("Remove patterns of a stored consumer"),
+    "consumers.merge_source": _("Merge the sequences of two sources"),
     "consumers.reset_sequences": _("Reset a consumer's sequences"),
     "persons.erase": _("Erase persons"),
     "persons.export": _("Export a person's data"),

@@ -45,6 +45,7 @@ from django_outbox.models import (
 )
 from django_outbox.operations.messages.changes import id_chunks
 from django_outbox.operations.monitoring.flow import consumer_processes
+from django_outbox.operations.sequences import merge_consumer
 from django_outbox.operations.stored_consumers import Stored, compared, remove
 
 
@@ -168,7 +169,6 @@ def _move_inbox(name: str, consumer: Consumer) -> None:
     scoped = inbox_name(replace(consumer, name=name)), inbox_name(consumer)
     tables: list[tuple[Any, tuple[str, str], tuple[str, ...]]] = [
         (ProcessedMessage, scoped, ("message_id",)),
-        (AggregateCursor, scoped, ("aggregate_type", "aggregate_id")),
         (ExternalCall, plain, ("message_id", "name")),
         (StoredFailure, plain, ("message_id",)),
     ]
@@ -181,12 +181,13 @@ def _move_inbox(name: str, consumer: Consumer) -> None:
             for ids in id_chunks(_outdated(own, theirs, key)):
                 rows.filter(id__in=ids).delete()
             _update(theirs.exclude(_is_in(own, *key)), consumer=kept)
+    for alias in {inbox, alias_for(AggregateCursor)}:
+        if is_configured(alias) and has_table(AggregateCursor, alias):
+            merge_consumer(alias, *scoped)
 
 
 def _outdated(own: QuerySet[Any], theirs: QuerySet[Any], key: tuple[str, ...]) -> QuerySet[Any]:
     """Return the consumer's rows that would allow an effect which the other name's rows prevent."""
-    if own.model is AggregateCursor:
-        return own.filter(_is_in(theirs.filter(sequence__gt=OuterRef("sequence")), *key))
     if own.model is ExternalCall:
         return own.filter(_is_in(theirs, *key), state=CallState.FAILED)
     return own.none()

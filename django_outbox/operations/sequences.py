@@ -1,13 +1,29 @@
-"""Reset the sequence numbers that a consumer with ``drop_stale`` has stored."""
+"""Reset the sequence numbers that consumers with ``drop_stale`` have stored, or keep them after a rename."""
 
 from __future__ import annotations
 
-from django.db.models import QuerySet
+from collections import defaultdict
+from collections.abc import Callable, Collection
+from functools import partial
 
-from django_outbox.consumers.inbox import BEFORE_FIRST, inbox_alias, inbox_name
-from django_outbox.consumers.registry import Consumer, consumer_named, is_registered
+from django.db.models import Q, QuerySet
+
+from django_outbox.consumers.cursors import (
+    BEFORE_FIRST,
+    Aggregate,
+    further_type,
+    of_type,
+    raise_cursors,
+    source_as_type,
+)
+from django_outbox.consumers.inbox import inbox_alias, inbox_name
+from django_outbox.consumers.registry import Consumer, all_consumers, consumer_named, is_registered
+from django_outbox.context import fitted
+from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.rows import ROWS_PER_STATEMENT
-from django_outbox.models import AggregateCursor
+from django_outbox.foundation.orm.tables import has_table, is_configured
+from django_outbox.models import AggregateCursor, ProcessedMessage
+from django_outbox.operations.messages.changes import id_chunks
 
 
 def stored_sequences(
@@ -23,8 +39,10 @@ def stored_sequences(
     rows = rows.filter(consumer=inbox_name(declared))
     if not rows.exists():
         consumer_named(name)
-    wanted = {"aggregate_type": aggregate_type, "aggregate_id": aggregate_id}
-    rows = rows.filter(**{column: value for column, value in wanted.items() if value is not None})
+    if aggregate_type is not None:
+        rows = rows.filter(of_type(aggregate_type))
+    if aggregate_id is not None:
+        rows = rows.filter(aggregate_id=aggregate_id)
     return rows.filter(sequence__gt=BEFORE_FIRST)
 
 
@@ -39,3 +57,66 @@ def reset(rows: QuerySet[AggregateCursor]) -> int:
         number += rows.filter(pk__in=ids).update(sequence=BEFORE_FIRST)
         rest = rows.order_by("pk").filter(pk__gt=ids[-1])
     return number
+
+
+def sequences_of_source(source: str) -> list[QuerySet[AggregateCursor]]:
+    """Return the cursors that any consumer has for a sender, with one queryset for each inbox."""
+    aliases = {alias_for(ProcessedMessage), *map(inbox_alias, all_consumers())}
+    untyped = Q(source=None, aggregate_type=source_as_type(source))
+    return [
+        AggregateCursor.objects.using(alias).filter(Q(source=fitted(source)) | untyped)
+        for alias in sorted(aliases)
+        if is_configured(alias) and has_table(AggregateCursor, alias)
+    ]
+
+
+def merge_source(former: str, current: str) -> int:
+    """Give a renamed sender the cursors of its former source, and return their number."""
+
+    def renamed(consumer: str, aggregate: Aggregate) -> tuple[str, Aggregate]:
+        kind = aggregate.type
+        if kind == source_as_type(former):
+            kind = source_as_type(current)
+        return consumer, Aggregate(kind, aggregate.id, fitted(current))
+
+    return sum(_move(rows, renamed) for rows in sequences_of_source(former))
+
+
+def merge_consumer(alias: str, former: str, current: str) -> None:
+    """Give a renamed consumer the cursors of its former name. Both names are those in the inbox."""
+    rows = AggregateCursor.objects.using(alias).filter(consumer=former)
+    _move(rows, lambda _consumer, aggregate: (current, aggregate))
+
+
+def _move(
+    rows: QuerySet[AggregateCursor], target_of: Callable[[str, Aggregate], tuple[str, Aggregate]]
+) -> int:
+    """Replace each cursor by that of another consumer or aggregate, and return their number.
+
+    If both exist, the higher sequence stays. Each chunk is committed separately.
+    """
+    table = AggregateCursor.objects.using(rows.db)
+    database = database_for(rows.db)
+    types = set(table.values_list("aggregate_type", flat=True).distinct())
+
+    def move_chunk(ids: list[int]) -> int:
+        with database.atomic():
+            cursors = list(rows.filter(pk__in=ids).select_for_update())
+            targets = defaultdict[str, dict[Aggregate, int]](dict)
+            for cursor in cursors:
+                consumer, aggregate = target_of(cursor.consumer, _aggregate_in(cursor, types))
+                targets[consumer][aggregate] = cursor.sequence
+            table.filter(pk__in=[cursor.pk for cursor in cursors]).delete()
+            for consumer, sequences in targets.items():
+                raise_cursors(rows.db, consumer, sequences)
+            return len(cursors)
+
+    return sum(database.retrying(partial(move_chunk, ids)) for ids in id_chunks(rows))
+
+
+def _aggregate_in(cursor: AggregateCursor, types: Collection[str]) -> Aggregate:
+    """Return the aggregate of a row. If it is a further source's, its real type is one of ``types``."""
+    kind = cursor.aggregate_type
+    if cursor.source is not None:
+        kind = next((each for each in types if further_type(each, cursor.source) == kind), kind)
+    return Aggregate(kind, cursor.aggregate_id, cursor.source)

@@ -42,8 +42,9 @@ _NEEDS = {
     "pattern": ["remove"],
     "delete_deliveries": ["remove"],
     "merge": ["into"],
-    "into": ["merge"],
-    "dry_run": ["remove", "merge", "reset_sequences"],
+    "merge_source": ["into"],
+    "into": ["merge", "merge_source"],
+    "dry_run": ["remove", "merge", "merge_source", "reset_sequences"],
     "aggregate_type": ["reset_sequences"],
     "aggregate_id": ["reset_sequences"],
 }
@@ -81,6 +82,12 @@ class Command(OutboxCommand):
             " longer declares, to another one, and remove it.",
         )
         what.add_argument(
+            "--merge-source",
+            type=not_empty,
+            metavar="SOURCE",
+            help="Give the drop_stale sequences of a sender's former source to its new one.",
+        )
+        what.add_argument(
             "--reset-sequences",
             type=not_empty,
             metavar="NAME",
@@ -91,7 +98,8 @@ class Command(OutboxCommand):
             "--into",
             type=not_empty,
             metavar="NAME",
-            help="With --merge: the consumer that stays. It must be paused, or have no running worker.",
+            help="With --merge: the consumer that stays. It must be paused, or have no running worker."
+            " With --merge-source: the new source.",
         )
         parser.add_argument(
             "--aggregate-type",
@@ -119,7 +127,7 @@ class Command(OutboxCommand):
         parser.add_argument(
             "--dry-run",
             action="store_true",
-            help="With --remove, --merge or --reset-sequences: show what would be changed.",
+            help="Show what a removal, merge or reset would change.",
         )
         add_database_argument(parser)
 
@@ -132,6 +140,10 @@ class Command(OutboxCommand):
                 raise CommandError(f"{_flag(name)} can only be used with {flags}.")
         if options["reset_sequences"]:
             self._reset(options["reset_sequences"].strip(), options)
+            return
+        if options["merge_source"]:
+            former, current = options["merge_source"].strip(), options["into"].strip()
+            self._merge_source(former, current, is_dry_run=options["dry_run"])
             return
         alias = store_for(options["database"] or outbox_alias()).database.alias
         if options["store"]:
@@ -156,6 +168,20 @@ class Command(OutboxCommand):
         with audited("consumers.merge", names) as entry:
             entry.count = merging.merge(source, target)
         self.stdout.write(f"Merged {names}.")
+
+    def _merge_source(self, former: str, current: str, *, is_dry_run: bool) -> None:
+        if former == current:
+            raise CommandError("--into must name another source than --merge-source.")
+        names = f"{former} into {current}"
+        if is_dry_run:
+            verb = "Would merge"
+            number = sum(rows.count() for rows in sequences.sequences_of_source(former))
+        else:
+            verb = "Merged"
+            with audited("consumers.merge_source", names) as entry:
+                number = sequences.merge_source(former, current)
+                entry.count = number
+        self.stdout.write(f"{verb} the sequences of {names} (cursors: {number:,}).")
 
     def _reset(self, name: str, options: dict[str, Any]) -> None:
         kind, identifier = options["aggregate_type"], options["aggregate_id"]

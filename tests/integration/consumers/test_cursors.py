@@ -5,7 +5,7 @@ from django.db import connections, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_outbox import Message
-from django_outbox.consumers import Consumer, Processed, inbox, process_once
+from django_outbox.consumers import Consumer, Processed, cursors, process_once
 from django_outbox.models import AggregateCursor, ProcessedMessage
 from tests.support.databases import on_every_database
 from tests.support.messages import received
@@ -96,7 +96,7 @@ def test_only_consumers_that_drop_stale_messages_keep_a_cursor(database):
 def test_advancing_an_existing_cursor_takes_one_statement(database):
     process_once(view([]), of(1))
     with CaptureQueriesContext(connections["default"]) as queries, transaction.atomic():
-        assert inbox.advance("default", "view", of(2))
+        assert cursors.advance("default", "view", of(2))
     statements = [q["sql"] for q in queries if q["sql"].upper().startswith(("UPDATE", "INSERT"))]
     assert len(statements) == 1
 
@@ -115,7 +115,7 @@ def test_a_batch_has_the_same_stale_messages_as_if_they_came_one_by_one(database
         of(8),
     ]
     with transaction.atomic():
-        passed = inbox.advance_all("default", "view", messages)
+        passed = cursors.advance_all("default", "view", messages)
     assert passed == [False, True, False, True, True, True, False, True, True]
     assert dict(
         AggregateCursor.objects.values_list("aggregate_id", "sequence").filter(
@@ -126,5 +126,5 @@ def test_a_batch_has_the_same_stale_messages_as_if_they_came_one_by_one(database
 
 def test_advancing_cursors_runs_no_query_for_messages_without_a_sequence(database):
     with CaptureQueriesContext(connections["default"]) as queries:
-        assert inbox.advance_all("default", "view", [of(None)] * 3) == [True] * 3
+        assert cursors.advance_all("default", "view", [of(None)] * 3) == [True] * 3
     assert len(queries) == 0

@@ -1,0 +1,268 @@
+"""Find stale messages: those whose consumer has already applied the same or a higher sequence.
+
+A cursor is a row that stores the highest sequence that one consumer has applied for one aggregate. It
+only increases, and it is updated in the handler's transaction. The row stays locked until that
+transaction ends, so two messages of one aggregate never run concurrently.
+
+Two sources can give their aggregates the same name. The first one gets the aggregate's *main* row, and
+is noted in it. Each further source gets a row whose type also names that source. Direct receivers and
+earlier releases use only the main row, so with a single source they share its cursors.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import reduce
+from operator import or_
+from typing import Final, NamedTuple, TypeAlias
+
+from django.db.models import Q, QuerySet
+
+from django_outbox.consumers.stale import log_stale, source_of
+from django_outbox.context import fitted
+from django_outbox.databases import database_for
+from django_outbox.messages import Message
+from django_outbox.models import AggregateCursor
+
+#: The initial sequence of a new cursor. It is lower than any real sequence number.
+BEFORE_FIRST: Final = -(2**63)
+#: The length of the column ``AggregateCursor.aggregate_type``.
+_TYPE_LENGTH: Final = 100
+
+#: The ``aggregate_type`` and ``aggregate_id`` of a row.
+_RowName: TypeAlias = tuple[str, str]
+
+
+class Aggregate(NamedTuple):
+    """An aggregate of one source."""
+
+    type: str
+    id: str
+    source: str | None
+    """The result of ``source_of()``."""
+    is_untyped: bool = False
+    """Whether ``type`` is the event's source, because its producer has sent no type."""
+
+    @property
+    def main_row(self) -> _RowName:
+        """The row that the first source gets."""
+        return self.type, self.id
+
+    @property
+    def further_row(self) -> _RowName:
+        """The row to use if another source has the main one. A direct receiver never does so."""
+        if self.source is None:
+            return self.main_row
+        return further_type(self.type, self.source), self.id
+
+
+def further_type(kind: str, source: str) -> str:
+    """Return the type in the row of a further source. It is stored, so it must never change."""
+    return f"{fitted(kind, 47)} from {fitted(source, 47)}"
+
+
+def source_as_type(source: str) -> str:
+    """Return the type under which the aggregates of this source are stored if they have none."""
+    return fitted(source, _TYPE_LENGTH)
+
+
+def of_type(kind: str) -> Q:
+    """Return a filter for the cursors of an aggregate type, from all sources."""
+    further = Q(aggregate_type__startswith=further_type(kind, ""), source__isnull=False)
+    return Q(aggregate_type=kind) | further
+
+
+def advance(alias: str, consumer: str, message: Message) -> bool:
+    """Store the message's sequence as the highest that the consumer has seen for its aggregate.
+
+    Return False and leave the stored sequence unchanged if the message is stale. Otherwise return
+    True, also for a message without a sequence or an aggregate. The cursor is updated in the
+    caller's transaction.
+    """
+    if not _has_sequence(message):
+        return True
+    aggregate = _aggregate_of(message)
+    behind = _cursor_of(alias, consumer, aggregate).filter(sequence__lt=message.sequence)
+    values: dict[str, object] = {"sequence": message.sequence}
+    if aggregate.source is not None:
+        values["source"] = aggregate.source
+    # A known aggregate needs only one statement. For a new aggregate, the row is inserted first,
+    # because on every database an INSERT waits for a concurrent INSERT of the same row.
+    if behind.update(**values):
+        return True
+    _create_main_rows(alias, consumer, [aggregate])
+    if behind.update(**values):
+        return True
+    [is_fresh] = _advance_locked(alias, consumer, [message], [aggregate])
+    return is_fresh
+
+
+def advance_all(alias: str, consumer: str, messages: Sequence[Message]) -> list[bool]:
+    """Store each aggregate's highest sequence, and return for each message False if it is stale.
+
+    The results are the same as from calling ``advance`` for each message in order, but only a few
+    SQL statements are needed.
+
+    Rows are always created and locked in sorted order, so that two batches with common aggregates
+    cannot deadlock.
+    """
+    aggregates = [_aggregate_of(message) for message in messages if _has_sequence(message)]
+    if not aggregates:
+        return [True] * len(messages)
+    _create_main_rows(alias, consumer, aggregates)
+    return _advance_locked(alias, consumer, messages, aggregates)
+
+
+def _advance_locked(
+    alias: str, consumer: str, messages: Sequence[Message], aggregates: Collection[Aggregate]
+) -> list[bool]:
+    cursors = _lock_cursors(alias, consumer, aggregates)
+    moved: set[AggregateCursor] = set()
+    passed: list[bool] = []
+    dropped: list[tuple[Message, int]] = []
+    for message in messages:
+        is_fresh = True
+        if message.sequence is not None and message.is_ordered:
+            cursor = cursors[_aggregate_of(message)]
+            is_fresh = message.sequence > cursor.sequence
+            if is_fresh:
+                cursor.sequence = message.sequence
+                moved.add(cursor)
+            else:
+                dropped.append((message, cursor.sequence))
+        passed.append(is_fresh)
+    _rows(alias, consumer).bulk_update(moved, ["sequence"])
+    log_stale(alias, consumer, dropped)
+    return passed
+
+
+def rewind(alias: str, consumer: str, messages: Sequence[Message]) -> None:
+    """Make the messages fresh again, unless a later message of their aggregate has been applied."""
+    sequences: dict[Aggregate, list[int]] = defaultdict(list)
+    for message in messages:
+        if message.sequence is not None and message.is_ordered:
+            sequences[_aggregate_of(message)].append(message.sequence)
+    for aggregate in sorted(sequences, key=lambda each: each.main_row):
+        numbers = sequences[aggregate]
+        at_last = _cursor_of(alias, consumer, aggregate).filter(sequence=max(numbers))
+        at_last.update(sequence=min(numbers) - 1)
+
+
+def raise_cursors(alias: str, consumer: str, sequences: Mapping[Aggregate, int]) -> None:
+    """Move the consumer's cursors to these sequences unless they are higher, in the caller's transaction."""
+    # A source with a further row may get the main one now, if the caller has deleted that.
+    names = {each.further_row for each in sequences if each.source is not None}
+    further = _lock_rows(alias, consumer, names)
+    _rows(alias, consumer).filter(pk__in=[each.pk for each in further.values()]).delete()
+    _create_main_rows(alias, consumer, sequences)
+    cursors = _lock_cursors(alias, consumer, sequences)
+    for aggregate, cursor in cursors.items():
+        former = further.get(aggregate.further_row, cursor)
+        cursor.sequence = max(cursor.sequence, former.sequence, sequences[aggregate])
+    _rows(alias, consumer).bulk_update(set(cursors.values()), ["sequence"])
+
+
+def _has_sequence(message: Message) -> bool:
+    return message.sequence is not None and message.is_ordered
+
+
+def _aggregate_of(message: Message) -> Aggregate:
+    if message.aggregate_type:
+        return Aggregate(message.aggregate_type, message.aggregate_id, source_of(message))
+    kind = source_as_type(message.source)
+    return Aggregate(kind, message.aggregate_id, source_of(message), is_untyped=bool(kind))
+
+
+def _rows(alias: str, consumer: str) -> QuerySet[AggregateCursor]:
+    return AggregateCursor.objects.using(alias).filter(consumer=consumer)
+
+
+def _cursor_of(alias: str, consumer: str, aggregate: Aggregate) -> QuerySet[AggregateCursor]:
+    """Return the row that the aggregate's source has or can adopt, if there is one."""
+    rows = _rows(alias, consumer).filter(aggregate_id=aggregate.id)
+    if aggregate.source is None:
+        return rows.filter(aggregate_type=aggregate.type)
+    types = [aggregate.type, further_type(aggregate.type, aggregate.source)]
+    return rows.filter(Q(source=aggregate.source) | Q(source=None), aggregate_type__in=types)
+
+
+def _create_main_rows(alias: str, consumer: str, aggregates: Iterable[Aggregate]) -> None:
+    """Create the main row of each aggregate that does not have one yet.
+
+    A new row normally starts below every sequence number. That of an untyped aggregate starts at the
+    sequence of the consumer's row with the same aggregate id and an empty type, if there is one.
+    """
+    first: dict[_RowName, Aggregate] = {}
+    for aggregate in aggregates:
+        first.setdefault(aggregate.main_row, aggregate)
+    earlier: dict[str, int] = {}
+    if untyped := {each.id for each in first.values() if each.is_untyped}:
+        rows = _rows(alias, consumer).filter(aggregate_type="", aggregate_id__in=untyped)
+        earlier = dict(rows.values_list("aggregate_id", "sequence"))
+    cursors = []
+    for name, aggregate in sorted(first.items()):
+        cursor = _new_row(consumer, name, aggregate.source)
+        if aggregate.is_untyped:
+            cursor.sequence = earlier.get(aggregate.id, BEFORE_FIRST)
+        cursors.append(cursor)
+    database_for(alias).insert_missing(cursors)
+
+
+def _lock_cursors(
+    alias: str, consumer: str, aggregates: Collection[Aggregate]
+) -> dict[Aggregate, AggregateCursor]:
+    """Lock and return the cursor of each aggregate. The main rows must exist.
+
+    A source without a cursor adopts the main row if that has no source, and otherwise gets a further one.
+    """
+    names = {name for each in aggregates for name in (each.main_row, each.further_row)}
+    rows = _lock_rows(alias, consumer, names)
+    used: dict[Aggregate, _RowName] = {}
+    adopted: list[AggregateCursor] = []
+    missing: dict[_RowName, AggregateCursor] = {}
+    for aggregate in aggregates:
+        main = rows[aggregate.main_row]
+        if aggregate.further_row in rows:
+            used[aggregate] = aggregate.further_row
+        elif main.source is None:
+            main.source = aggregate.source
+            adopted.append(main)
+            used[aggregate] = aggregate.main_row
+        elif main.source == aggregate.source:
+            used[aggregate] = aggregate.main_row
+        else:
+            name = aggregate.further_row
+            missing[name] = _new_row(consumer, name, aggregate.source)
+            used[aggregate] = name
+    _rows(alias, consumer).bulk_update(adopted, ["source"])
+    if missing:
+        database_for(alias).insert_missing([missing[name] for name in sorted(missing)])
+        rows |= _lock_rows(alias, consumer, missing)
+    return {aggregate: rows[name] for aggregate, name in used.items()}
+
+
+def _lock_rows(
+    alias: str, consumer: str, names: Collection[_RowName]
+) -> dict[_RowName, AggregateCursor]:
+    """Lock and return those of the rows that exist. This sees the newest values at every isolation level."""
+    if not names:
+        return {}
+    ids_by_type: dict[str, list[str]] = defaultdict(list)
+    for kind, identifier in names:
+        ids_by_type[kind].append(identifier)
+    conditions = [Q(aggregate_type=kind, aggregate_id__in=ids) for kind, ids in ids_by_type.items()]
+    rows = _rows(alias, consumer).filter(reduce(or_, conditions))
+    locked = rows.order_by("aggregate_type", "aggregate_id").select_for_update()
+    return {(row.aggregate_type, row.aggregate_id): row for row in locked}
+
+
+def _new_row(consumer: str, name: _RowName, source: str | None) -> AggregateCursor:
+    kind, identifier = name
+    return AggregateCursor(
+        consumer=consumer,
+        aggregate_type=kind,
+        aggregate_id=identifier,
+        source=source,
+        sequence=BEFORE_FIRST,
+    )
