@@ -72,6 +72,8 @@ class Cause(StrEnum):
     """A Django task had not started by its deadline."""
     MALFORMED = auto()
     """The message cannot be parsed."""
+    ID_CLASH = auto()
+    """The consumer's inbox has the message's id with another topic."""
     INVALID = auto()
     """The payload does not match its schema."""
     UNKNOWN_VERSION = auto()

@@ -181,9 +181,12 @@ class Attempt:
         if consumer.keeps_inbox:
             returned = consumer.handler(message)
             return returned if isinstance(returned, Processed) else Processed.HANDLED
+        is_delivery = self.lease is not None
         if consumer.mode is Mode.SEEN:
-            return apply_unless_seen(consumer, message)
-        [processed] = apply_once(consumer, [message], Effect(), before_commit=self.before_commit)
+            return apply_unless_seen(consumer, message, is_delivery=is_delivery)
+        [processed] = apply_once(
+            consumer, [message], Effect(), before_commit=self.before_commit, is_delivery=is_delivery
+        )
         return processed
 
     def catch(self, error: BaseException) -> Failed:

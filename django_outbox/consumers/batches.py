@@ -78,6 +78,7 @@ def deliver_batch(
         stop_at_dead=stop_at_dead,
         before_commit=before_commit,
         on_error=on_error,
+        is_delivery=any(lease is not None for lease in leases),
     )
     dispositions = []
     for position, result in enumerate(results):
@@ -96,6 +97,7 @@ def process_batch(
     stop_at_dead: bool = False,
     before_commit: BeforeCommit | None = None,
     on_error: OnError | None = None,
+    is_delivery: bool = False,
 ) -> list[Result]:
     """Process the messages with a batch consumer, and return their results in the same order.
 
@@ -121,6 +123,7 @@ def process_batch(
             INBOX_LOCK_TIMEOUT,
             before_commit,
             on_error,
+            is_delivery,
         )
         batch.outage = hold
         batch.process_in_tenant(group)
@@ -158,6 +161,7 @@ class _Batch:
     lock_timeout: float
     before_commit: BeforeCommit | None
     on_error: OnError | None
+    is_delivery: bool
     results: dict[int, Result] = field(default_factory=dict)
     is_over: bool = False
     """Whether processing has stopped, because later messages must wait for a failed one."""
@@ -287,6 +291,7 @@ class _Batch:
                 Effect(is_read=True),
                 self.lock_timeout,
                 before_commit=self.before_commit,
+                is_delivery=self.is_delivery,
             )
             work.processed = list(outcomes)
         return outcomes

@@ -22,6 +22,7 @@ from django_outbox.consumers.inbox import (
     inbox_row,
     processed_unbound,
     record,
+    refuse_clashes,
 )
 from django_outbox.consumers.lost_connections import CountingLosses, record_success
 from django_outbox.consumers.other_databases import in_database
@@ -47,12 +48,13 @@ def apply_once(
     max_wait: float = INBOX_LOCK_TIMEOUT,
     *,
     before_commit: BeforeCommit | None = None,
+    is_delivery: bool = False,
 ) -> list[Processed]:
     """Record the messages in the inbox and handle the new ones, in one transaction.
 
     Return the outcome of each message. ``max_wait`` is the seconds to wait for another worker.
     ``before_commit`` runs last in the transaction. With it, ``DatabaseSource.ack_in_transaction()``
-    marks the delivery as done.
+    marks the delivery as done. With ``is_delivery``, a duplicate must have the recorded topic.
     """
     __traceback_hide__ = True
     work = _InboxTransaction(consumer, messages, max_wait, before_commit)
@@ -61,7 +63,10 @@ def apply_once(
     with _StoppingIfErased(messages), RefusingUndoneErasure():
         while True:  # retrying_conflicts suppresses a deadlock, and the transaction is repeated.
             with work.retrying_conflicts, work.transaction():
-                if work.record_in_inbox():
+                has_new = work.record_in_inbox()
+                if is_delivery:
+                    work.refuse_clashes()
+                if has_new:
                     with work.guarding_handler(effect) as handler:
                         work.returned = handler()
                 return work.outcomes
@@ -122,6 +127,14 @@ class _InboxTransaction:
             if outcome is Processed.HANDLED:
                 self._new.append(message)
         return bool(self._new)
+
+    def refuse_clashes(self) -> None:
+        """Raise ``IdClash`` if a duplicate is really another event. Without duplicates, this needs no query."""
+        duplicates = []
+        for message, outcome in zip(self._messages, self.outcomes, strict=True):
+            if outcome is Processed.DUPLICATE:
+                duplicates.append(message)
+        refuse_clashes(self._consumer, duplicates)
 
     @contextmanager
     def guarding_handler(self, effect: Effect) -> Iterator[Callable[[], object]]:
@@ -198,12 +211,14 @@ def apply_without_transaction(consumer: Consumer, message: Message, effect: Effe
         return call.invoke(handler)
 
 
-def apply_unless_seen(consumer: Consumer, message: Message) -> Processed:
+def apply_unless_seen(consumer: Consumer, message: Message, *, is_delivery: bool) -> Processed:
     """Handle the message without a transaction unless the inbox has it, and then record it."""
     alias = inbox_alias(consumer)
     name = inbox_name(consumer)
     seen = inbox_for(alias, Mode.SEEN)
     if seen.contains(name, message):
+        if is_delivery:
+            refuse_clashes(consumer, [message])
         return Processed.DUPLICATE
     processed = Processed.HANDLED
     try:

@@ -87,6 +87,12 @@ _POOLS_TIME_LIMITS = ("SoftTimeLimitExceeded", "gevent.timeout.Timeout")
 _BOUNDS = {"topic": 255, "aggregate_type": 100, "aggregate_id": 255}
 
 
+class IdClash(RejectMessage):
+    """The consumer has processed another event with this message's id. Its handler was not called."""
+
+    outbox_cause = Cause.ID_CLASH
+
+
 def record(
     database: Database,
     consumer: Consumer,
@@ -132,6 +138,26 @@ def unrecord(database: Database, consumer: Consumer, messages: Sequence[Message]
         if consumer.drop_stale:
             rewind(database.alias, name, messages)
         InboxTable(database.alias).remove(name, [message.id for message in messages])
+
+
+def refuse_clashes(consumer: Consumer, duplicates: Sequence[Message]) -> None:
+    """Raise ``IdClash`` if the inbox has the id of one of these messages with another topic."""
+    if not duplicates:
+        return
+    inbox = inbox_for(inbox_alias(consumer), consumer.mode)
+    topics = inbox.topics_of(inbox_name(consumer), [message.id for message in duplicates])
+    for message in duplicates:
+        topic = topics.get(message.id, "")
+        if _is_other_event(message, topic):
+            raise IdClash(
+                f"its id {message.id} clashes with that of an event {topic!r}, which this consumer has"
+                " already processed. Send it again with an id of its own."
+            )
+
+
+def _is_other_event(message: Message, recorded_topic: str) -> bool:
+    # An imported row may have no topic, and earlier releases stored none in a cache.
+    return recorded_topic not in ("", message.topic)
 
 
 def inbox_alias(consumer: Consumer) -> str:
@@ -195,11 +221,11 @@ class InboxTable:
         is_known = database_for(self.alias).is_in_inbox(consumer, message.id)
         return is_known or bool(processed_unbound(self.alias, consumer, [message]))
 
-    def among(self, consumer: str, message_ids: Collection[UUID]) -> list[UUID]:
-        """Return those of the message ids that have an inbox row."""
+    def topics_of(self, consumer: str, message_ids: Collection[UUID]) -> dict[UUID, str]:
+        """Return the recorded topic of each of the message ids that has an inbox row."""
         rows = ProcessedMessage.objects.using(self.alias)
         found = rows.filter(consumer=consumer, message_id__in=list(message_ids))
-        return list(found.values_list("message_id", flat=True))
+        return dict(found.values_list("message_id", "topic"))
 
     def of_several(self, ids: Mapping[str, Collection[UUID]]) -> list[tuple[str, UUID]]:
         """Return the pairs of a consumer and one of its message ids that have an inbox row."""
@@ -244,25 +270,30 @@ class InboxCache:
             reason = f"the cache of OUTBOX['CONSUMERS']['SEEN_IN'] raised {class_name(error)}"
             raise PostponeMessage(timedelta(seconds=5), reason) from error
 
-    def among(self, consumer: str, message_ids: Collection[UUID]) -> list[UUID]:
-        """Return those of the message ids that are in the cache."""
+    def topics_of(self, consumer: str, message_ids: Collection[UUID]) -> dict[UUID, str]:
+        """Return the recorded topic of each of the message ids that is in the cache."""
         ids_by_key = {self._key(consumer, message_id): message_id for message_id in message_ids}
-        return [ids_by_key[key] for key in self.cache.get_many(list(ids_by_key))]
+        topics = {}
+        for key, value in self.cache.get_many(list(ids_by_key)).items():
+            topics[ids_by_key[key]] = value if isinstance(value, str) else ""
+        return topics
 
     def of_several(self, ids: Mapping[str, Collection[UUID]]) -> list[tuple[str, UUID]]:
         """Return the pairs of a consumer and one of its message ids that are in the cache."""
         return [
-            (name, message_id) for name, own in ids.items() for message_id in self.among(name, own)
+            (name, message_id)
+            for name, own in ids.items()
+            for message_id in self.topics_of(name, own)
         ]
 
     def add(self, consumer: str, row: Mapping[str, object]) -> None:
         """Record in the cache, for the inbox's retention period, that the consumer has processed a
         message.
 
-        ``row`` is the result of ``inbox_row()``. Only its message id is used.
+        ``row`` is the result of ``inbox_row()``. Only its message id and topic are used.
         """
         timeout = self.keep.total_seconds() if self.keep else None
-        self.cache.set(self._key(consumer, row["message_id"]), 1, timeout)
+        self.cache.set(self._key(consumer, row["message_id"]), row["topic"], timeout)
 
     def remove(self, consumer: str, message_ids: Collection[UUID]) -> None:
         """Delete these message ids from the cache."""
@@ -323,11 +354,15 @@ def remembered(consumer: Consumer, messages: Sequence[Message]) -> set[UUID]:
     found: set[UUID] = set()
     for group in _by_tenant(messages):
         with suppress(UnknownTenant), in_tenant_of(group[0]):
-            # Two received events can have the same identity.
             ids = {message.id: message.identified().id for message in group}
             inbox = inbox_for(inbox_alias(consumer), consumer.mode)
-            recorded = set(inbox.among(inbox_name(consumer), ids.values()))
-            found.update(message_id for message_id, identity in ids.items() if identity in recorded)
+            topics = inbox.topics_of(inbox_name(consumer), ids.values())
+            for message in group:
+                topic = topics.get(ids[message.id])
+                # Two stored events can have the same identity. A broker's dead letter goes by its id.
+                is_stored = message.is_received or not message.event_id
+                if topic is not None and not (is_stored and _is_other_event(message, topic)):
+                    found.add(message.id)
     return found
 
 

@@ -105,6 +105,10 @@ _ADVICE: dict[str, Promise] = {
         "The message is not a valid event, so no consumer can read it. Fix the program that sent it, and"
         " discard the message."
     ),
+    Cause.ID_CLASH: _(
+        "Two events have the same id, and the consumer has handled the other one. A requeue fails in the"
+        " same way. Let the producer send this event again with an id of its own, and discard the message."
+    ),
     Cause.INVALID: _(
         "The payload does not match the consumer's schema. Correct the event type and requeue the"
         " message, or discard it. If the error names a destroyed key, the message needs that key instead."

@@ -489,9 +489,9 @@ class Handlers:
         def ack(messages: Sequence[Message], using: str) -> None:
             to_ack = [received for received in batch if len(received.consumers) == 1]
             if len(messages) < len(batch):  # The batch was split, by tenant or after a failure.
-                included = {(tenant_of(message), message.id) for message in messages}
+                included = set(map(_event_key, messages))
                 to_ack = [
-                    received for received in to_ack if _inbox_key(received.message) in included
+                    received for received in to_ack if _event_key(received.message) in included
                 ]
             if not to_ack:
                 return
@@ -628,8 +628,8 @@ def _record_of(received: Decoded) -> AttemptRecord:
 
 def _is_in(call: Call, received: Decoded) -> bool:
     """Return whether the call is handling this message."""
-    key = _inbox_key(received.message)
-    return any(key == (tenant_of(message), message.id) for message in call.messages)
+    key = _event_key(received.message)
+    return any(key == _event_key(message) for message in call.messages)
 
 
 def _have_one_consumer(batch: Sequence[Decoded]) -> bool:
@@ -640,9 +640,10 @@ def _have_one_consumer(batch: Sequence[Decoded]) -> bool:
     return all([received.consumers == consumers for received in batch])  # noqa: C419 - a generator is slower
 
 
-def _inbox_key(message: Message) -> tuple[str | None, UUID] | None:
+def _event_key(message: Message) -> tuple[str | None, UUID, str] | None:
+    """Return what tells the events of a batch apart. Two stored events can have the same id."""
     try:
-        return tenant_of(message), message.identified().id
+        return tenant_of(message), message.identified().id, message.topic
     except MalformedMessage:
         return None
 

@@ -41,7 +41,13 @@ from django_outbox.brokers.celery.hooks import (
 )
 from django_outbox.brokers.celery.log import logger
 from django_outbox.consumers.attempt import Attempt, report_failure
-from django_outbox.consumers.inbox import failure_of, inbox_alias, inbox_for, inbox_name
+from django_outbox.consumers.inbox import (
+    failure_of,
+    inbox_alias,
+    inbox_for,
+    inbox_name,
+    refuse_clashes,
+)
 from django_outbox.consumers.options import MAX_ATTEMPTS
 from django_outbox.consumers.policy import (
     Ack,
@@ -136,6 +142,8 @@ class CeleryAttempt(Attempt):
         if self.has_run_elsewhere:
             return Processed.HANDLED
         if self.is_recorded():
+            if self.lease:
+                refuse_clashes(self.consumer, [self._identified])
             return Processed.DUPLICATE
         raise HandlerSkipped
 
