@@ -122,9 +122,16 @@ def test_cursors_are_found_by_aggregate(browse):
     AggregateCursor.objects.create(
         consumer="ledger", aggregate_type="invoice", aggregate_id="8", sequence=1
     )
+    AggregateCursor.objects.create(
+        consumer="ledger",
+        aggregate_type="invoice from /south",
+        aggregate_id="7",
+        source="/south",
+        sequence=1,
+    )
     client = browse("view_aggregatecursor")
-    assert len(rows(client, "aggregatecursor")) == 3
-    assert len(rows(client, "aggregatecursor", "?q=invoice:7")) == 2
+    assert len(rows(client, "aggregatecursor")) == 4
+    assert len(rows(client, "aggregatecursor", "?q=invoice:7")) == 3
 
 
 @on_every_database
