@@ -61,6 +61,7 @@ from django_outbox.operations.messages.outcomes import (
     has_outcomes,
     is_message_of_letter,
 )
+from django_outbox.operations.messages.replay_order import passed_text
 from django_outbox.operations.messages.search import Match
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.states import MessageState
@@ -339,6 +340,8 @@ def _counted(action: Action, chosen: Chosen, batches: Iterable[Sequence[Match]])
                 every_message().filter(is_ageing(), id__in=ids).values_list("topic", flat=True)
             )
     warnings = list(filter(None, [ageing_warning(ageing)]))
+    if preview.counts.passed:
+        warnings.append(passed_text(preview.counts.passed))
     return Confirmation(chosen, preview.counts, preview.by_topic(), warnings=warnings)
 
 

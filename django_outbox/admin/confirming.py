@@ -40,6 +40,7 @@ from django_outbox.operations.messages.forgotten import (
     partly_text,
 )
 from django_outbox.operations.messages.outcomes import MessageOutcome
+from django_outbox.operations.messages.replay_order import passed_text
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.selected.base import Consent
@@ -51,7 +52,7 @@ _TOPICS: Final = 10
 #: The calls about which a confirmation asks, by their name in forms and plans.
 _QUESTIONS: Final = {"interrupted": Rule.WARNS, "revoked": Rule.IF_NAMED}
 #: The counts that a plan adds up, apart from the two that the audit log's entry has itself.
-_COUNTS: Final = ("in_flight", "forgotten", "discarded", "partly", "handled", "refused")
+_COUNTS: Final = ("in_flight", "forgotten", "discarded", "partly", "handled", "refused", "passed")
 #: The number of chunks of calls that a confirmation page decrypts for its warnings.
 _WARNED_CHUNKS: Final = 2
 
@@ -342,6 +343,8 @@ class Flow(BulkAction, Generic[_C]):
             parts += [_("Skipped:"), discarded_text(done.discarded)]
         if done.partly:
             parts.append(partly_text(done.partly))
+        if done.passed:
+            parts.append(passed_text(done.passed))
         if (others := entry.skipped - done.skipped) > 0:
             text = ngettext(
                 "%d is in another state and was skipped.",

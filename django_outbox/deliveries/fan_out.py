@@ -29,6 +29,7 @@ from django_outbox.messages.routing import (
     TASK_CONSUMERS,
     OnDead,
     Ordering,
+    Route,
     niceness_of,
 )
 from django_outbox.models import Destination, DestinationKind
@@ -97,11 +98,8 @@ def fan_out(
     for message, destination_ids in pairs:
         # The aggregate of a task is its lock or its order header, to which the route's options do not apply.
         route = None if message.topic.startswith(_TASKS) else routes.route_for(message.topic)
-        # A received event stays ordered, because its sender may rely on that. W365 reports the option.
-        may_overtake = route and route.ordering is Ordering.NONE and not message.is_received
-        is_ordered = message.is_ordered and not may_overtake
-        key = _ordering_key_of(message) if is_ordered else None
-        blocks_when_dead = is_ordered and route is not None and route.on_dead is OnDead.BLOCK
+        key = _ordering_key_of(message, route)
+        blocks_when_dead = key is not None and route is not None and route.on_dead is OnDead.BLOCK
         queue, niceness, limited_task, is_offered = _placement_of(message, has_limits)
         size = len(message.body)
         for destination_id in destination_ids:
@@ -128,7 +126,16 @@ def fan_out(
     return rows
 
 
-def _ordering_key_of(message: Message) -> int:
+def ordering_key_of(message: Message) -> int | None:
+    """Return the ordering key that the deliveries of an event get, or None if they are unordered."""
+    return _ordering_key_of(message, outbox_settings().routes.route_for(message.topic))
+
+
+def _ordering_key_of(message: Message, route: Route | None) -> int | None:
+    # A received event stays ordered, because its sender may rely on that. W365 reports the option.
+    may_overtake = route and route.ordering is Ordering.NONE and not message.is_received
+    if may_overtake or not message.is_ordered:
+        return None
     if isinstance(message, ReceivedMessage):
         # Another service's aggregate may have the same name as one of ours, or as a third service's.
         owner = (message.source, tenant_of(message))

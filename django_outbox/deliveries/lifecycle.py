@@ -25,6 +25,7 @@ changes a delivery. It keeps these rules:
   message's aggregate, at most one is pending and the others are blocked.
 - A requeued delivery runs before the later deliveries of its aggregate. While one of those is still
   running, the requeued delivery is blocked and keeps ``may_unblock`` set.
+- The ids are the order. So a replay gives the later deliveries of an aggregate new ids, unless they are running.
 
 Finishing a delivery does not update the next one, because it happens in the handler's transaction.
 It sets ``may_unblock`` on its own row instead, and the next claim calls ``unblock``. Both
@@ -42,6 +43,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from enum import StrEnum, auto
 from functools import partial
+from heapq import merge
 from time import sleep
 from typing import Any, Final, NamedTuple
 from uuid import UUID, uuid4
@@ -231,6 +233,14 @@ class ClaimedDelivery:
     """The result of ``Consumer.prepare`` for the message, until the handler takes it."""
 
 
+class Place(NamedTuple):
+    """Where a delivery belongs in its aggregate, and where it is."""
+
+    message_pk: int
+    """The primary key of its message."""
+    id: int
+
+
 class Moved(NamedTuple):
     """The result of a change that handles a limited number of rows, and skips locked ones."""
 
@@ -344,6 +354,7 @@ SELECT id, destination_id, ordering_key, status FROM {table} {unblock_index}
 WHERE {may_unblock} AND {flagged_from}
 ORDER BY {flagged_order} LIMIT {rows} {skip_locked}
 """
+_RENUMBER: Final = "UPDATE {table} {primary} SET id = CASE id {new_ids} END WHERE id IN ({old_ids})"
 _CLEAR: Final = "UPDATE {table} {primary} SET may_unblock = FALSE WHERE {ids}"
 _NEW_ROW: Final = f"({'%s, ' * (len(NewDelivery._fields) - 1)}CASE WHEN %s THEN {{now}} END, %s)"
 _INSERT: Final = "INSERT INTO {table} ({new_columns}, status) VALUES {values} {on_conflict}"
@@ -450,6 +461,61 @@ class Lifecycle(DeliveryTable):
             status = "pending" if row.ordering_key is None else "blocked"
             params += (row.destination_id, row.message_id.hex, *row[2:], status)
         cursor.execute(self._sql(_INSERT, values=", ".join([places] * len(rows))), params)
+
+    def move_ahead(
+        self,
+        destination_id: int,
+        replayed: Mapping[int, Sequence[Place]],
+        later: Mapping[int, Sequence[Place]],
+    ) -> None:
+        """Put the new deliveries of a replay before the later ones, in the transaction that inserted them.
+
+        Both mappings have deliveries in the order of their ids, by ordering key. A later delivery that
+        is running stays ahead. The others keep their state, and make way as they do for a requeue.
+        """
+        with self._transaction() as cursor:
+            idle = self._lock_idle([place for places in later.values() for place in places])
+            misplaced: list[int] = []
+            firsts: dict[int, tuple[int, int]] = {}
+            for key, places in later.items():
+                last_busy = max((place.id for place in places if place.id not in idle), default=0)
+                movable = [place for place in places if place.id > last_busy]
+                misplaced += _after_ascending(place.id for place in merge(movable, replayed[key]))
+                firsts[replayed[key][0].id] = (destination_id, key)
+            for ids in chunks(misplaced):
+                self._renumber(cursor, destination_id, ids)
+            self._make_way(cursor, firsts)
+            promoted, _ = self._promote(cursor, list(firsts.values()))
+            if promoted:
+                self.wake(promoted)
+
+    def _lock_idle(self, places: Sequence[Place]) -> set[int]:
+        """Lock the deliveries, and return the ids of those that are neither running nor done.
+
+        This waits for other locks, because a delivery that it skipped would run too early.
+        """
+        # The messages come first, as in cancel(). On MySQL, a new id could otherwise deadlock with it.
+        messages = OutboxMessage.objects.using(self.database.alias).select_for_update()
+        for chunk in chunks(sorted(place.message_pk for place in places)):
+            list(messages.filter(self.database.has_pk_in(chunk)).order_by("id").values_list("id"))
+        is_idle = Case(When(_OPEN & ~_NOT_RUNNING | State.DONE.condition, then=False), default=True)
+        idle: set[int] = set()
+        for chunk in chunks(sorted(place.id for place in places)):
+            rows = self._rows.filter(self.database.has_pk_in(chunk)).select_for_update()
+            idle.update(pk for pk, is_so in rows.order_by("id").values_list("id", is_idle) if is_so)
+        return idle
+
+    def _renumber(self, cursor: CursorWrapper, destination_id: int, ids: Sequence[int]) -> None:
+        """Give the deliveries new ids, which ascend in this order."""
+        # Only an INSERT draws ids on every database. The rows themselves are updated instead of copied,
+        # so that a transaction which waits to cancel one of them still finds it.
+        spares = [Delivery(destination_id=destination_id, message_id=uuid4()) for _ in ids]
+        self._rows.bulk_create(spares)
+        inserted = self._rows.filter(message_id__in=[spare.message_id for spare in spares])
+        new_ids = sorted(inserted.values_list("id", flat=True))
+        self._rows.filter(self.database.has_pk_in(new_ids)).only("id").delete()
+        cases = " ".join(f"WHEN {old} THEN {new}" for old, new in zip(ids, new_ids, strict=True))
+        cursor.execute(self._sql(_RENUMBER, new_ids=cases, old_ids=", ".join(map(str, ids))))
 
     def unblock(self, first_ids: Mapping[int, int]) -> list[int]:
         """Make blocked deliveries pending if the previous delivery of their aggregate has finished.
@@ -1318,6 +1384,15 @@ class Lifecycle(DeliveryTable):
     @property
     def _rows(self) -> QuerySet[Delivery]:
         return Delivery.objects.using(self.database.alias)
+
+
+def _after_ascending(ids: Iterable[int]) -> list[int]:
+    """Return the ids from the first one that is lower than its predecessor."""
+    listed = list(ids)
+    for position in range(1, len(listed)):
+        if listed[position] < listed[position - 1]:
+            return listed[position:]
+    return []
 
 
 def _blocked_among(rows: Iterable[tuple[int, int, Any, str]]) -> dict[int, tuple[int, int]]:

@@ -9,6 +9,7 @@ lane.
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime, timedelta
@@ -17,20 +18,20 @@ from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 from uuid import UUID
 
 from django.db.backends.utils import CursorWrapper
-from django.db.models import Q, QuerySet
+from django.db.models import OuterRef, Q, QuerySet, Subquery
 
 from django_outbox.databases.claims import MESSAGE_COLUMNS, Lease, claimed_rows
 from django_outbox.databases.clock import as_aware, as_microseconds, as_moment, as_parameter
 from django_outbox.databases.lifecycle import PUBLISHED_WITHOUT_RELAY
 from django_outbox.databases.parking import PARKED_FROM, PARKED_UNTIL
-from django_outbox.databases.rows import ROWS_PER_STATEMENT
-from django_outbox.deliveries.lifecycle import ClaimedDelivery, Lifecycle
+from django_outbox.databases.rows import ROWS_PER_STATEMENT, chunks
+from django_outbox.deliveries.lifecycle import ClaimedDelivery, Lifecycle, Place
 from django_outbox.deliveries.table import FREE
 from django_outbox.messages import Message
 from django_outbox.messages.batches import first_within
 from django_outbox.messages.received import as_stored
 from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMERS, Kind, subscribes
-from django_outbox.models import Delivery, DeliveryStatus
+from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage
 
 #: The destination id, the task queue and the niceness of a lane.
 LaneKey: TypeAlias = tuple[int, str, int]
@@ -159,6 +160,15 @@ SELECT * FROM (
 ) AS successor
 """
 _BLOCKERS: Final = "SELECT anchor.ordering_key, {first_dead} FROM {keys}"
+_HEADS: Final = "SELECT anchor.ordering_key, {first_pending}, {first_blocked} FROM {keys}"
+_LAST_BLOCKED: Final = """
+SELECT * FROM (
+    SELECT ordering_key, id FROM {table} {order_index}
+    WHERE destination_id = %s AND ordering_key = %s AND {is_blocked} AND id < %s
+    ORDER BY {last_by} LIMIT %s
+) AS blocked
+"""
+_HIGHEST_ID: Final = 2**63 - 1
 _LOCK_FREE: Final = f"""
 SELECT id FROM {{table}} {{primary}} WHERE {{ids}} AND {{still_blocked}} AND {FREE} {{skip_locked}}
 """
@@ -395,6 +405,69 @@ class DeliveryStore(Lifecycle):
             found.append(lanes[position]._replace(due_in=float(due_in), due_since=since))
         return found, now
 
+    def later_than(
+        self, destination_id: int, message_pks: Mapping[int, int], before: int = _HIGHEST_ID
+    ) -> dict[int, list[Place]]:
+        """Find the open and dead deliveries of aggregates, from the first one of a later message on.
+
+        ``message_pks`` has the primary key of a message for each ordering key. Only deliveries with
+        an id below ``before`` count. The result leaves out the ordering keys that have no later one.
+        """
+        found = defaultdict[int, set[int]](set)
+        dead = self._rows.filter(destination_id=destination_id, status=DeliveryStatus.DEAD)
+        of_keys: Any = dead.filter(ordering_key__in=message_pks).values_list("ordering_key", "id")
+        for key, pk in of_keys:
+            found[key].add(pk)
+        unread: list[int] = []
+        with self._transaction() as cursor:
+            keys = [(destination_id, key) for key in message_pks]
+            cursor.execute(self._sql(_HEADS), [json.dumps(keys)])
+            for key, pending_id, blocked_id in cursor.fetchall():
+                if pending_id and pending_id < before:
+                    found[key].add(pending_id)
+                if blocked_id and blocked_id < before:
+                    unread.append(key)
+            # The blocked ones are read from the end, or each batch of a replay would read all earlier ones.
+            sql = self._sql(_LAST_BLOCKED)
+            rows = 2
+            while True:
+                blocked = defaultdict[int, list[int]](list)
+                queries = [(sql, [destination_id, key, before, rows]) for key in unread]
+                for key, pk in _union(cursor, queries):
+                    blocked[key].append(pk)
+                    found[key].add(pk)
+                later = self._from_first_later(found, message_pks)
+                unread = [
+                    key
+                    for key, ids in blocked.items()
+                    if len(ids) == rows and key in later and later[key][0].id <= min(ids)
+                ]
+                if not unread:
+                    return later
+                rows *= 8
+
+    def _from_first_later(
+        self, ids: Mapping[int, Collection[int]], message_pks: Mapping[int, int]
+    ) -> dict[int, list[Place]]:
+        places = self.places_of([pk for of_key in ids.values() for pk in of_key])
+        later = {}
+        for key, of_key in places.items():
+            for position, place in enumerate(of_key):
+                if place.message_pk > message_pks[key]:
+                    later[key] = of_key[position:]
+                    break
+        return later
+
+    def places_of(self, ids: Collection[int]) -> dict[int, list[Place]]:
+        """Return the ordered ones of a destination's deliveries in the order of their ids, by ordering key."""
+        places = defaultdict[int, list[Place]](list)
+        for chunk in chunks(sorted(ids)):
+            rows = self._rows.filter(self.database.has_pk_in(chunk)).order_by("id")
+            for pk, key, message_pk in rows.values_list("id", "ordering_key", of_message("id")):
+                if key is not None:
+                    places[key].append(Place(message_pk or 0, pk))
+        return places
+
     def claiming(self) -> AbstractContextManager[object]:
         """Return a transaction in which a claim can be combined with other statements."""
         return self._transaction()
@@ -522,6 +595,12 @@ class DeliveryStore(Lifecycle):
             return []
         self._take(cursor, ids, lease)
         return claimed_deliveries(self._on(cursor, _READ, ids).fetchall(), lease.token)
+
+
+def of_message(column: str) -> Subquery:
+    """Return an expression for a column of a delivery's message."""
+    own = OutboxMessage.objects.filter(message_id=OuterRef("message_id")).order_by()
+    return Subquery(own.values(column)[:1])
 
 
 def _start_of(lane: Lane) -> datetime:

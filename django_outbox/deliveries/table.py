@@ -163,6 +163,7 @@ class DeliveryTable(ABC):
             "flagged_order": "id",
             "lane_order": "queue, niceness, available_at",
             "first_by": "id",
+            "last_by": "id DESC",
             "is_call": f"topic LIKE '{DURABLE_TASKS}.%%'",
             "offer_order": "available_at, id",
             "may_unblock": "may_unblock",

@@ -727,6 +727,7 @@ class PostgreSQLStore(DeliveryStore):
             "starts": "(SELECT count(*) > 1 AND NOT bool_or(is_suspect) FROM taken)",
             "no_merge": "OFFSET 0",
             "first_by": "status, id",
+            "last_by": "status DESC, id DESC",
             "offer_order": "available_at, id, offered_at",
             "still_blocked": "status || '' = 'blocked'",
             "flagged_from": "destination_id = ANY(ARRAY[%s::bigint]) AND id >= %s",

@@ -30,6 +30,7 @@ from django_outbox.operations.audit import audited
 from django_outbox.operations.messages.changes import Action, Changed
 from django_outbox.operations.messages.forgotten import discarded_text, forgotten_text, partly_text
 from django_outbox.operations.messages.outcomes import MessageOutcome
+from django_outbox.operations.messages.replay_order import passed_text
 from django_outbox.operations.selected.base import Preview, Selected
 from django_outbox.operations.selected.ids import unmatched_among
 from django_outbox.operations.selected.letters import SelectedLetters
@@ -191,6 +192,8 @@ class ActionCommand(OutboxCommand):
             yield partly_text(counts.partly)
         if counts.unhandled:
             yield f"{skipped} {self.unhandled_text(counts.unhandled)}"
+        if counts.passed:
+            yield passed_text(counts.passed)
 
 
 def refuse_problems(entry: AuditEntry, problems: Sequence[str]) -> None:

@@ -185,6 +185,8 @@ class Destination:
     publish: Callable[[Sequence[Message]], list[Receipt]]
     takes: Callable[[str], bool]
     """A function that returns whether the consumer handles a given topic."""
+    keeps_order: bool = False
+    """Whether one call of ``publish`` may have several messages of the same aggregate."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,8 +16,8 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, Destination
+from django_outbox.operations.messages.replay_order import count_passed
 from django_outbox.operations.pauses import pause, resume
-from django_outbox.operations.selected.warnings import count_passed
 from tests.support.databases import on_every_database
 from tests.support.deliveries import SETTINGS, book, booked, consume, make_due, send, states
 

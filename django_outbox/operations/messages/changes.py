@@ -44,6 +44,7 @@ from django_outbox.operations.messages.forgotten import (
     skipped_by_requeue,
 )
 from django_outbox.operations.messages.received_replays import replay_received
+from django_outbox.operations.messages.replay_order import deliver_ahead, passed_anywhere
 from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.task_names import is_call
@@ -85,6 +86,8 @@ class Changed:
     """The number of dead letters that could not be requeued."""
     problems: tuple[str, ...] = ()
     """Why some dead letters could not be read or changed."""
+    passed: int = 0
+    """The number of messages that a replay runs after later events of their aggregate."""
 
     def __add__(self, other: Changed) -> Changed:
         return Changed(*map(add, astuple(self), astuple(other)))
@@ -97,6 +100,7 @@ class Changed:
             discarded=len(skipped.discarded),
             partly=skipped.partly,
             unhandled=len(skipped.unhandled - skipped.ids),
+            passed=len(skipped.passed),
         )
 
     @property
@@ -169,18 +173,20 @@ def _replay(rows: OutboxMessageQuerySet, reason: str) -> int:
     """Make the published messages among ``rows`` pending, so that they are sent again.
 
     The messages keep their ids, so a consumer skips those that are still recorded in its inbox.
-    They are sent in their original order, but after any messages that have been published since.
+    They are sent in their original order. A broker gets them after those that have been published since.
     Consumers and publishers that have finished or dead deliveries of them get them again, but
     webhook endpoints do not. Messages on a Debezium route are handed to Debezium again instead of
     becoming pending. Received events stay published, and get their deliveries at once.
     """
     rows = rows.filter(REPLAY.takes)
     renewed = 0
+    own: set[UUID] = set()
     if has_deliveries(rows.db):
         kinds = dict(rows.published().values_list("message_id", "kind"))
         if received := [each for each, kind in kinds.items() if kind == Kind.RECEIVED]:
             renewed = replay_received(received, rows.db)
-        clear_for_replay(kinds.keys() - received, rows.db)
+        own = kinds.keys() - received
+        clear_for_replay(own, rows.db)
     if calls := list(rows.filter(kind=Kind.CELERY_TASK).values_list("id", flat=True)):
         task_kind(DURABLE_CONSUMER).prepare_replay(every_message().filter(id__in=calls))
     # Use each topic's current route, regardless of whether a relay or Debezium published it before.
@@ -194,7 +200,17 @@ def _replay(rows: OutboxMessageQuerySet, reason: str) -> int:
             if (route := routes.route_for(topic)) and route.kind is Kind.DEBEZIUM
         ]
         database_for(rows.db).capture_again(captured)
-    return renewed + len(captured) + lifecycle.replay(rows.exclude(id__in=captured))
+    pending = lifecycle.replay(rows.exclude(id__in=captured))
+    if own:
+        deliver_ahead(every_message().filter(message_id__in=own))
+    return renewed + len(captured) + pending
+
+
+def _skipped_by_replay(rows: OutboxMessageQuerySet, include: Include) -> Skipped:
+    skipped = skipped_among(rows, include)
+    if has_deliveries(rows.db):
+        skipped.passed = passed_anywhere(rows, skipped)
+    return skipped
 
 
 def id_chunks(messages: QuerySet[Any] | MessageSearch, size: int = CHUNK) -> Iterator[list[int]]:
@@ -341,5 +357,5 @@ REPLAY = Action(
     may(Verb.REPLAY, OutboxMessage) & Q(status=Status.PUBLISHED) & ~Q(kind=Kind.DURABLE_TASK),
     (Status.PUBLISHED,),
     reruns_tasks=True,
-    skips=skipped_among,
+    skips=_skipped_by_replay,
 )

@@ -87,6 +87,8 @@ class Skipped:
     """Those that each destination has failed on, or that were published before it was added."""
     unhandled: set[UUID] = field(default_factory=set)
     """Received events that no consumer would get. They need no skipping, and are not in ``ids``."""
+    passed: set[UUID] = field(default_factory=set)
+    """Messages that a replay does send, although a consumer has run a later event of their aggregate."""
 
     @property
     def ids(self) -> set[UUID]:
@@ -299,7 +301,7 @@ def discarded_among(rows: OutboxMessageQuerySet, names: Collection[str] | None =
         by_name[name].add(message_id)
     found: set[UUID] = set()
     for name, its in by_name.items():  # A replay to this consumer may have run some of them since.
-        messages = [each for each, _ in _without_bodies(rows.filter(message_id__in=its))]
+        messages = [each for each, _ in without_bodies(rows.filter(message_id__in=its))]
         found |= its - remembered(consumer_or_default(name), messages)
     return found
 
@@ -321,7 +323,7 @@ def _discarded_for_all(
         consumers = (*consumers_for(topic), *history.receivers_of(topic))
         return [
             *((DestinationKind.PUBLISHER, alias) for alias in others),
-            *((DestinationKind.CONSUMER, it.name) for it in consumers if _has_deliveries(topic)),
+            *((DestinationKind.CONSUMER, it.name) for it in consumers if gets_deliveries(topic)),
         ]
 
     def places_of(message: Message) -> list[tuple[str, str]]:
@@ -336,15 +338,17 @@ def _discarded_for_all(
     }
 
 
-def _without_bodies(rows: OutboxMessageQuerySet) -> Iterator[tuple[Message, datetime | None]]:
+def without_bodies(rows: OutboxMessageQuerySet) -> Iterator[tuple[Message, datetime | None]]:
     """Yield each message with the time at which it was published."""
     source = outbox_settings().source
     columns = ("message_id", "topic", "headers", "created_at", "published_at", "event_id", "source")
-    for row in rows.only(*columns):
+    for row in rows.only(*columns, "aggregate_type", "aggregate_id"):
         message = Message(
             id=row.message_id,
             topic=row.topic,
             body="",
+            aggregate_type=row.aggregate_type,
+            aggregate_id=row.aggregate_id,
             headers=row.headers if isinstance(row.headers, dict) else {},
             source=source,
         )
@@ -357,7 +361,7 @@ class _History:
     """What the stored destinations and their deliveries say about some messages."""
 
     def __init__(self, rows: OutboxMessageQuerySet) -> None:
-        loaded = list(_without_bodies(rows))
+        loaded = list(without_bodies(rows))
         self.messages = [message for message, _ in loaded]
         self.stored: dict[tuple[str, str], Destination] = {}
         self._published_at = {message.id: moment for message, moment in loaded}
@@ -377,7 +381,7 @@ class _History:
     def receivers_of(self, topic: str) -> list[Consumer]:
         """Return the consumers of this project that a replay of the topic may reach."""
         found = {each.name: each for each in (*consumers_for(topic), *called_tasks(topic))}
-        if _has_deliveries(topic):
+        if gets_deliveries(topic):
             for (kind, name), stored in self.stored.items():
                 is_subscribed = any(subscribes(each, topic) for each in stored.patterns)
                 if kind == DestinationKind.CONSUMER and is_subscribed:
@@ -399,7 +403,7 @@ class _History:
     def is_owed(self, stored: Destination, message: Message) -> bool:
         """Return whether a replay to all consumers would renew this delivery, which has not succeeded."""
         key = stored.pk, message.id
-        is_delivered = isinstance(message, ReceivedMessage) or _has_deliveries(message.topic)
+        is_delivered = isinstance(message, ReceivedMessage) or gets_deliveries(message.topic)
         if stored.kind == DestinationKind.CONSUMER and not is_delivered:
             return False
         return key in self._replayable or key not in self._has_succeeded
@@ -412,5 +416,6 @@ def consumer_or_default(name: str) -> Consumer:
     return finishing_consumer(name) or Consumer(name=name, handler=id)
 
 
-def _has_deliveries(topic: str) -> bool:
+def gets_deliveries(topic: str) -> bool:
+    """Return whether the project's own events of this topic reach its consumers through deliveries."""
     return not set(publishers_of(topic)).isdisjoint(database_publishers())

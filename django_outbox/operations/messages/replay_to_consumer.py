@@ -8,7 +8,7 @@ deliveries instead, as it always does for received events. Messages of the same 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -63,6 +63,8 @@ from django_outbox.operations.messages.forgotten import (
 from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.outcomes import has_delivery
 from django_outbox.operations.messages.received_replays import had_by
+from django_outbox.operations.messages.replay_order import passed_among
+from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.operations.receivers import (
     broker_queues,
@@ -91,7 +93,8 @@ def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destina
     if _is_plain_queue(name, queue):
         return nullcontext(Destination(partial(_publish, name), partial(_is_sent_to, name)))
     if not queue and (patterns := _patterns_in_database(name)):
-        return nullcontext(Destination(partial(_deliver, name), partial(_subscribes, patterns)))
+        takes = partial(_subscribes, patterns)
+        return nullcontext(Destination(partial(_deliver, name), takes, keeps_order=True))
     if alias := _publisher_of_task(name, queue):
         tasks = outbox_settings().publishers[alias].options["TASKS"]
         return nullcontext(Destination(partial(_publish, alias), partial(_calls, tasks, name)))
@@ -327,6 +330,8 @@ class Sent:
     """The number of old messages skipped because the consumer's inbox may have forgotten them."""
     discarded: int = 0
     """The number of messages skipped because they were discarded for another consumer of the queue."""
+    passed: int = 0
+    """The number of sent messages that the consumer handles after later ones of their aggregate."""
 
 
 def replay_to_consumer(
@@ -359,7 +364,9 @@ def replay_to_consumer(
     :raises UnknownConsumer: If ``force`` is set and this project does not declare the consumer.
     :raises ReplayStopped: At the first message that the broker does not confirm.
     """
-    sent = seen = not_taken = forgotten = discarded = 0
+    sent = seen = not_taken = forgotten = discarded = passed = 0
+    selected = messages.wanted if isinstance(messages, MessageSearch) else messages
+    rerun = selected if force else None
     kinds = kinds_for(name, queue, force=force)
     forced = forced_consumer(name, queue) if force else None
     with destination_of(name, queue) as destination:
@@ -376,6 +383,7 @@ def replay_to_consumer(
                 taken = [it for it in found if it.id not in topics and destination.takes(it.topic)]
                 taken += [it for it in found if it.id in received]
                 wanted = [message for message in taken if message.id not in skipped]
+                passed += len(passed_at(name, queue, [message.id for message in wanted], rerun))
                 if forced is not None:
                     _forget(forced, wanted)
                 own = [message for message in wanted if message.id not in received]
@@ -389,7 +397,21 @@ def replay_to_consumer(
             seen += len(ids)
             if progress is not None:
                 progress(seen)
-    return Sent(sent, not_taken, forgotten, discarded)
+    return Sent(sent, not_taken, forgotten, discarded, passed)
+
+
+def passed_at(
+    name: str, queue: str, ids: Collection[UUID], forced: OutboxMessageQuerySet | None
+) -> set[UUID]:
+    """Return the ids of those messages that a replay to the consumer ``name`` runs out of order.
+
+    Nothing is known about a consumer behind a broker.
+    """
+    if Kind.RECEIVED not in kinds_for(name, queue) or not has_deliveries(outbox_alias()):
+        return set()
+    stored = stored_consumers().filter(name=name).first()
+    rows = every_message().filter(message_id__in=ids)
+    return passed_among(rows, stored, Verb.RESEND, forced) if stored else set()
 
 
 def _forget(consumer: Consumer, messages: Sequence[Message]) -> None:
@@ -428,7 +450,7 @@ def _send(destination: Destination, messages: list[Message], sent_before: int) -
     that error.
     """
     unsent = {message.id: message for message in messages}
-    for batch in _rounds(messages):
+    for batch in [messages] if messages and destination.keeps_order else _rounds(messages):
         receipts = destination.publish(batch)
         for receipt in receipts:
             if receipt.outcome is Outcome.CONFIRMED:

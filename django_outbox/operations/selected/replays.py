@@ -16,6 +16,7 @@ from django_outbox.operations.messages.forgotten import Include, Skipped, ageing
 from django_outbox.operations.messages.replay_to_consumer import (
     destination_of,
     kinds_for,
+    passed_at,
     replay_to_consumer,
     replayable_to,
     skipped_for,
@@ -56,7 +57,11 @@ class SelectedForConsumer(SelectedMessages):
             progress=lambda seen: progress(seen, seen),
         )
         return Changed(
-            sent.sent, forgotten=sent.forgotten, discarded=sent.discarded, unhandled=sent.not_taken
+            sent.sent,
+            forgotten=sent.forgotten,
+            discarded=sent.discarded,
+            unhandled=sent.not_taken,
+            passed=sent.passed,
         )
 
     def skipped_among(self, rows: OutboxMessageQuerySet) -> Skipped:
@@ -72,6 +77,8 @@ class SelectedForConsumer(SelectedMessages):
         wanted = every_message().filter(message_id__in=taken)
         skipped = skipped_for(name, queue, wanted, self.consent.forgotten)
         skipped.unhandled = {each.message_id for each in found} - taken
+        forced = self.search.wanted if self.receiver.force else None
+        skipped.passed = passed_at(name, queue, taken - skipped.ids, forced)
         return skipped
 
 

@@ -7,12 +7,11 @@ from contextlib import suppress
 from datetime import datetime
 from itertools import islice
 
-from django.db.models import Max, Q, QuerySet
+from django.db.models import Q, QuerySet
 from django.utils.translation import gettext as _
-from django.utils.translation import ngettext
 
 from django_outbox.databases.clock import read_clock
-from django_outbox.deliveries.lifecycle import WAS_WAITING, State
+from django_outbox.deliveries.lifecycle import WAS_WAITING
 from django_outbox.deliveries.recovery.rules import Rule, Verb, ruled
 from django_outbox.deliveries.recovery.stages import IS_CALL, WAS_INTERRUPTED
 from django_outbox.messages import Message
@@ -29,11 +28,10 @@ from django_outbox.operations.messages.changes import (
     id_chunks,
 )
 from django_outbox.operations.messages.loading import in_parts
+from django_outbox.operations.messages.replay_order import count_passed, passed_text
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.operations.messages.states import count_overtaken
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
-
-_KEYS_PER_SCAN = 10_000
 
 
 def warnings_about(
@@ -56,14 +54,7 @@ def warnings_about(
         overtaken += count_passed(rows)
         yield from task_kind(DURABLE_CONSUMER).requeue_warnings(rows, max_chunks)
     if overtaken:
-        text = ngettext(
-            "Later events of the same aggregate have already passed %(number)s of these messages,"
-            " so it will be handled out of order.",
-            "Later events of the same aggregate have already passed %(number)s of these messages,"
-            " so they will be handled out of order.",
-            overtaken,
-        )
-        yield text % {"number": f"{overtaken:,}"}
+        yield passed_text(overtaken)
     yield from _calls_that_do_not_run(action, messages, rows, max_chunks)
 
 
@@ -129,26 +120,3 @@ def _expiry_of(message: Message) -> datetime | None:
     with suppress(KeyError, TypeError, ValueError):
         return message.created_at and deadline_of(message.payload, message.created_at)
     return None
-
-
-def count_passed(deliveries: QuerySet[Delivery]) -> int:
-    """Count the deliveries of whose aggregate a later one has succeeded or is running.
-
-    Deliveries that have been pruned are not seen. No index lists the done deliveries of an aggregate,
-    so a subquery could scan the table once for each row. This scans it once for 10,000 rows.
-    """
-    columns = ("destination_id", "ordering_key")
-    rows = sorted(deliveries.exclude(ordering_key=None).values_list("id", *columns))
-    ahead = Delivery.objects.using(deliveries.db).filter(
-        State.DONE.condition | State.STARTED.condition
-    )
-    number = 0
-    for start in range(0, len(rows), _KEYS_PER_SCAN):
-        part = rows[start : start + _KEYS_PER_SCAN]
-        ids, destinations, keys = map(set, zip(*part, strict=True))
-        later = ahead.filter(
-            id__gt=min(ids), destination_id__in=destinations, ordering_key__in=keys
-        )
-        last = {row[:2]: row[2] for row in later.values_list(*columns).annotate(Max("id"))}
-        number += sum(pk < last.get((to, key), 0) for pk, to, key in part)
-    return number

@@ -165,6 +165,9 @@ FAULTS = {
     "requeue-revives-cancelled-deliveries": Fault(
         "operator", "ended = may(Verb.RESEND, Delivery)", "ended = ~_OPEN"
     ),
+    "replays-follow-later-events": Fault(
+        "operator", "store.move_ahead(destination_id, replayed, later)", "pass"
+    ),
     "replay-resets-open-deliveries": Fault(
         "operator",
         "may(Verb.RESEND, Delivery), values",

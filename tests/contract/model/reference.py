@@ -488,7 +488,41 @@ class Reference:
             self._reopen(entry)
         elif entry.status != OPEN and not self.messages[entry.number].is_cancelled:
             self.deleted(entry)
-            self._add(entry.place, entry.number)
+            self._add_replayed(entry.place, entry.number)
+
+    def _unfinished_beside(self, place, number):
+        """Return the other open and dead entries of the message's aggregate, in their order."""
+        aggregate = self.messages[number].aggregate
+        entries = [each for each in self.at(place) if each.status in (OPEN, DEAD)]
+        own = [
+            it for it in entries if aggregate and self.messages[it.number].aggregate == aggregate
+        ]
+        return sorted((it for it in own if it.number != number), key=lambda each: each.position)
+
+    def _add_replayed(self, place, number):
+        """It goes before the first later event that follows those which are running."""
+        self._add(place, number)
+        passed = []
+        for each in self._unfinished_beside(place, number):
+            if each.is_leased and each.is_running:
+                passed = []
+            elif passed or each.number > number:
+                passed.append(each)
+        for each in passed:
+            self.seen[f"{place}: moved behind a replay"] += 1
+            each.position = next(self.positions)
+            if each.status == OPEN and (each.token or not each.is_blocked):
+                self._lose_turn(each)
+
+    def _deliver_ahead(self, entry):
+        """If later events wait, the consumer gets the aggregate's replays without a relay."""
+        pending = [it for it in self._unfinished_beside(OUTBOX, entry.number) if it.status == OPEN]
+        waiting = self._unfinished_beside(CONSUMER, entry.number)
+        waiting += [each for each in pending if not each.is_replay]
+        if any(each.number > entry.number for each in waiting):
+            for number in sorted(each.number for each in (entry, *pending) if each.is_replay):
+                if (CONSUMER, number) not in self.entries:
+                    self._add_replayed(CONSUMER, number)
 
     def discarded(self, entry):
         is_busy = entry.is_leased and (entry.place == OUTBOX or entry.is_running)
@@ -526,6 +560,8 @@ class Reference:
                 self.requeued(each)
             elif each.status != OPEN:
                 del self.entries[each.place, each.number]
+        if CONSUMER in self.messages[entry.number].destinations:
+            self._deliver_ahead(entry)
 
     def stopped(self, entry):
         """Return the outcome of ``stop()``. A running attempt may end, but no other may follow."""

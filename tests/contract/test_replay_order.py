@@ -1,0 +1,208 @@
+"""A replay goes before the later events of its aggregate that wait, and warns of those that have run."""
+
+from datetime import timedelta
+from time import sleep
+
+import pytest
+from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.db import transaction
+
+from django_outbox import cancel, enqueue
+from django_outbox.databases.claims import Lease
+from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.deliveries.lifecycle import Lifecycle
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.exceptions import RejectMessage
+from django_outbox.models import Delivery, Destination, OutboxMessage
+from django_outbox.models import paused as state
+from django_outbox.operations.messages.changes import REPLAY
+from django_outbox.operations.messages.replay_to_consumer import replay_to_consumer
+from django_outbox.operations.pauses import pause, resume
+from tests.integration.admin.conftest import LIST, browse, hidden, to_the_end
+from tests.support.celery_shop import shop
+from tests.support.databases import on_every_database
+from tests.support.origins import Own, origin
+from tests.support.stored_calls import run
+from tests.support.threads import Worker
+
+__all__ = ["browse", "origin", "shop"]
+
+pytestmark = [on_every_database, pytest.mark.slow]
+
+HOUR = timedelta(hours=1)
+WARNING = "have already passed"
+
+
+class Project:
+    """It has a task from the start, and ``deploy()`` adds the task ``state``."""
+
+    def __init__(self, shop, origin):
+        self.shop = shop
+        self.origin = origin
+        self.handled = []
+        self.rejected = set()
+        shop.task("ledger")(lambda message: None)
+
+    def deploy(self):
+        def handle(message):
+            if message.payload["n"] in self.rejected:
+                raise RejectMessage("too early")
+            self.handled.append(message.payload["n"])
+
+        self.shop.task("state")(handle)
+        store_consumers()
+
+    def send(self, *numbers, aggregate="7"):
+        options = {"aggregate": ("order", aggregate)}
+        return [self.origin.send("order.placed", {"n": number}, **options) for number in numbers]
+
+    def finish(self):
+        self.shop.tick()
+        return self.handled
+
+
+@pytest.fixture
+def project(shop, origin, monkeypatch):
+    monkeypatch.setattr(state, "INTERVAL", 0)
+    return Project(shop, origin)
+
+
+def claim():
+    """Claim what a worker would for the task ``state``, together with its successors."""
+    store, lease = store_for(), Lease.new(HOUR, "test")
+    store.unblock({Destination.objects.get(name="state").pk: 0})
+    [lane] = store.survey("consumer", ["state"]).lanes
+    heads = store.claim(lane, 10, 10**6, lease)
+    return heads + store.claim_successors(lane, heads, 10, 10**6, lease)
+
+
+def replay(to_all=False, **options):
+    if to_all:
+        return REPLAY.apply(OutboxMessage.objects.all(), **options)
+    return replay_to_consumer(OutboxMessage.objects.all(), "state", **options)
+
+
+@pytest.mark.parametrize("to_all", [False, True])
+def test_a_paused_task_gets_its_history_first_in_any_number_of_batches(project, to_all):
+    project.send(1, 2, 3)
+    project.send(101, aggregate="8")
+    project.deploy()
+    pause(consumer="state", by="ada", reason="history first")
+    project.send(4, 5, 6, 7)
+    [missed] = project.send(8)
+    project.send(9)
+    project.send(102, aggregate="8")
+    Delivery.objects.filter(message_id=missed, destination__name="state").delete()
+    assert not replay(to_all, chunk=2, progress=lambda seen: project.finish()).passed
+    resume(consumer="state", by="ada")
+    assert [each for each in project.finish() if each < 100] == [1, 2, 3, 4, 5, 6, 7, 8, 9]
+    assert [each for each in project.handled if each > 100] == [101, 102]
+
+
+def test_it_goes_before_claimed_and_retrying_events_which_keep_their_state(project):
+    project.send(1)
+    project.deploy()
+    project.send(2, 3)
+    second, third = claim()
+    store_for().start([second])
+    store_for().retry(second, HOUR, 1, "too early")
+    assert not replay().passed
+    assert store_for().start([third]) == []
+    assert project.finish() == [1]
+    assert "Requeued 1 " in run(
+        "outbox_requeue", "--consumer", "state", "--status=pending", "--all"
+    )
+    assert project.finish() == [1, 2, 3]
+    assert Delivery.objects.get(message_id=second.message.id, last_error="too early").attempts == 2
+
+
+def test_it_goes_before_a_dead_event_whose_requeue_still_warns_of_later_ones(project):
+    [first] = project.send(1)
+    project.deploy()
+    project.rejected = {2}
+    project.send(2, 3)
+    assert project.finish() == [3]
+    project.rejected = set()
+    assert WARNING in run("outbox_replay", "--consumer", "state", "--id", str(first))
+    assert WARNING in run("outbox_requeue", "--consumer", "state", "--all")
+    assert project.finish() == [3, 1, 2]
+
+
+def test_it_waits_for_a_running_event_and_says_so(project):
+    project.send(1)
+    project.deploy()
+    project.send(2, 3)
+    second, third = claim()
+    store_for().start([second])
+    assert replay().passed == 1
+    assert project.finish() == []
+    assert store_for().finish([second], third) == (True, False)
+    assert project.finish() == [1, 3]
+
+
+def test_it_reports_an_event_that_has_run_between_two_batches(project):
+    project.send(1, 2)
+    project.deploy()
+    project.send(3)
+    assert replay(chunk=1, progress=lambda seen: project.finish()).passed == 1
+    assert project.handled == [1, 3, 2]
+
+
+def test_every_preview_warns_only_of_events_that_would_run_out_of_order(project, browse):
+    client = browse("view", "replay")
+    [first] = project.send(1)
+    project.send(101, aggregate="8")
+    project.deploy()
+    project.send(2)
+
+    def confirmation():
+        chosen = {ACTION_CHECKBOX_NAME: list(OutboxMessage.objects.values_list("pk", flat=True))}
+        return client.post(f"{LIST}act/replay/", chosen)
+
+    def dry_run(*arguments):
+        return run("outbox_replay", *arguments, "--dry-run")
+
+    def previews():
+        return [confirmation().text, dry_run("--all"), dry_run("--all", "--consumer", "state")]
+
+    assert not any(WARNING in each for each in previews())
+    assert project.finish() == [2]
+    assert all(f"{WARNING} 1 " in each for each in previews())
+    form = hidden(confirmation()) | {"reason": "test", "confirmed": "1"}
+    form[ACTION_CHECKBOX_NAME] = list(OutboxMessage.objects.values_list("pk", flat=True))
+    done = to_the_end(client, client.post(f"{LIST}act/replay/", form, follow=True))
+    assert f"{WARNING} 1 " in done.text
+    assert sorted(project.finish()) == [1, 2, 101]
+    assert not any(WARNING in each for each in previews())
+    assert WARNING not in dry_run("--consumer", "state", "--force", "--all")
+    assert WARNING in dry_run("--consumer", "state", "--force", "--id", str(first))
+
+
+@pytest.mark.parametrize("origin", [Own], indirect=True)
+def test_a_replay_to_all_goes_before_an_event_that_no_relay_has_published(project):
+    project.send(1, 2)
+    project.deploy()
+    first, second = OutboxMessage.objects.order_by("id")
+    REPLAY.apply(OutboxMessage.objects.filter(pk=first.pk))
+    with transaction.atomic():
+        enqueue("order.placed", {"n": 3}, aggregate=("order", "7"))
+    REPLAY.apply(OutboxMessage.objects.filter(pk=second.pk))
+    assert project.finish() == [1, 2, 3]
+
+
+@pytest.mark.parametrize("origin", [Own], indirect=True)
+def test_an_event_can_be_cancelled_while_it_is_moved(project, monkeypatch):
+    project.send(1)
+    project.deploy()
+    second, _ = project.send(2, 3)
+    renumber, requests = Lifecycle._renumber, []
+
+    def renumber_during_request(*arguments):
+        requests.append(Worker(cancel, second))
+        sleep(0.3)  # Usually, the request now waits for the replay's locks.
+        renumber(*arguments)
+
+    monkeypatch.setattr(Lifecycle, "_renumber", renumber_during_request)
+    replay_to_consumer(OutboxMessage.objects.exclude(message_id=second), "state")
+    assert requests[0].result()
+    assert project.finish() == [1, 3]
