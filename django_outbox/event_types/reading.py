@@ -110,7 +110,8 @@ def _read_undescribed(message: Message) -> Message:
     store personal data in plaintext.
     """
     __traceback_hide__ = True
-    if f'"{WRAPPER}"' not in message.body:
+    body: object = message.body  # A program that builds its own message may pass bytes.
+    if not isinstance(body, str) or f'"{WRAPPER}"' not in body:
         return message
     from django_outbox.encryption.conf import topic_keys
 
