@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import cache, wraps
 from typing import Any
 
-from asgiref.sync import iscoroutinefunction, sync_to_async
+from asgiref.sync import sync_to_async
 from django.http import HttpRequest
 
 from django_outbox.idempotency import compat
@@ -31,6 +31,8 @@ class Watch:
     """The responses that were made from exceptions."""
     after_checks: dict[str, Callable[..., None]] = field(default_factory=dict)
     """For each database alias, the function to call with ``is_refused`` when the checks have ended."""
+    have_checks_begun: bool = False
+    """Whether the checks have begun. Before that, a decorator or an override of the project is running."""
 
     def end_checks(self, *, is_refused: bool) -> None:
         """Call each waiting function once, so that a view that this view calls has no effect on it."""
@@ -72,17 +74,27 @@ def _recording(watched: Watch, convert: Callable[..., Any]) -> Callable[..., Any
     return record
 
 
-def _ending_checks(watched: Watch, initial: Callable[..., Any]) -> Callable[..., Any]:
-    def check(*args: Any, **kwargs: Any) -> Any:
+def _rest_framework_checks(original: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(original)
+    def initial(view: Any, request: Any, *args: Any, **kwargs: Any) -> Any:
+        watched = _begin_checks(request)
+        is_refused = True
         try:
-            result = initial(*args, **kwargs)
-        except Exception:
-            watched.end_checks(is_refused=True)
-            raise
-        watched.end_checks(is_refused=False)
-        return result
+            result = original(view, request, *args, **kwargs)
+            is_refused = False
+            return result
+        finally:
+            if watched:
+                watched.end_checks(is_refused=is_refused)
 
-    return check
+    return initial
+
+
+def _begin_checks(request: Any) -> Watch | None:
+    watched: Watch | None = getattr(request, _ATTRIBUTE, None)
+    if watched:
+        watched.have_checks_begun = True
+    return watched
 
 
 @cache
@@ -95,11 +107,11 @@ def _patch_rest_framework() -> None:
     def initialize_request(view: Any, request: Any, *args: Any, **kwargs: Any) -> Any:
         if watched := getattr(request, _ATTRIBUTE, None):
             view.handle_exception = _recording(watched, view.handle_exception)
-            if not iscoroutinefunction(view.initial):
-                view.initial = _ending_checks(watched, view.initial)
         return original(view, request, *args, **kwargs)
 
     APIView.initialize_request = initialize_request
+    # What an override of initial() does around this method is the view's work.
+    APIView.initial = _rest_framework_checks(APIView.initial)
 
 
 @cache
@@ -123,13 +135,14 @@ def _patch_ninja() -> None:
 def _ninja_checks(original: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
     def run_checks(operation: Any, request: Any, *args: Any, **kwargs: Any) -> Any:
+        watched = _begin_checks(request)
         is_refused = True
         try:
             refusal = original(operation, request, *args, **kwargs)
             is_refused = refusal is not None
             return refusal
         finally:
-            if watched := getattr(request, _ATTRIBUTE, None):
+            if watched:
                 watched.end_checks(is_refused=is_refused)
 
     return run_checks
@@ -138,13 +151,14 @@ def _ninja_checks(original: Callable[..., Any]) -> Callable[..., Any]:
 def _async_ninja_checks(original: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
     async def run_checks(operation: Any, request: Any, *args: Any, **kwargs: Any) -> Any:
+        watched = _begin_checks(request)
         is_refused = True
         try:
             refusal = await original(operation, request, *args, **kwargs)
             is_refused = refusal is not None
             return refusal
         finally:
-            if watched := getattr(request, _ATTRIBUTE, None):
+            if watched:
                 await sync_to_async(watched.end_checks)(is_refused=is_refused)
 
     return run_checks

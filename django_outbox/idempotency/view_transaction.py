@@ -4,6 +4,9 @@ REST framework and django-ninja run their checks inside the decorator. A throttl
 failed logins must keep its count although the view fails, so the checks' work is separated from the
 view's when the checks end. Normally it is committed then, because other requests must see the count
 and must not wait for its row. If the checks need the view's transaction, a savepoint separates the two.
+
+If the project's own code has written before the checks, nothing is separated, because each retry would
+repeat that write.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
+from functools import cache
 from http import HTTPStatus
 from typing import Any
 
@@ -38,6 +42,7 @@ _LASTS_UNTIL_COMMIT = re.compile(
     r"|set_config|pg_(try_)?advisory_xact_lock\w*)\b",
     re.IGNORECASE,
 )
+_CHANGES_NOTHING = re.compile(r"\W*(SELECT|SAVEPOINT|RELEASE|ROLLBACK|SET|SHOW)\b", re.IGNORECASE)
 
 
 class ViewTransaction:
@@ -60,6 +65,8 @@ class ViewTransaction:
         self._transaction = ExitStack()
         self._savepoint = ExitStack()
         self._has_savepoint = False
+        self._has_view_written = False
+        self._have_checks_written = False
         self._depth = 0
         self._effect: str | None = None
 
@@ -138,21 +145,31 @@ class ViewTransaction:
     def _awaiting_checks(self) -> Iterator[None]:
         self._watch.after_checks[self.alias] = self._begin_view
         try:
-            with self._connection.execute_wrapper(self._notice_locks):
+            with self._connection.execute_wrapper(self._notice_statement):
                 yield
         finally:
             self._watch.after_checks.pop(self.alias, None)
 
-    def _notice_locks(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
+    def _notice_statement(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
         __traceback_hide__ = True  # The parameters may be personal data.
-        if self.alias in self._watch.after_checks and _LASTS_UNTIL_COMMIT.search(str(sql)):
-            self._stays_open = True
+        if self.alias in self._watch.after_checks:
+            if _LASTS_UNTIL_COMMIT.search(str(sql)):
+                self._stays_open = True
+            is_write = not _CHANGES_NOTHING.match(str(sql))
+            if is_write and self._watch.have_checks_begun:
+                self._have_checks_written = True
+            elif is_write:
+                self._has_view_written = True
         return execute(sql, *arguments)
 
     def _begin_view(self, *, is_refused: bool) -> None:
         """Put the work that has been done so far beyond the reach of the view's rollback."""
         if connections[self.alias] is not self._connection or self.is_broken():
             return  # This is another thread, or nothing is left to keep.
+        if self._has_view_written:
+            if self._have_checks_written:
+                _warn_of_inseparable_work()
+            return
         self.is_refused = is_refused
         has_inner_blocks = compat.transaction_depth(self._connection) != self._depth
         if self._stays_open or has_inner_blocks:
@@ -167,6 +184,16 @@ class ViewTransaction:
         finally:  # An on_commit() callback may have raised an exception.
             self._transaction.enter_context(transaction.atomic(using=self.alias))
             self._effect = self._database.begin_effect()
+
+
+@cache  # Each process warns once.
+def _warn_of_inseparable_work() -> None:
+    logger.warning(
+        "Code below @idempotent_request writes to the database before the framework's authentication and"
+        " throttles. If the request fails, their counts are therefore rolled back too. Move that write"
+        " into the view's handler, or above the decorator.",
+        extra={"event": "view_writes_early"},
+    )
 
 
 def _status(response: Any) -> int:

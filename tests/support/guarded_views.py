@@ -124,6 +124,18 @@ class CountsInItsHandler(Dispatch):
         return JsonResponse({}, status=exc.status_code)
 
 
+class WritesInDispatch(Guarded):
+    def dispatch(self, request):
+        write("view")
+        return super().dispatch(request)
+
+
+class WritesAfterTheChecks(Guarded):
+    def initial(self, request):
+        super().initial(request)
+        write("view")
+
+
 @idempotent_request
 @decorators.api_view(["POST"])
 @decorators.authentication_classes([Login])
@@ -163,6 +175,8 @@ urlpatterns = [
     path("twice", idempotent_request(Dispatch.as_view())),
     path("atomic", idempotent_request(transaction.atomic(Guarded.as_view()))),
     path("handler", CountsInItsHandler.as_view()),
+    path("in-dispatch", idempotent_request(WritesInDispatch.as_view())),
+    path("in-initial", idempotent_request(WritesAfterTheChecks.as_view())),
     path("delegating", delegating),
     path("ninja/", api.urls),
     path("whole-api/", whole_urls),

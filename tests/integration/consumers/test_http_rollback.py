@@ -16,6 +16,7 @@ from rest_framework.views import APIView
 
 from django_outbox.consumers import idempotent_request
 from django_outbox.exceptions import EffectUndone, TransactionMisused
+from django_outbox.idempotency.view_transaction import _warn_of_inseparable_work
 from django_outbox.models import StoredResponse
 from tests.support.databases import on_every_database, on_mysql, on_postgresql_and_mysql
 from tests.support.early_commits import commit_early
@@ -62,6 +63,19 @@ def assert_only_the_view_is_rolled_back(post, urls):
     for url in urls:
         assert post(url).status_code == 200, url
         assert take_entries() == [*LOGIN, "view", "view committed"], url
+
+
+def test_a_write_after_the_checks_of_an_overridden_initial_is_rolled_back(post):
+    assert post("/in-initial?do=raise").status_code == 400
+    assert take_entries() == LOGIN
+
+
+def test_a_write_before_the_checks_is_rolled_back_with_them_and_reported(post, caplog):
+    _warn_of_inseparable_work.cache_clear()
+    for query in ("do=raise", "wrong"):
+        post(f"/in-dispatch?{query}")
+        assert take_entries() == []
+    assert [getattr(each, "event", "") for each in caplog.records].count("view_writes_early") == 1
 
 
 @on_every_database
