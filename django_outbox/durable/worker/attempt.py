@@ -36,7 +36,12 @@ from django_outbox.consumers.policy import (
     wait_for_new_code,
 )
 from django_outbox.consumers.registry import Consumer
-from django_outbox.databases.errors import is_retryable, is_transient, lost_connection
+from django_outbox.databases.errors import (
+    is_retryable,
+    is_transient,
+    is_unknown_savepoint,
+    lost_connection,
+)
 from django_outbox.databases.outboxes import outbox_in
 from django_outbox.deliveries.recovery import marks
 from django_outbox.deliveries.source import LeasedDelivery
@@ -67,6 +72,7 @@ from django_outbox.durable.worker.settling import (
     store_outcome,
 )
 from django_outbox.exceptions import (
+    EffectUndone,
     HandlerStopped,
     PartlyCommitted,
     PostponeMessage,
@@ -461,11 +467,17 @@ def _ending_of(run: Run) -> Ending:
     if (
         is_atomic(run.task)
         and not isinstance(error, Reject)
-        and (lost_connection(error) or is_retryable(error))
+        and (lost_connection(error) or is_retryable(error) or _has_caught_deadlock(error))
     ):
         return Ending.LOST
     is_expected = isinstance(error, tuple(run.task.throws)) and not run.has_used_up_retries
     return Ending.EXCUSED if is_expected else Ending.RAISED
+
+
+def _has_caught_deadlock(error: BaseException) -> bool:
+    """Return whether MySQL has rolled back the transaction, although the task did not raise that error."""
+    context = error.__context__
+    return isinstance(error, EffectUndone) and context is not None and is_unknown_savepoint(context)
 
 
 def _may_repeat(task: Any, why: Failed) -> bool:

@@ -11,13 +11,13 @@ from django.db import transaction
 from pydantic import BaseModel
 
 from django_outbox import Message
-from django_outbox.brokers.celery import early_calls
+from django_outbox.brokers.celery import compat, early_calls
 from django_outbox.brokers.celery.events import task_message
 from django_outbox.consumers import process_once
 from django_outbox.contrib.celery import OutboxCelery
 from django_outbox.exceptions import MalformedMessage, RejectMessage
 from django_outbox.foundation.logs.repeats import counting_repeats
-from django_outbox.models import Delivery, OutboxMessage
+from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage
 from django_outbox.testing import make_message
 from tests.support.celery_apps import no_app_stays
 from tests.support.celery_shop import shop
@@ -245,3 +245,23 @@ def test_autoretry_does_not_repeat_a_task_that_has_committed_early(database, sho
     shop.work()
     assert states() == [("dead", 1)]
     assert Delivery.objects.get().last_cause == "partly_committed"
+
+
+@on_mysql
+def test_a_hard_time_limit_after_an_early_commit_still_ends_the_process(
+    database, shop, monkeypatch
+):
+    """The worker sends the message again, and only counted crashes end that."""
+
+    @shop.task(topics=())
+    def ledger(message):
+        commit_early()
+        raise SystemExit
+
+    monkeypatch.setattr(compat, "is_pool_process", lambda: True)
+    monkeypatch.setattr(task_message, "count_repeats", lambda: None)
+    ledger.push_request(id="7", args=[{"n": 1}], called_directly=False, delivery_info={})
+    with pytest.raises(SystemExit):
+        ledger({"n": 1})
+    ledger.pop_request()
+    assert not ProcessedMessage.objects.exists()

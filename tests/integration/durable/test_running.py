@@ -420,3 +420,20 @@ def test_an_atomic_task_that_commits_early_is_a_dead_letter_and_can_be_requeued(
     requeue()
     durable.later()
     assert booked() == [1]
+
+
+@on_mysql
+def test_an_atomic_task_that_has_caught_a_deadlock_runs_again(database, durable):
+    runs = []
+
+    @durable.task("shop.pay", atomic=True)
+    def pay():
+        runs.append(1)
+        if len(runs) == 1:
+            connection.cursor().execute("ROLLBACK")  # As MySQL does to the loser of a deadlock.
+        book(len(runs))
+
+    pay.delay()
+    durable.work()
+    durable.later()
+    assert booked() == [2]

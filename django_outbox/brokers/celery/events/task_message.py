@@ -57,7 +57,7 @@ from django_outbox.consumers.policy import (
     disposition_of,
 )
 from django_outbox.consumers.registry import Consumer
-from django_outbox.exceptions import MalformedMessage, RejectMessage, is_interrupt
+from django_outbox.exceptions import MalformedMessage, PartlyCommitted, RejectMessage, is_interrupt
 from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.logs.error_details import error_message, error_summary
 from django_outbox.foundation.logs.safety import get_logger
@@ -215,6 +215,12 @@ class TaskMessage:
         began = time.monotonic()
         try:
             processed = attempt.process()
+        except PartlyCommitted as error:
+            ending = error.__context__
+            if isinstance(ending, SystemExit) and is_from_pool(ending):
+                # The worker sends the message again after a hard time limit, so it must count as a crash.
+                raise ending from None
+            raise
         except BaseException as error:
             if isinstance(error, Exception) or is_interrupt(error) or is_from_pool(error):
                 raise
