@@ -21,13 +21,15 @@ from django.db import Error as DatabaseError
 from django.db import connections
 from django.db.models import F
 
-from django_outbox.causes import CAUSE_LENGTH
+from django_outbox.brokers.celery.events.format import from_task_message
+from django_outbox.causes import CAUSE_LENGTH, Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import has_keyring
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.databases.connecting import own_connection
 from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.event_types.plaintext import plaintext_fields
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
 from django_outbox.foundation.background.agenda import agenda
 from django_outbox.foundation.logs import class_name, message_count_text
@@ -36,6 +38,7 @@ from django_outbox.foundation.logs.text import printable, storable_text
 from django_outbox.foundation.orm.tables import has_table
 from django_outbox.foundation.orm.tenancy import UnknownTenant, configured
 from django_outbox.messages import original_id
+from django_outbox.messages.amqp import named_task
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.models.encrypted_json import verify_key
 from django_outbox.operations.dead_letters.actions import read
@@ -82,6 +85,9 @@ _AFTER_FAILURE: Final = 30.0
 #: nearly doubles it, and MariaDB and MongoDB accept 16 MiB.
 LARGEST: Final = 8_000_000
 _REASON_LENGTH: Final = 1_000
+_NEEDS_KEYRING: Final = (
+    "a personal or forbidden field is in plaintext, and the table needs a keyring to encrypt it"
+)
 
 OnRedis: TypeAlias = tuple[DeadLetterStore, Callable[[], Sequence[str]]]
 
@@ -316,7 +322,7 @@ def _keep(queue: DeadLetterQueue, taken: Sequence[TakenLetter]) -> list[str]:
     Return one string for each, in order: empty if it was stored, or else the reason why it was not.
     """
     __traceback_hide__ = True
-    refusals = [f"larger than {LARGEST:,} bytes" if each.size > LARGEST else "" for each in taken]
+    refusals = [_refusal(each) for each in taken]
     hook = configured()
     by_tenant: defaultdict[str | None, list[int]] = defaultdict(list)
     for position, each in enumerate(taken):
@@ -335,6 +341,32 @@ def _keep(queue: DeadLetterQueue, taken: Sequence[TakenLetter]) -> list[str]:
             for position in positions:  # One tenant's problem must not block the others.
                 refusals[position] = _in_words(error)
     return refusals
+
+
+def _refusal(taken: TakenLetter) -> str:
+    """Return why the dead letter must stay on the broker, or an empty string."""
+    __traceback_hide__ = True
+    if taken.size > LARGEST:
+        return f"larger than {LARGEST:,} bytes"
+    is_of_inbox = taken.letter.queue in outbox_settings().celery.stored_queues
+    if is_of_inbox and not has_keyring() and _has_plaintext(taken.letter):
+        return _NEEDS_KEYRING
+    return ""
+
+
+def _has_plaintext(letter: DeadLetter) -> bool:
+    __traceback_hide__ = True
+    if letter.cause == Cause.INVALID:  # The reader gives this cause only for such a field.
+        return True
+    headers = letter.headers
+    try:
+        if named_task(headers) and "id" in headers:  # Another program's call has no header ce-id.
+            message = from_task_message(headers, letter.body, letter.topic, str(headers["id"]))
+        else:
+            message = read(letter)
+        return any(plaintext_fields(message.topic, message.schema_version, message.payload))
+    except (MalformedMessage, ValueError, RecursionError):
+        return False
 
 
 def _tenant(letter: DeadLetter) -> str | None:

@@ -2,15 +2,17 @@
 
 import base64
 import json
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from uuid import uuid4
 
 import pika
 import pytest
+from django.test import override_settings
 
 from django_outbox import enqueue
 from django_outbox.brokers.celery.events.format import ARGS_REPR
-from django_outbox.brokers.rabbitmq.dead_letters import _letter, dead_letter_id
+from django_outbox.brokers.rabbitmq.dead_letters import _letter, _taken, dead_letter_id
 from django_outbox.brokers.rabbitmq.frames import parse_properties
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
 from django_outbox.celery_workers.events.arrivals import arrival_of
@@ -19,8 +21,10 @@ from django_outbox.deliveries.receiving import DurableInbox
 from django_outbox.event_types import event_type, upcasts
 from django_outbox.exceptions import InvalidReceivedPayload, MalformedMessage
 from django_outbox.messages.amqp import from_amqp
-from django_outbox.models import Delivery, OutboxMessage
+from django_outbox.models import Delivery, OutboxMessage, StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import content
+from django_outbox.operations.dead_letters.mover import _keep
+from django_outbox.operations.dead_letters.queues import DeadLetterQueue
 from django_outbox.testing import Outbox
 from tests.support.celery_shop import PATH, shop
 from tests.support.databases import on_every_database
@@ -98,6 +102,22 @@ def test_a_marked_field_in_plaintext_is_refused_and_masked(form, field):
     shown = content(_letter(amqp))
     assert "12345" in shown
     assert "Lovelace" not in shown + str(raised.value)
+
+
+def test_without_a_keyring_a_dead_letter_with_plaintext_stays_on_the_broker(shop):
+    declare_type()
+    deliveries = [
+        binary({"name": "Ada"}),
+        unlabelled({"card": "4000"}),
+        call(shop, WHOLE | {"data": {"name": "Ada"}}),
+        binary({"n": 1}),
+    ]
+    queue = DeadLetterQueue("", None, f"{QUEUE}.dead")
+    taken = [replace(it, letter=replace(it.letter, queue=QUEUE)) for it in map(_taken, deliveries)]
+    with override_settings(OUTBOX_ENCRYPTION={}):
+        assert ["keyring" in each for each in _keep(queue, taken)] == [True, True, True, False]
+    assert StoredDeadLetter.objects.count() == 1
+    assert not any(_keep(queue, taken))
 
 
 def test_a_version_has_the_marks_of_the_others_until_it_can_be_read():
