@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 from django_outbox.encryption.wrapper import is_wrapper
@@ -15,7 +16,8 @@ from django_outbox.event_types.registry import (
     version_after_upcasting,
 )
 from django_outbox.event_types.sensitive_fields import Mark, Member
-from django_outbox.exceptions import InvalidReceivedPayload
+from django_outbox.exceptions import InvalidReceivedPayload, MalformedMessage
+from django_outbox.messages.cloudevents import is_envelope, message_from_structured
 
 _PROBLEMS = {
     Mark.FORBIDDEN: "must not be sent, because the schema marks it as forbidden, and the sender did"
@@ -36,6 +38,28 @@ def plaintext_fields(topic: str, version: int, payload: Any) -> Iterator[tuple[M
             for field in event_type.sensitive_fields.members(payload, mark):
                 if is_plaintext(field) and not is_wrapper(field.container):
                     yield mark, field
+
+
+def plaintext_in_envelope(payload: Any) -> Iterator[Member]:
+    """If the payload is a whole CloudEvent, yield the plaintext fields that its own event type marks.
+
+    Version 0.9.0 has stored an event in that form if it arrived without its content type.
+    """
+    __traceback_hide__ = True
+    if not is_envelope(payload):
+        return
+    needed = {name: payload.get(name) for name in ("type", "schemaversion", "data", "data_base64")}
+    is_encoded = needed["data"] is None
+    try:
+        event = message_from_structured({**needed, "id": "unused"}, unusable={})
+        data = event.payload if is_encoded else needed["data"]
+    except (MalformedMessage, ValueError, RecursionError):
+        return
+    found = plaintext_fields(event.topic, event.schema_version, data)
+    if not is_encoded:
+        yield from (replace(field, pointer=f"/data{field.pointer}") for _, field in found)
+    elif any(found):
+        yield Member("/data_base64", payload, "data_base64")
 
 
 def is_plaintext(field: Member) -> bool:

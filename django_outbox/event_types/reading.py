@@ -36,6 +36,7 @@ from django_outbox.event_types.sealed_member import SealedMember
 from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.exceptions import InvalidReceivedPayload, MalformedMessage, UnknownSchemaVersion
 from django_outbox.messages import Message, json_fault, read_json
+from django_outbox.messages.cloudevents import is_envelope
 
 #: Errors that a retry cannot fix. A missing or disabled key is not among them, because the key can
 #: be added or enabled later.
@@ -72,6 +73,8 @@ def read_message(message: Message, *, may_decrypt: bool = True) -> Message:
     __traceback_hide__ = True
     if _readers and (reader := _readers.get(message.topic.partition(".")[0])):
         return reader(message) if may_decrypt else message
+    if may_decrypt and message.is_received:
+        message = _with_decrypted_envelope(message)
     newest = latest_version(message.topic)
     if newest is None:
         return _read_undescribed(message) if may_decrypt else message
@@ -99,6 +102,30 @@ def read_message(message: Message, *, may_decrypt: bool = True) -> Message:
         return _erased_message(message, payload, version)
     read = replace(message, body=json.dumps(payload, ensure_ascii=False), schema_version=version)
     return _with_placeholders(read) if is_foreign else read
+
+
+def _with_decrypted_envelope(message: Message) -> Message:
+    """Decrypt the fields that ``outbox_reencrypt`` has encrypted in a payload that is a whole CloudEvent.
+
+    Fields that the event type of the message's own topic marks are left to the usual steps.
+    """
+    __traceback_hide__ = True
+    if '"specversion"' not in message.body or f'"{WRAPPER}"' not in message.body:
+        return message
+    from django_outbox.encryption.conf import DEFAULT, encryption_settings, keyring
+    from django_outbox.encryption.jwe import is_receivers_member
+    from django_outbox.event_types.sealing import decrypt_fields, find_encrypted_fields
+
+    payload = _parsed(message)
+    if not is_envelope(payload) or DEFAULT not in encryption_settings().providers:
+        return message
+    outer = find_event_type(message.topic, message.schema_version)
+    for field in list(find_encrypted_fields(payload)):
+        is_marked = outer is not None and outer.sensitive_fields.protect(field.pointer)
+        if is_receivers_member(field.value[WRAPPER]) and not is_marked:
+            with suppress(DecryptionFailed):  # The field then becomes a placeholder.
+                decrypt_fields([field], keyring(), message.topic, message.canonical_event_id)
+    return replace(message, body=json.dumps(payload, ensure_ascii=False))
 
 
 def _read_undescribed(message: Message) -> Message:

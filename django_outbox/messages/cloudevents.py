@@ -277,7 +277,12 @@ def is_unlabelled_event(body: bytes, content_type: object, content_encoding: obj
         event = json.loads(text) if '"specversion"' in text else None
     except (MalformedMessage, ValueError, RecursionError):
         return False
-    return isinstance(event, dict) and all(event.get(name) not in (None, "") for name in _REQUIRED)
+    return is_envelope(event)
+
+
+def is_envelope(value: object) -> bool:
+    """Return whether a parsed JSON value has the required attributes of a CloudEvent."""
+    return isinstance(value, dict) and all(value.get(name) not in (None, "") for name in _REQUIRED)
 
 
 def _body_text(body: bytes, encoding: object) -> str:

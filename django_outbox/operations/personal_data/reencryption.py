@@ -45,7 +45,11 @@ from django_outbox.encryption.keys.persons import secret_reader
 from django_outbox.encryption.rotation import Census, Source, Step, Task, UnchangedRow
 from django_outbox.encryption.scanning.bulk_update import Change, in_statements, update_rows
 from django_outbox.encryption.scanning.locations import databases_with
-from django_outbox.event_types.plaintext import is_plaintext, plaintext_fields
+from django_outbox.event_types.plaintext import (
+    is_plaintext,
+    plaintext_fields,
+    plaintext_in_envelope,
+)
 from django_outbox.event_types.registry import all_event_types, find_event_type
 from django_outbox.event_types.sealing import CONTENT, find_encrypted_fields, is_foreign, tag_of
 from django_outbox.event_types.sensitive_fields import Mark, Member
@@ -331,6 +335,8 @@ def _batch(
     # The condition is in the SELECT list instead of the WHERE clause, so that each batch is a
     # contiguous range of the primary key index.
     is_wanted = may_be_encrypted("payload") | Q(topic__in=marked) | contents.messages
+    if marked:
+        is_wanted |= Q(kind=Kind.RECEIVED)  # Its payload can be an event of another topic.
     payload = Case(When(is_wanted, then=F("payload")))
     rows = OutboxMessage.objects.using(using).filter(which, pk__gt=after).order_by("pk")
     listed = list(rows.values_list("pk", "size", "kind")[:limit])
@@ -452,6 +458,7 @@ def _unsealed(message: _Row | OutboxMessage) -> Iterator[Member]:
     if message.kind == Kind.RECEIVED:
         for _, member in plaintext_fields(message.topic, message.schema_version, message.payload):
             yield member
+        yield from plaintext_in_envelope(message.payload)
     elif event_type := find_event_type(message.topic, message.schema_version):
         personal = event_type.sensitive_fields.members(message.payload, Mark.SENSITIVE)
         yield from filter(is_plaintext, personal)

@@ -2,6 +2,7 @@
 
 import json
 import os
+from base64 import b64encode
 from dataclasses import replace
 from uuid import NAMESPACE_URL, uuid5
 
@@ -11,6 +12,7 @@ from django.db import transaction
 
 from django_outbox import enqueue
 from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.deliveries.loading import messages_of
 from django_outbox.encryption import Erased, begin_anew, erase, export_subject, rotation
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.erasure.outbox.messages import LeftoverSource
@@ -123,6 +125,20 @@ def test_reencrypting_protects_the_plaintext_that_is_stored_and_rotates_it(shop,
     run("outbox_dead_letters", "--requeue", "--all")
     shop.tick()
     assert [each.payload["name"] for each in handled] == ["Ada Lovelace"]
+
+
+@on_every_database
+def test_reencrypting_protects_the_data_of_a_stored_envelope_and_keeps_it_readable():
+    data = {"uid": "7", "name": "Ada Lovelace"}
+    encoded = b64encode(json.dumps(data).encode()).decode()
+    attributes = {"specversion": "1.0", "id": "7", "source": "/billing", "type": SHARED}
+    envelopes = [attributes | {"data": data}, attributes | {"data_base64": encoded}]
+    receive(*(foreign(each, "routing.key") for each in envelopes))  # As 0.9.0 has stored them.
+    assert "2 re-encrypted, 0 left" in run("outbox_reencrypt")
+    assert "Ada Lovelace" not in str(payloads())
+    assert encoded not in str(payloads())
+    stored = messages_of(OutboxMessage.objects.order_by("id"))
+    assert [read_message(each).payload for each in stored] == envelopes
 
 
 @on_every_database
