@@ -1,7 +1,7 @@
 """Stop a handler that still unwraps a CloudEvent which has arrived without its content type.
 
 Version 0.9.0 gave a handler the whole envelope of such an event, and it now gets the data. ``payload["data"]``
-fails by itself, but ``payload.get("type")`` would make the handler skip every event without a sign.
+fails by itself, but ``payload.get("type")`` or ``"data" in payload`` would make the handler skip every event.
 """
 
 from __future__ import annotations
@@ -31,11 +31,18 @@ def guard_payload(message: Message) -> None:
 
 class _Data(dict[str, Any]):
     def get(self, key: str, default: Any = None, /) -> Any:
-        # A handler with payload.get("data", payload) accepts both forms.
-        if key in ("data", "type") and key not in self and default is not self:
+        if default is not self:  # A handler with payload.get("data", payload) accepts both forms.
+            self._refuse_attribute(key)
+        return super().get(key, default)
+
+    def __contains__(self, key: object, /) -> bool:
+        self._refuse_attribute(key)
+        return super().__contains__(key)
+
+    def _refuse_attribute(self, key: object) -> None:
+        if key in ("data", "type", "specversion") and not super().__contains__(key):
             raise RejectMessage(
                 f"the handler looks for {key!r} in the payload, which is the CloudEvent's data and no"
                 " longer its envelope. Use message.payload and message.topic, and requeue the message."
-                f" If {key!r} is an optional field of the data, test for it with the operator 'in'"
+                f" If {key!r} is an optional field of the data, look for it in dict(message.payload)"
             )
-        return super().get(key, default)

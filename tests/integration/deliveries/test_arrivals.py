@@ -215,9 +215,10 @@ def test_a_consumer_of_the_routing_key_does_not_miss_a_whole_cloudevent_silently
         arrival_of(unlabelled({}), {})
 
 
-@pytest.mark.parametrize("key", ["data", "type"])
-def test_a_handler_that_unwraps_a_whole_cloudevent_fails_loudly(shop, key):
-    shop.task(topics=["#"])(lambda message: message.payload.get(key))
+@pytest.mark.parametrize("key", ["data", "type", "specversion"])
+@pytest.mark.parametrize("method", ["get", "__contains__"])
+def test_a_handler_that_unwraps_a_whole_cloudevent_fails_loudly(shop, method, key):
+    shop.task(topics=["#"])(lambda message: getattr(message.payload, method)(key))
     store_consumers()
     store(shop, unlabelled({"n": 1}))
     shop.work()
@@ -230,6 +231,7 @@ def test_a_handler_that_accepts_both_forms_gets_the_data_and_can_pass_it_on(shop
     @shop.task(topics=[TOPIC])
     def ledger(message):
         data = message.payload.get("data", message.payload)
+        assert "type" not in dict(message.payload)
         enqueue("copy.made", data, headers=message.headers)
 
     store_consumers()
