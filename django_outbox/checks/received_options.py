@@ -1,4 +1,7 @@
-"""System checks that name the options of routes and event types which do not apply to received events."""
+"""System checks that name the options of routes and event types which do not apply to received events.
+
+Another check reports the received events that are stored with their envelope.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from django.core.checks import CheckMessage
 from django.core.checks import Warning as CheckWarning
 from django.db import Error as DatabaseError
+from django.db.models import Case, When
 
 from django_outbox.conf import local_publishers, outbox_settings
 from django_outbox.consumers.registry import all_consumers, registry_problems
@@ -71,6 +75,31 @@ def check_received_topics(
             yield attribute_missing(topic, "aggregate_id", "subject", "They are not ordered")
         if declared.sequence and not all(event.has_sequence for event in own):
             yield attribute_missing(topic, "sequence", "sequence", "drop_stale cannot compare them")
+
+
+def check_envelopes(
+    *, databases: Sequence[str] | None = None, **kwargs: Any
+) -> Iterator[CheckMessage]:
+    """Warn about the whole CloudEvents that 0.9.0 has stored as payloads, among the first and last rows.
+
+    They cannot be unwrapped, because an event whose payload is meant to be an envelope has the same row.
+    """
+    alias = outbox_alias()
+    if alias not in (databases or ()):
+        return
+    is_envelope = When(
+        kind=Kind.RECEIVED,
+        named_consumer=None,
+        payload__has_keys=["specversion", "id", "source", "type"],
+        then="topic",
+    )
+    rows = OutboxMessage.objects.using(alias).values_list(Case(is_envelope), flat=True)
+    topics = set()
+    with suppress(DatabaseError), temporary_connection(alias):
+        for order in ("id", "-id"):
+            topics.update(filter(None, rows.order_by(order)[:_LATEST_ROWS]))
+    if topics:
+        yield stored_envelopes(sorted(topics))
 
 
 def _latest_received(alias: str) -> set[_Event]:
@@ -146,4 +175,17 @@ def attribute_missing(topic: str, option: str, attribute: str, consequence: str)
         hint=f"Let the sender set that attribute. {option} is not read from the payload, and only"
         " makes enqueue() check its arguments.",
         id="django_outbox.W368",
+    )
+
+
+def stored_envelopes(topics: Sequence[str]) -> CheckWarning:
+    more = f" and {len(topics) - 5} more" if len(topics) > 5 else ""
+    return CheckWarning(
+        f"Stored events of {', '.join(map(repr, topics[:5]))}{more} have a whole CloudEvent as their"
+        " payload. If they wait, or are requeued or replayed, handlers get that envelope, although"
+        " they now get only the data of a new event without a content type.",
+        hint="Until these events are pruned, let their handlers accept both forms, with"
+        ' message.payload.get("data", message.payload). Silence this warning if they do, or if the'
+        " payload is meant to be an envelope.",
+        id="django_outbox.W369",
     )
