@@ -21,10 +21,15 @@ from django_outbox.messages.cloudevents import is_envelope, message_from_structu
 
 _PROBLEMS = {
     Mark.FORBIDDEN: "must not be sent, because the schema marks it as forbidden, and the sender did"
-    " not encrypt it",
+    " not encrypt it. Let the sender enqueue a new event without it",
     Mark.SENSITIVE: "is personal, but the sender did not encrypt it. Mark it in the sender's event"
-    " type too",
+    " type too, and enqueue a new event there, because a replay repeats the plaintext",
 }
+_ACCEPT = "To accept the plaintext instead, remove your own annotation and requeue the message"
+_STORED = (
+    "is personal, but the sender did not encrypt it. Run outbox_reencrypt, which needs a keyring, and"
+    " requeue the message. For later events, mark it in the sender's event type too"
+)
 
 
 def plaintext_fields(topic: str, version: int, payload: Any) -> Iterator[tuple[Mark, Member]]:
@@ -69,11 +74,16 @@ def is_plaintext(field: Member) -> bool:
     return not is_wrapper(field.value) and not is_masked_secret
 
 
-def refuse_plaintext(topic: str, version: int, payload: Any) -> None:
-    """Raise ``InvalidReceivedPayload`` if a personal or forbidden field is not encrypted."""
+def refuse_plaintext(topic: str, version: int, payload: Any, *, is_stored: bool = False) -> None:
+    """Raise ``InvalidReceivedPayload`` if a personal or forbidden field is not encrypted.
+
+    ``is_stored`` says that the event is in the outbox table, where its fields can still be encrypted.
+    """
     __traceback_hide__ = True
     for mark, field in plaintext_fields(topic, version, payload):
-        raise InvalidReceivedPayload(topic, version, f"{field.shown} {_PROBLEMS[mark]}")
+        can_encrypt = is_stored and mark is Mark.SENSITIVE
+        problem = _STORED if can_encrypt else f"{_PROBLEMS[mark]}. {_ACCEPT}"
+        raise InvalidReceivedPayload(topic, version, f"{field.shown} {problem}")
 
 
 def _event_types_for(topic: str, version: int) -> list[EventType]:

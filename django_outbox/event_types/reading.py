@@ -252,7 +252,7 @@ def _validate_and_decrypt(
     __traceback_hide__ = True
     violations = received.wire.violations(payload)
     if violations and _other_source(message):
-        refuse_plaintext(message.topic, received.version, payload)
+        refuse_plaintext(message.topic, received.version, payload, is_stored=message.is_received)
     _refuse(message, received.version, violations)
     _refuse_forbidden(message, received, payload)
     if not received.has_personal:

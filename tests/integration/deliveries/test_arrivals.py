@@ -103,6 +103,7 @@ def test_a_marked_field_in_plaintext_is_refused_and_masked(form, field):
     shown = content(_letter(amqp))
     assert "12345" in shown
     assert "Lovelace" not in shown + str(raised.value)
+    assert "enqueue a new event" in str(raised.value)
 
 
 def test_without_a_keyring_a_dead_letter_with_plaintext_stays_on_the_broker(shop):

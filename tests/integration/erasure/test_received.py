@@ -113,7 +113,7 @@ def test_reencrypting_protects_the_plaintext_that_is_stored_and_rotates_it(shop,
     plain = foreign({"uid": "7", "name": "Ada Lovelace"}, SHARED, event_id=event_id)
     receive(plain, foreign({"card": "4000 0002"}, TYPED))  # As 0.9.0 has stored them.
     shop.tick()
-    assert "the sender did not encrypt it" in Delivery.objects.get(status="dead").last_error
+    assert "not encrypt it. Run outbox_reencrypt" in Delivery.objects.get(status="dead").last_error
 
     run("outbox_reencrypt")
     assert "Ada Lovelace" not in str(payloads())
