@@ -211,7 +211,7 @@ def message_from(
         topic=_topic(texts),
         body=body,
         headers=all_headers,
-        schema_version=_optional(_schema_version, texts.get("schemaversion"), unusable),
+        schema_version=_version(texts.get("schemaversion"), unusable),
         aggregate_type=_fitted_attribute(texts, "aggregatetype"),
         aggregate_id=_fitted_attribute(texts, "subject"),
         sequence=_optional(_sequence, texts.get("sequence"), unusable),
@@ -222,6 +222,14 @@ def message_from(
         attempt=attempt,
         event_id=event_id,
     )
+
+
+def _version(text: str | None, unusable: Unusable | None) -> int:
+    version = _optional(_schema_version, text, unusable)
+    if text and unusable and "schemaversion" in unusable:
+        # An event type that is deployed later must not take "2.0.0" or "v2" for version 1.
+        return _optional(_schema_version, text.removeprefix("v").partition(".")[0], {})
+    return version
 
 
 def _optional(

@@ -276,6 +276,11 @@ def test_an_optional_attribute_that_cannot_be_used_is_left_out(shop):
         arrival_of(structured({}, subject={"order": 7}), {})
 
 
+def test_a_version_that_cannot_be_used_keeps_its_major_number():
+    for text, version in [("2.0.0", 2), ("v3", 3), ("0.1", 1), ("beta", 1)]:
+        assert arrival_of(binary({}, schemaversion=text), {}).message.schema_version == version
+
+
 @pytest.mark.parametrize("topics", [[TOPIC], []])
 def test_drop_stale_needs_the_sequence_of_an_aggregate(shop, topics):
     declare_task(shop, topics=topics, drop_stale=True)
