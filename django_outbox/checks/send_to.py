@@ -103,7 +103,7 @@ def own_events_missed(consumer: str, pattern: str, route: Route) -> checks.Warni
         hint="If it is meant only for received events, narrow its topics or the patterns in SEND_TO. If"
         " they must overlap, and no consumer needs the project's own events of such a topic, add"
         " 'django_outbox.W360' to SILENCED_SYSTEM_CHECKS. Otherwise it needs a route, and then"
-        f" outbox_replay --consumer {consumer} for any events that it has missed."
+        f" outbox_replay --consumer {consumer} --all for any events that it has missed."
         f" {_route_for_both(pattern, route)}",
         id="django_outbox.W360",
     )

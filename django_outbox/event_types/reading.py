@@ -253,8 +253,8 @@ def _validate_and_decrypt(
     violations = received.wire.violations(payload)
     if violations and _other_source(message):
         refuse_plaintext(message.topic, received.version, payload, is_stored=message.is_received)
+    _refuse_forbidden(message, received, payload)  # If it is encrypted, it also breaks its schema.
     _refuse(message, received.version, violations)
-    _refuse_forbidden(message, received, payload)
     if not received.has_personal:
         return True
     from django_outbox.encryption.conf import DEFAULT, encryption_settings

@@ -21,6 +21,7 @@ from django_outbox.encryption.jwe import exported_jwk, member_kid, seal_member, 
 from django_outbox.encryption.keys.keyrings import Key, Keyring
 from django_outbox.event_types import event_type
 from django_outbox.event_types.reading import read_message
+from django_outbox.exceptions import InvalidReceivedPayload
 from django_outbox.models import Delivery, OutboxMessage, StoredFailure
 from django_outbox.operations.personal_data.reencryption import PayloadSource
 from django_outbox.testing import make_message
@@ -107,7 +108,10 @@ def test_rotating_the_receivers_key_of_the_same_name_leaves_the_events_alone(sho
 
 @on_every_database
 def test_reencrypting_protects_the_plaintext_that_is_stored_and_rotates_it(shop, rings, handled):
-    schema = {"type": "object", "properties": {"card": {"x-gdpr-forbidden": True}}}
+    schema = {
+        "type": "object",
+        "properties": {"card": {"type": "string", "x-gdpr-forbidden": True}},
+    }
     event_type(TYPED)(type("Paid", (), {"schema": schema}))
     event_id = str(uuid5(NAMESPACE_URL, "patient 7")).upper()
     plain = foreign({"uid": "7", "name": "Ada Lovelace"}, SHARED, event_id=event_id)
@@ -125,6 +129,8 @@ def test_reencrypting_protects_the_plaintext_that_is_stored_and_rotates_it(shop,
     run("outbox_dead_letters", "--requeue", "--all")
     shop.tick()
     assert [each.payload["name"] for each in handled] == ["Ada Lovelace"]
+    with pytest.raises(InvalidReceivedPayload, match="/card must not be sent"):
+        read_message(*messages_of(OutboxMessage.objects.filter(topic=TYPED)))
 
 
 @on_every_database
