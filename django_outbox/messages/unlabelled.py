@@ -29,6 +29,11 @@ def guard_payload(message: Message) -> None:
         vars(message)["payload"] = _Data(message.payload)
 
 
+def unguarded(payload: Any) -> Any:
+    """Return the payload for a library that looks up optional fields, as pydantic does."""
+    return dict(payload) if isinstance(payload, _Data) else payload
+
+
 class _Data(dict[str, Any]):
     def get(self, key: str, default: Any = None, /) -> Any:
         if default is not self:  # A handler with payload.get("data", payload) accepts both forms.

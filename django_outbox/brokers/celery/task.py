@@ -46,6 +46,7 @@ from django_outbox.exceptions import (
 )
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy, retry_delay
+from django_outbox.messages.unlabelled import unguarded
 
 if TYPE_CHECKING:
     from django_outbox.brokers.celery.attempt import CeleryAttempt
@@ -453,7 +454,7 @@ def _handler_for(run: Any) -> Handler:
 
     def with_payload(message: Message, *args: Any, **kwargs: Any) -> object:
         __traceback_hide__ = True
-        return run(message.payload, *args, **kwargs)
+        return run(unguarded(message.payload), *args, **kwargs)
 
     if compat.uses_pydantic(run) and _takes_model(run):
         return with_payload

@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 from uuid import uuid4
 
 import pika
+import pydantic
 import pytest
 from django.core.checks import run_checks
 from django.test import override_settings
@@ -256,6 +257,23 @@ def test_a_handler_that_accepts_both_forms_gets_the_data_and_can_pass_it_on(shop
     store(shop, unlabelled({"n": 1}))
     shop.work()
     assert OutboxMessage.objects.get(topic="copy.made").payload == {"n": 1}
+
+
+def test_a_pydantic_task_may_have_optional_fields_that_are_named_like_attributes(shop):
+    class Placed(pydantic.BaseModel):
+        n: int
+        type: str = ""
+
+    handled = []
+
+    @shop.task(topics=[TOPIC], pydantic=True)
+    def ledger(placed: Placed):
+        handled.append(placed)
+
+    store_consumers()
+    store(shop, unlabelled({"n": 1}))
+    shop.work()
+    assert handled == [Placed(n=1)]
 
 
 def test_an_optional_attribute_that_cannot_be_used_is_left_out(shop):
