@@ -238,13 +238,17 @@ def test_a_field_that_an_exported_key_decrypts_is_not_counted(plant, rings, sett
     assert DeadLetterSource().census("default").kids == {"a": 1}
 
 
-def test_without_a_keyring_the_bytes_are_stored_in_plaintext(plant, settings):
+def test_without_a_keyring_the_bytes_are_stored_in_plaintext_until_reencrypted(plant, settings):
+    with_keyring = settings.OUTBOX_ENCRYPTION
     settings.OUTBOX_ENCRYPTION = {}
     message = make_message()
     give_up(plant, message)
     move(plant)
     assert list(rows.get().content) == ["parts"]
     assert dict(raw_in(rows.get()))["body"] == message.body.encode()
+    settings.OUTBOX_ENCRYPTION = with_keyring
+    call_command("outbox_reencrypt", stdout=StringIO())
+    assert list(rows.get().content) == ["$encrypted"]
 
 
 def test_rows_stay_reachable_after_the_option_or_their_queue_is_removed(plant, outbox_settings):
