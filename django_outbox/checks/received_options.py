@@ -94,7 +94,7 @@ def check_envelopes(
         then="topic",
     )
     rows = OutboxMessage.objects.using(alias).values_list(Case(is_envelope), flat=True)
-    topics = set()
+    topics = set[str]()
     with suppress(DatabaseError), temporary_connection(alias):
         for order in ("id", "-id"):
             topics.update(filter(None, rows.order_by(order)[:_LATEST_ROWS]))

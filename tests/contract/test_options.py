@@ -39,7 +39,7 @@ from tests.support.databases import on_every_database, on_postgresql
 from tests.support.deliveries import book, booked, make_due, states
 from tests.support.limits import claim, pass_minutes
 from tests.support.origins import Received, arrive, origin
-from tests.support.receiving import STORING, foreign
+from tests.support.receiving import STORING, foreign, receive
 from tests.support.registries import forget_event_type, forget_upcaster
 from tests.support.threads import PATIENCE
 
@@ -449,6 +449,17 @@ def test_a_check_names_the_attribute_that_received_events_lack(option):
     send(Received(), 2)
     [warning] = warnings("django_outbox.W368")
     assert f"has {option}," in warning
+
+
+@on_every_database
+def test_a_check_names_the_topics_whose_stored_payload_is_an_envelope():
+    envelope = {"specversion": "1.0", "id": "7", "source": "/shop", "type": TOPIC, "data": {}}
+    receive(foreign({"id": "7", "type": "gift"}))
+    receive(foreign(envelope), consumer="ledger")
+    assert not warnings("django_outbox.W369")
+    receive(foreign(envelope, "routing.key"))  # As 0.9.0 has read it without a content type.
+    [warning] = warnings("django_outbox.W369")
+    assert "of 'routing.key' have" in warning
 
 
 # Keys, which are the exception: a received event is encrypted with its sender's.

@@ -9,7 +9,6 @@ from uuid import uuid4
 import pika
 import pydantic
 import pytest
-from django.core.checks import run_checks
 from django.test import override_settings
 
 from django_outbox import enqueue
@@ -210,22 +209,6 @@ def test_an_event_that_was_recorded_as_an_envelope_stays_a_duplicate(shop, messa
     OutboxMessage.objects.all().delete()
     store(shop, amqp)
     assert not OutboxMessage.objects.exists()
-
-
-@on_every_database
-def test_a_check_names_stored_envelopes_and_its_advice_serves_both_forms(shop):
-    def warnings():
-        return [it.msg for it in run_checks(databases=["default"]) if it.id == "django_outbox.W369"]
-
-    handled = declare_task(shop, topics=["#"])
-    store(shop, unlabelled({"order": 7}, id="new"))
-    assert not warnings()
-    amqp = delivery(WHOLE, message_id="7")
-    receive(from_amqp(amqp.properties, amqp.body, routing_key=QUEUE))  # As 0.9.0 has read it.
-    [warning] = warnings()
-    assert repr(QUEUE) in warning
-    shop.tick()
-    assert [each.payload.get("data", each.payload) for each in handled] == [{"order": 7}] * 2
 
 
 def test_a_consumer_of_the_routing_key_does_not_miss_a_whole_cloudevent_silently(shop):
