@@ -117,12 +117,7 @@ def advance_all(alias: str, consumer: str, messages: Sequence[Message]) -> list[
 def _advance_locked(
     alias: str, consumer: str, messages: Sequence[Message], aggregates: Collection[Aggregate]
 ) -> list[bool]:
-    highest = dict.fromkeys(aggregates, BEFORE_FIRST)
-    for message in messages:
-        if message.sequence is not None and message.is_ordered:
-            aggregate = _aggregate_of(message)
-            highest[aggregate] = max(highest[aggregate], message.sequence)
-    cursors = _lock_cursors(alias, consumer, aggregates, highest)
+    cursors = _lock_cursors(alias, consumer, aggregates)
     moved: set[AggregateCursor] = set()
     passed: list[bool] = []
     dropped: list[tuple[Message, int]] = []
@@ -215,15 +210,11 @@ def _create_main_rows(alias: str, consumer: str, aggregates: Iterable[Aggregate]
 
 
 def _lock_cursors(
-    alias: str,
-    consumer: str,
-    aggregates: Collection[Aggregate],
-    highest: Mapping[Aggregate, int] | None = None,
+    alias: str, consumer: str, aggregates: Collection[Aggregate]
 ) -> dict[Aggregate, AggregateCursor]:
     """Lock and return the cursor of each aggregate. The main rows must exist.
 
     A source without a cursor adopts the main row if that has no source, and otherwise gets a further one.
-    If ``highest`` has the sequences of its messages and all are stale, it uses that row without adopting it.
     """
     names = {name for each in aggregates for name in (each.main_row, each.further_row)}
     rows = _lock_rows(alias, consumer, names)
@@ -235,9 +226,8 @@ def _lock_cursors(
         if aggregate.further_row in rows:
             used[aggregate] = aggregate.further_row
         elif main.source is None:
-            if highest is None or highest[aggregate] > main.sequence:
-                main.source = aggregate.source
-                adopted.append(main)
+            main.source = aggregate.source
+            adopted.append(main)
             used[aggregate] = aggregate.main_row
         elif main.source == aggregate.source:
             used[aggregate] = aggregate.main_row

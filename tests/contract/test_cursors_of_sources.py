@@ -79,13 +79,12 @@ def test_a_sender_does_not_adopt_the_cursor_of_the_projects_own_events(view):
 
 
 @single_and_batch
-def test_the_first_source_that_passes_a_cursor_without_one_adopts_it(view):
+@pytest.mark.parametrize(("sequence", "handled"), [(4, []), (6, [6])])
+def test_the_first_source_adopts_a_cursor_without_one(view, sequence, handled):
     AggregateCursor.objects.create(
         consumer="view", aggregate_type="order", aggregate_id="7", sequence=5
     )
-    assert view.gets((SOUTH, 2)) == []
-    assert view.gets((NORTH, 4)) == []
-    assert view.gets((NORTH, 6)) == [6]
+    assert view.gets((NORTH, sequence)) == handled
     assert view.gets((SOUTH, 1), (NORTH, 3)) == [1]
 
 
