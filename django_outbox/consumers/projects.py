@@ -22,7 +22,7 @@ from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.context import fitted
-from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.outboxes import serving_if_listed
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
@@ -43,8 +43,9 @@ _PREFIX: Final = "source "
 def record_project(alias: str) -> None:
     """Store that this project uses the tables in this database now."""
     name = _own_row()
-    if not WakeUpCount.objects.using(alias).filter(job=name).update(sent_at=DatabaseNow()):
-        database_for(alias).insert_missing([WakeUpCount(job=name)])
+    rows = WakeUpCount.objects.using(alias)
+    if not rows.filter(job=name).update(sent_at=DatabaseNow()):
+        rows.get_or_create(job=name, defaults={"sent_at": DatabaseNow()})
 
 
 def other_projects(alias: str) -> tuple[str, ...]:

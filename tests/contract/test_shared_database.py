@@ -6,11 +6,13 @@ from io import StringIO
 import pytest
 from django.apps import apps
 from django.core.management import call_command
+from django.db import connection
 from django.db.models.signals import post_migrate
 from django.test import RequestFactory
 
 from django_outbox.consumers.activity import Activity
 from django_outbox.consumers.heartbeat import heartbeat
+from django_outbox.consumers.projects import record_after_migrate
 from django_outbox.contrib.health.views import HealthView
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import WakeUpCount
@@ -21,8 +23,11 @@ from tests.support.databases import on_every_database_and_mongodb
 
 def migrate(using="default"):
     output = StringIO()
-    config = apps.get_app_config("django_outbox")
-    post_migrate.send(config, app_config=config, using=using, apps=apps, stdout=output)
+    if connection.vendor == "mongodb":  # Django's own receivers need another project there.
+        record_after_migrate(using=using, apps=apps, stdout=output)
+    else:
+        config = apps.get_app_config("django_outbox")
+        post_migrate.send(config, app_config=config, using=using, apps=apps, stdout=output)
     return output.getvalue()
 
 
