@@ -20,6 +20,7 @@ from django_outbox.deliveries.destinations import stored_consumers
 from django_outbox.deliveries.fan_out import ordering_key_of
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.recovery.rules import Verb, may
+from django_outbox.deliveries.recovery.stages import IS_CALL
 from django_outbox.deliveries.replay import deliver_again
 from django_outbox.deliveries.store import of_message
 from django_outbox.deliveries.vendors import store_for
@@ -92,7 +93,8 @@ def _aggregate_of(message: Message) -> tuple[str, str]:
 def _ordered_events(rows: OutboxMessageQuerySet) -> dict[int, Message]:
     """Return the events whose deliveries are ordered, without their bodies, by primary key."""
     kinds = (Kind.EVENT, Kind.INCOMING_WEBHOOK, Kind.RECEIVED)
-    rows = rows.filter(kind__in=kinds).exclude(aggregate_id="")
+    # A Django task has the kind of an event, but its aggregate is only a lock.
+    rows = rows.filter(kind__in=kinds).exclude(IS_CALL.where).exclude(aggregate_id="")
     pks = dict(rows.values_list("message_id", "id"))
     return {
         pks[message.id]: message
