@@ -40,6 +40,7 @@ from django_outbox.brokers.celery.hooks import (
     reason_of,
 )
 from django_outbox.brokers.celery.log import logger
+from django_outbox.brokers.celery.state import is_from_broker
 from django_outbox.consumers.attempt import Attempt, report_failure
 from django_outbox.consumers.inbox import (
     failure_of,
@@ -59,6 +60,8 @@ from django_outbox.consumers.policy import (
     Result,
     RetryLater,
 )
+from django_outbox.consumers.registry import Mode
+from django_outbox.databases import database_for
 from django_outbox.databases.features import uses_sql
 from django_outbox.exceptions import PostponeMessage, RejectMessage, RetryMessage, TimeLimitExceeded
 from django_outbox.foundation.logs import forget_frames
@@ -196,6 +199,17 @@ class CeleryAttempt(Attempt):
         with in_tenant_of(self._identified):
             inbox = inbox_for(inbox_alias(self.consumer), self.consumer.mode)
             return inbox.contains(inbox_name(self.consumer), self._identified)
+
+    def has_committed_early(self) -> bool:
+        """Return whether others already see the running handler's inbox row, before a retry is sent.
+
+        A message cannot be taken back, and would repeat what the handler has committed.
+        """
+        is_sent = self.sends_retries and is_from_broker(self._task.request)
+        if not (is_sent and self.is_in_handler) or self.consumer.mode is Mode.SEEN:
+            return False
+        database = database_for(inbox_alias(self.consumer))
+        return database.has_committed_implicitly(inbox_name(self.consumer), self._identified.id)
 
     def fail(self, error: BaseException) -> Failed:
         """Classify and report the exception that has ended the attempt."""

@@ -325,6 +325,8 @@ class ConsumerMixin:
         is_outage = self._retries().means_outage(type(exc), refused_because(exc))
         if is_outage or _is_not_for_celery_to_retry(exc):
             raise kwargs["exc"]
+        if attempt is not None and attempt.has_committed_early():
+            raise exc or RetryMessage(reason="the task asked for a retry")
         parent: Any = super()
         wait = self._seconds_until_retry(countdown, eta)
         given = {"headers": republishing.copied_headers(self.request), **kwargs, "countdown": wait}

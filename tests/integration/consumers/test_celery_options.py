@@ -265,3 +265,18 @@ def test_a_hard_time_limit_after_an_early_commit_still_ends_the_process(
         ledger({"n": 1})
     ledger.pop_request()
     assert not ProcessedMessage.objects.exists()
+
+
+@on_mysql
+def test_no_retry_is_sent_after_an_early_commit(database, shop, monkeypatch):
+    @shop.task(topics=(), autoretry_for=(ValueError,))
+    def ledger(message):
+        commit_early()
+        raise ValueError
+
+    monkeypatch.setattr(task_message, "count_repeats", lambda: None)
+    ledger.push_request(id="7", args=[{"n": 1}], called_directly=False, delivery_info={})
+    with pytest.raises(RejectMessage, match="committed its transaction early"):
+        ledger({"n": 1})
+    ledger.pop_request()
+    assert shop.take() == []
