@@ -103,8 +103,9 @@ class ViewTransaction:
         exception into the response. Unless ``may_be_undone`` is true, raise ``EffectUndone`` if the
         view reports success although its changes cannot be committed.
         """
-        if self.has_failed(response):
+        if self.has_failed(response) or transaction.get_rollback(using=self.alias):
             self._refuse_early_commit()
+        if self.has_failed(response):
             transaction.set_rollback(True, using=self.alias)
         elif _status(response) < HTTPStatus.BAD_REQUEST and not (may_be_undone or self.is_refused):
             self._refuse_early_commit()
@@ -115,15 +116,23 @@ class ViewTransaction:
 
         A deadlock removes the savepoint too, so this decides nothing after a database error.
         """
-        if self._effect is None or compat.had_errors(self._connection) or self.is_broken():
+        connection = self._connection
+        if self._effect is None or compat.had_errors(connection):
+            return
+        if compat.was_closed_in_transaction(connection):
             return
         effect = self._effect
         self._effect = None  # The check releases the savepoint.
+        # With ATOMIC_REQUESTS, REST framework marks the transaction, which would refuse the check.
+        is_marked = transaction.get_rollback(using=self.alias)
+        transaction.set_rollback(False, using=self.alias)
         try:
             self._database.refuse_undone(effect)
         except EffectUndone:
             logger.error(_COMMITTED_EARLY, extra={"event": "view_partly_committed"})
             raise TransactionMisused(_COMMITTED_EARLY) from None
+        finally:
+            transaction.set_rollback(is_marked, using=self.alias)
 
     def has_failed(self, response: Any) -> bool:
         """Return whether the response means that the view's work must be rolled back."""

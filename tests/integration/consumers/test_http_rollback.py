@@ -6,7 +6,7 @@ from uuid import uuid4
 import pytest
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.core.management import call_command
-from django.db import connection, connections
+from django.db import connection, connections, transaction
 from django.http import Http404, HttpResponse
 from django.template import engines
 from django.template.response import TemplateResponse
@@ -237,7 +237,7 @@ def test_a_background_task_of_an_async_view_can_use_the_database_afterwards(head
 
 @on_mysql
 @pytest.mark.parametrize("headers", [{}, {"Idempotency-Key": str(uuid4())}], ids=["no key", "key"])
-@pytest.mark.parametrize("ending", [201, 503, Http404])
+@pytest.mark.parametrize("ending", [201, 400, 503, Http404])
 def test_a_view_that_commits_early_fails_and_logs_the_cause(database, headers, ending, caplog):
     @idempotent_request
     def view(request):
@@ -245,6 +245,7 @@ def test_a_view_that_commits_early_fails_and_logs_the_cause(database, headers, e
         LedgerEntry.objects.create(account="after", amount=1)
         if ending is Http404:
             raise Http404
+        transaction.set_rollback(ending == 400)  # As REST framework does with ATOMIC_REQUESTS.
         return HttpResponse(status=ending)
 
     with pytest.raises(TransactionMisused):
