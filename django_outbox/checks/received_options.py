@@ -184,8 +184,8 @@ def stored_envelopes(topics: Sequence[str]) -> CheckWarning:
         f"Stored events of {', '.join(map(repr, topics[:5]))}{more} have a whole CloudEvent as their"
         " payload. If they wait, or are requeued or replayed, handlers get that envelope, although"
         " they now get only the data of a new event without a content type.",
-        hint="Until these events are pruned, let their handlers accept both forms, with"
-        ' message.payload.get("data", message.payload). Silence this warning if they do, or if the'
+        hint="Until these events are pruned, let their handlers accept both forms, and unwrap only"
+        ' if "specversion" in dict(message.payload). Silence this warning if they do, or if the'
         " payload is meant to be an envelope.",
         id="django_outbox.W369",
     )

@@ -45,7 +45,7 @@ class _Data(dict[str, Any]):
         return super().__contains__(key)
 
     def _refuse_attribute(self, key: object) -> None:
-        if key in ("data", "type", "specversion") and not super().__contains__(key):
+        if key in ("data", "type", "source", "specversion") and not super().__contains__(key):
             raise RejectMessage(
                 f"the handler looks for {key!r} in the payload, which is the CloudEvent's data and no"
                 " longer its envelope. Use message.payload and message.topic, and requeue the message."

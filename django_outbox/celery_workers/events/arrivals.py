@@ -63,7 +63,7 @@ def _from_unlabelled(amqp: AmqpDelivery, unusable: Unusable) -> Arrival:
     try:
         former = from_amqp(amqp.properties, amqp.body, routing_key=first_routing_key(amqp))
     except MalformedMessage:  # No release has handled it, for example because it has no message_id.
-        return Arrival(message, amqp.queue)
+        return Arrival(marked(message), amqp.queue)
     for consumer in consumers_for(former.topic):
         if not consumer.handles(message.topic):
             # It has got these envelopes so far, and would now miss them without any sign.
