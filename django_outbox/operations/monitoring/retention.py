@@ -33,19 +33,23 @@ def unpruned_for(alias: str, now: datetime) -> timedelta | None:
     Return None if no row has been kept for so long that pruning cannot be running.
     """
     retention = outbox_settings().retention
+    if retention.published is None and retention.processed is None:
+        return None
+    is_partitioned = bool(partitions_of(alias, OutboxMessage._meta.db_table))
     found = []
     for kept, oldest in ((retention.published, _message), (retention.processed, _inbox_row)):
         if kept is None:
             continue
-        moment = oldest(alias, kept + min(max(kept, _LEAST_SLACK), _MOST_SLACK))
+        age = kept + min(max(kept, _LEAST_SLACK), _MOST_SLACK)
+        if is_partitioned:
+            age += _PARTITION_SLACK
+        moment = oldest(alias, age)
         if moment is not None:
             found.append(now - as_moment(moment, connections[alias]) - kept)
     return max(found, default=None)
 
 
 def _message(alias: str, age: timedelta) -> datetime | None:
-    if partitions_of(alias, OutboxMessage._meta.db_table):
-        age += _PARTITION_SLACK
     limit = DatabaseNow() - age
     old = OutboxMessage.objects.using(alias).published().filter(published_at__lt=limit)
     old = old.order_by("published_at")
@@ -62,8 +66,6 @@ def _inbox_row(alias: str, age: timedelta) -> datetime | None:
     # The outage of another database must not make the whole status unavailable.
     if alias_for(ProcessedMessage) != alias or not has_table(ProcessedMessage, alias):
         return None
-    if partitions_of(alias, OutboxMessage._meta.db_table):
-        age += _PARTITION_SLACK
     old = ProcessedMessage.objects.db_manager(alias).older_than(age).order_by("processed_at")
     rows = list(old.values_list("processed_at", "message_id")[:_INSPECTED])
     needed = still_stored([each for _, each in rows], [alias])
