@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import cached_property
 from hashlib import blake2b
@@ -152,6 +152,13 @@ _AS = {"unroutable_for": f"TIMESTAMPDIFF(MICROSECOND, unroutable_since, {NOW}) /
 
 _LIMIT_IDLING = "SET @django_outbox_idling = @@SESSION.wait_timeout, SESSION wait_timeout = %s"
 _RESTORE_IDLING = "SET SESSION wait_timeout = @django_outbox_idling"
+_TIMEOUTS = ("wait_timeout", "innodb_lock_wait_timeout", "lock_wait_timeout")
+_SET_TIMEOUTS = "SET " + ", ".join(
+    f"@django_outbox_{name} = @@SESSION.{name}, SESSION {name} = %s" for name in _TIMEOUTS
+)
+_RESTORE_TIMEOUTS = "SET " + ", ".join(
+    f"SESSION {name} = @django_outbox_{name}" for name in _TIMEOUTS
+)
 
 _HELD = """
 SELECT id FROM {table} FORCE INDEX (PRIMARY) WHERE id IN {ids} AND lease_token = %s FOR UPDATE
@@ -615,16 +622,24 @@ class MySQL(Database):
                 self.warn_of_stuck_claim()
             yield mine
 
-    @contextmanager
-    def _ended_if_idle(self, seconds: int) -> Iterator[None]:
+    def _ended_if_idle(self, seconds: int) -> AbstractContextManager[None]:
         """Make the server end the session if it gets no statement for this long during the block."""
+        return self._with_session(_LIMIT_IDLING, [seconds], _RESTORE_IDLING)
+
+    def with_timeouts(self, seconds: int) -> AbstractContextManager[None]:
+        if self.is_in_transaction:
+            return nullcontext()
+        return self._with_session(_SET_TIMEOUTS, [seconds] * len(_TIMEOUTS), _RESTORE_TIMEOUTS)
+
+    @contextmanager
+    def _with_session(self, change: str, params: list[int], restore: str) -> Iterator[None]:
         with self.connection.cursor() as cursor:
-            cursor.execute(_LIMIT_IDLING, [seconds])
+            cursor.execute(change, params)
         try:
             yield
         finally:
             if self.connection.connection is not None:
-                self._undo(_RESTORE_IDLING)
+                self._undo(restore)
 
     @contextmanager
     def _named_lock(self, name: str, timeout: int) -> Iterator[bool]:

@@ -272,6 +272,13 @@ class Transactions(ABC):
         """Do the same as ``lock_timeout()``, but on MySQL too. The connection must be this package's own."""
         return self.lock_timeout(seconds)
 
+    def with_timeouts(self, seconds: int) -> AbstractContextManager[None]:
+        """Return a block in which MySQL and MariaDB end an idle session, and a wait for a lock, after this time.
+
+        Other databases are left as they are. PostgreSQL has such settings for a single transaction.
+        """
+        return nullcontext()
+
     @abstractmethod
     def one_at_a_time(self, name: str) -> AbstractContextManager[bool]:
         """Try to take a database-wide lock with this name, and yield whether that succeeded.

@@ -101,7 +101,7 @@ class DurableInbox:
 
         def write() -> list[Lane]:
             __traceback_hide__ = True
-            with self._database.transaction() as cursor:
+            with self._store.timed_transaction() as cursor:
                 return self._write(cursor, arrivals, subscribers)
 
         lanes = self._database.retrying(write)
@@ -195,7 +195,7 @@ class DurableInbox:
             return False
 
         def move() -> list[Lane]:
-            with self._database.transaction():
+            with self._store.timed_transaction():
                 taken = self._store.take_waiting(
                     queues, waiting.filter(topic__in=handled), RELEASE_ROWS
                 )

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -131,6 +131,10 @@ class DeliveryTable(ABC):
     def _transaction(self) -> Iterator[CursorWrapper]:
         with self.database.transaction() as cursor:
             yield cursor
+
+    def timed_transaction(self) -> AbstractContextManager[CursorWrapper]:
+        """Return a transaction that the server ends if this process freezes, and that waits briefly for locks."""
+        return self._transaction()
 
     def _sql(self, template: str, **words: object) -> str:
         """Fill in a SQL template for this database. ``words`` adds or replaces placeholders."""

@@ -152,6 +152,11 @@ class MySQLStore(DeliveryStore):
             "offer_index": "FORCE INDEX (django_outbox_delivery_offer)",
         }
 
+    @contextmanager
+    def timed_transaction(self) -> Iterator[CursorWrapper]:
+        with self.database.with_timeouts(CLAIM_LOCK_TIMEOUT), self._transaction() as cursor:
+            yield cursor
+
     def _lock_from(
         self, cursor: CursorWrapper, sql: str, rows: int, key: Sequence[Any], start: int
     ) -> list[Any]:
