@@ -20,6 +20,7 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries
+from django_outbox.deliveries.fan_out import stored_queue
 from django_outbox.deliveries.recovery.marks import without_notes
 from django_outbox.deliveries.recovery.stages import is_revoked_call
 from django_outbox.messages.routing import Kind
@@ -120,7 +121,9 @@ def summary_of_delivery(delivery: Any, outcome: MessageOutcome) -> Summary:
     label, column = TIMES[outcome]
     state = _ENDINGS.get((outcome, delivery.last_cause), outcome)
     at = getattr(delivery, column)
-    return Summary(Progress.REVOKED if delivery.is_revoked else state, label, at, delivery.queue)
+    # An event that waits for a consumer has its topic in that column.
+    queue = delivery.queue if delivery.queue != stored_queue(delivery.topic) else ""
+    return Summary(Progress.REVOKED if delivery.is_revoked else state, label, at, queue)
 
 
 def queue_of_destination(kind: str, name: str) -> str:

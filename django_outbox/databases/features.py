@@ -61,5 +61,5 @@ def size_limit(connection: BaseDatabaseWrapper, text: str) -> tuple[int, int, st
     with connection.cursor() as cursor:
         cursor.execute("SELECT @@max_allowed_packet")
         (limit,) = cursor.fetchone()
-    escaped = sum(map(text.count, "\\\"'"))  # The driver escapes these characters.
-    return len(text) + escaped, limit, "max_allowed_packet on the database server"
+    escaped = sum(map(text.count, "\\\"'\n\r"))  # The driver escapes these characters.
+    return len(text.encode()) + escaped, limit, "max_allowed_packet on the database server"

@@ -247,7 +247,8 @@ class MySQL(Database):
             row.message_id: json_value(connection, row.payload, row.topic) for row in wanted
         }
         with connection.cursor() as cursor:
-            for chunk in message_chunks(wanted):
+            # Escaping may double the size, and max_allowed_packet is often 4 MB.
+            for chunk in message_chunks(wanted, share=4):
                 found += self._insert(cursor, chunk, payloads)
         return inserted(found)
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
+from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar
 from uuid import UUID
 
@@ -124,18 +125,25 @@ def chunks(rows: Sequence[T]) -> Iterator[Sequence[T]]:
         yield rows[start : start + ROWS_PER_STATEMENT]
 
 
-def message_chunks(rows: Sequence[NewMessage]) -> Iterator[Sequence[NewMessage]]:
-    """Split the messages into chunks whose number of rows and bytes fit into one statement.
+def sized_chunks(
+    rows: Sequence[T], size_of: Callable[[T], int], most: int
+) -> Iterator[Sequence[T]]:
+    """Split the rows as ``chunks()`` does, and so that no chunk has more than ``most`` bytes.
 
-    A message that exceeds the byte limit gets a chunk of its own.
+    A row that exceeds the byte limit gets a chunk of its own.
     """
     for chunk in chunks(rows):
         start = 0
         size = 0
         for position, row in enumerate(chunk):
-            if position > start and size + row.size > BYTES_PER_STATEMENT:
+            if position > start and size + size_of(row) > most:
                 yield chunk[start:position]
                 start = position
                 size = 0
-            size += row.size
+            size += size_of(row)
         yield chunk[start:]
+
+
+def message_chunks(rows: Sequence[NewMessage], share: int = 1) -> Iterator[Sequence[NewMessage]]:
+    """Split the messages into chunks that fit into one statement. ``share`` divides its usual size."""
+    return sized_chunks(rows, attrgetter("size"), BYTES_PER_STATEMENT // share)

@@ -90,8 +90,16 @@ def fan_out(
     :param using: The database alias. The default is the result of ``fan_out_alias()``.
     :returns: The deliveries, including those that already existed.
     """
-    routes = outbox_settings().routes
     alias = using or fan_out_alias()
+    rows = new_deliveries(pairs, alias)
+    if rows:
+        store_for(alias).insert(rows)
+    return rows
+
+
+def new_deliveries(pairs: Iterable[tuple[Message, Iterable[int]]], alias: str) -> list[NewDelivery]:
+    """Return the deliveries that ``fan_out()`` would insert into the database ``alias``."""
+    routes = outbox_settings().routes
     offsets: dict[tuple[int, str], int] = {}
     has_limits: dict[str, bool] = {}
     rows: list[NewDelivery] = []
@@ -121,8 +129,6 @@ def fan_out(
                 is_offered,
             )
             rows.append(row)
-    if rows:
-        store_for(alias).insert(rows)
     return rows
 
 

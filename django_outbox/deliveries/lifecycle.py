@@ -424,7 +424,7 @@ class Lifecycle(DeliveryTable):
     def _insert(self, rows: Sequence[NewDelivery]) -> None:
         def insert() -> None:
             with self._transaction() as cursor:
-                known = self._lock_destinations(cursor, {row.destination_id for row in rows})
+                known = self.lock_destinations(cursor, {row.destination_id for row in rows})
                 insertable = [row for row in rows if row.destination_id in known]
                 for chunk in chunks(insertable):
                     self._insert_chunk(cursor, chunk)
@@ -439,20 +439,26 @@ class Lifecycle(DeliveryTable):
         del columns["is_offered"]
         self._rows.create(**columns)
 
-    def take_waiting(
-        self, destination_ids: Collection[int], deliveries: QuerySet[Delivery], rows: int
-    ) -> list[UUID]:
-        """Delete the first of these deliveries, which no loop claims, and return their messages' ids.
+    def hand_over(
+        self, destination_ids: Collection[int], waiting: Mapping[int, Sequence[NewDelivery]]
+    ) -> None:
+        """Replace the deliveries with which events wait for a consumer, unless they have been discarded.
 
-        The caller gives the messages to other destinations in the same transaction. The lock on
-        ``destination_ids`` makes concurrent callers take turns, which keeps the order.
+        ``waiting`` has the new deliveries for the id of each, and ``destination_ids`` are where they wait.
         """
-        with self._transaction() as cursor:
-            self._lock_destinations(cursor, destination_ids)
-            first = deliveries.select_for_update().order_by("id")[:rows]
-            taken = dict(first.values_list("id", "message_id"))
-            self._rows.filter(self.database.has_pk_in(list(taken))).only("id").delete()
-        return list(taken.values())
+        consumer_ids = {row.destination_id for rows in waiting.values() for row in rows}
+        with self.timed_transaction() as cursor:
+            # One statement locks them all, in the same order as a reader does.
+            self.lock_destinations(cursor, {*destination_ids, *consumer_ids})
+            locked = self._rows.filter(self.database.has_pk_in(list(waiting))).select_for_update()
+            statuses = sorted(locked.values_list("id", "status"))
+            taken = [pk for pk, status in statuses if status == DeliveryStatus.PENDING]
+            self._rows.filter(self.database.has_pk_in(taken)).only("id").delete()
+            self.insert([row for pk in taken for row in waiting[pk]])
+
+    def set_queue(self, ids: Sequence[int], queue: str) -> None:
+        """Move deliveries with which events wait for a consumer to another lane."""
+        self._rows.filter(self.database.has_pk_in(ids)).update(queue=queue)
 
     def _insert_chunk(self, cursor: CursorWrapper, rows: Sequence[NewDelivery]) -> None:
         places = self._sql(_NEW_ROW)
@@ -535,7 +541,7 @@ class Lifecycle(DeliveryTable):
     def _unblock(self, first_ids: Mapping[int, int]) -> tuple[list[int], bool]:
         """Return the ids that one transaction has made pending, and whether another is needed."""
         with self._transaction() as cursor:
-            self._lock_destinations(cursor, first_ids)
+            self.lock_destinations(cursor, first_ids)
             flagged: list[tuple[int, int, Any, str]] = []
             for destination_id, first_id in first_ids.items():
                 flagged += self._lock_from(
@@ -627,7 +633,8 @@ class Lifecycle(DeliveryTable):
             self._on(cursor, _PROMOTE, locked)
         return locked, {wanted[row_id] for row_id in wanted.keys() - locked}
 
-    def _lock_destinations(self, cursor: CursorWrapper, ids: Collection[int]) -> set[int]:
+    def lock_destinations(self, cursor: CursorWrapper, ids: Collection[int]) -> set[int]:
+        """Keep others from creating deliveries for these destinations, and return those that exist."""
         return {row_id for (row_id,) in self._on(cursor, LOCK_DESTINATIONS, ids).fetchall()}
 
     # What a loop does with its lease.

@@ -3,8 +3,7 @@
 A received event is a row of the outbox that is published from the start, so no relay ever claims it. Its
 deliveries are created in the same transaction. If no consumer handles its topic, it gets a delivery to the
 queue's destination of the kind ``unhandled``, where it waits for one. Once its topic has a consumer, a tick or
-the reader moves it there. The reader does so before it stores anything new, which keeps the order.
-See docs/decisions/durable-inbox.md.
+the reader moves it there, as handover.py describes. See docs/decisions/durable-inbox.md.
 """
 
 from __future__ import annotations
@@ -12,7 +11,8 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, TypeAlias
+from functools import partial
+from typing import Any, NamedTuple, TypeAlias
 from uuid import UUID
 
 from django.db import IntegrityError
@@ -22,20 +22,23 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import MAX_NAME
 from django_outbox.context import fitted
 from django_outbox.databases.clock import as_microseconds, read_clock
+from django_outbox.databases.features import size_limit
 from django_outbox.databases.lifecycle import WITHOUT_RELAY
 from django_outbox.databases.mysql_json import json_value
+from django_outbox.databases.rows import sized_chunks
 from django_outbox.deliveries.destinations import database_publishers, store_destinations
-from django_outbox.deliveries.fan_out import fan_out
+from django_outbox.deliveries.fan_out import new_deliveries
 from django_outbox.deliveries.former_ids import was_recorded
-from django_outbox.deliveries.loading import messages_of
+from django_outbox.deliveries.handover import Handover, Subscribers, waiting_delivery
+from django_outbox.deliveries.lifecycle import INSERT_ROWS
 from django_outbox.deliveries.store import Lane
-from django_outbox.deliveries.vendors import store_for
+from django_outbox.deliveries.table import NewDelivery
+from django_outbox.deliveries.vendors import PostgreSQLStore, store_for
+from django_outbox.exceptions import MessageTooLarge
 from django_outbox.messages import Message
 from django_outbox.messages.received import as_stored, spare_id
 from django_outbox.messages.routing import Kind
 from django_outbox.models import (
-    Delivery,
-    DeliveryStatus,
     Destination,
     DestinationKind,
     OutboxMessage,
@@ -44,9 +47,10 @@ from django_outbox.tenants import tenant_of
 
 #: The most waiting events that one transaction gives to their consumers.
 RELEASE_ROWS = 200
-
-#: A function that returns the names of a topic's consumers, by the ids of their destinations.
-_Subscribers: TypeAlias = Callable[[str], Mapping[int, str]]
+#: The bytes of the rows in one INSERT, which escaping may double. A larger event is inserted alone.
+_STATEMENT_BYTES = 256 * 1024
+#: The bytes that a row is assumed to have beside its payload and headers.
+_OTHER_COLUMNS = 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +66,17 @@ class Arrival:
     """For a whole CloudEvent without its content type, the message as 0.9.0 has read it."""
 
 
+class _Rows(NamedTuple):
+    """What storing some events inserts."""
+
+    events: list[dict[str, Any]]
+    deliveries: list[NewDelivery]
+
+
+class _MustWait(Exception):
+    """An event would overtake waiting ones, and cannot wait behind them."""
+
+
 class DurableInbox:
     """The received events of one outbox. Use it inside ``serving()``, from one thread at a time."""
 
@@ -73,82 +88,103 @@ class DurableInbox:
         self._database = self._store.database
         self._alias = alias
         self._wake = wake
-        self._released_for: _Subscribers | None = None
-        """The store's cached lookup of consumers, as it was when a check last found no event to release.
-
-        The store replaces that object when the consumers change, and only then is another check needed.
-        """
+        self._handover = Handover(self._store, lambda topic: {})
+        self._is_handed_over = False
+        """Whether no event waits for a consumer that exists. That lasts until the consumers change."""
+        self._consumer_ids: dict[str, int] = {}
+        """The consumers that Celery messages have named since the consumers last changed."""
 
     def store(self, arrivals: Sequence[Arrival]) -> bool:
         """Store the events with their deliveries, in this order and in one transaction.
 
         A duplicate changes nothing, except that a task that it names gets a delivery if it has none.
 
-        Return False and store nothing if older events are waiting for a consumer that now exists, because
-        the new events would overtake them. Each call delivers some of the older events, so call it again.
+        While older events are waiting for a consumer that now exists, each call hands some of them over.
+        A new event of an aggregate waits behind them if it has such a consumer too. If it is a Celery
+        message, it cannot do so. Nothing is stored then and the result is False, so call this again.
+
+        :raises MessageTooLarge: If one of the events exceeds the database's limit for a statement.
         """
         __traceback_hide__ = True
-        subscribers = self._store.subscribers(DestinationKind.CONSUMER)
-        # The function stays the same object for as long as the stored consumers do not change.
-        if subscribers is not self._released_for and self._release(subscribers):
+        subscribers = self._subscribers()
+        behind: set[int] | None = set()
+        if not self._is_handed_over and self._move_some():
+            behind = self._database.retrying(self._handover.behind)
+        if behind is None:
             return False
-        self._released_for = subscribers
+        self._is_handed_over = not behind
         arrivals = [
             each
             for each in arrivals
             if not (each.former and was_recorded(each.former, self._alias))
         ]
-
-        def write() -> list[Lane]:
-            __traceback_hide__ = True
-            with self._store.timed_transaction() as cursor:
-                return self._write(cursor, arrivals, subscribers)
-
-        lanes = self._database.retrying(write)
+        destinations = partial(_Destinations, self._alias, subscribers, behind)
+        try:
+            lanes = self._write_new(arrivals, destinations(self._consumer_ids))
+            if lanes is None:
+                lanes = self._database.retrying(lambda: self._write(arrivals, destinations({})))
+        except _MustWait:
+            return False
         self._wake(lanes)
         return True
 
     def release_waiting(self) -> bool:
-        """Give some waiting events to the consumers that now handle them. Return whether more may wait."""
-        return self._release(self._store.subscribers(DestinationKind.CONSUMER))
+        """Give some waiting events to the consumers that now handle them. Return whether more may wait.
 
-    def _write(
-        self, cursor: CursorWrapper, arrivals: Sequence[Arrival], subscribers: _Subscribers
-    ) -> list[Lane]:
+        Repeat the call on the same object, which remembers what is left.
+        """
+        self._subscribers()
+        return self._move_some()
+
+    def _subscribers(self) -> Subscribers:
+        subscribers = self._store.subscribers(DestinationKind.CONSUMER)
+        # The function stays the same object for as long as the stored consumers do not change.
+        if subscribers is not self._handover.subscribers:
+            self._handover = Handover(self._store, subscribers)
+            self._is_handed_over = False
+            self._consumer_ids = {}
+        return subscribers
+
+    def _move_some(self) -> bool:
+        if not self._handover.has_begun:
+            behind = self._database.retrying(self._handover.behind)
+            if not behind:
+                return behind is None
+        self._wake(self._handover.move(RELEASE_ROWS))
+        return True
+
+    def _write_new(
+        self, arrivals: Sequence[Arrival], destinations: _Destinations
+    ) -> list[Lane] | None:
+        """Store the events in one round trip, or return None. That is possible if no row has their ids."""
         __traceback_hide__ = True
-        owners = self._lock_owners([arrival.message for arrival in arrivals])
-        destinations = _Destinations(self._alias, subscribers)
-        new_rows: list[dict[str, Any]] = []
-        deliveries: list[tuple[Message, list[int]]] = []
-        for arrival in arrivals:
-            message = arrival.message
-            row_id = _row_id(message, owners)
-            is_new = row_id not in owners
-            if is_new:
-                owners[row_id] = _owner_of(message)
-                new_rows.append(_columns_of(arrival, row_id))
-            elif not arrival.consumer:
-                continue
-            loaded = _as_loaded(message, row_id)
-            consumer_ids = destinations.consumers_of(arrival)
-            if consumer_ids:
-                deliveries.append((loaded, consumer_ids))
-            elif not _drops_unhandled(message.topic):
-                # It needs no ordering key to wait, because _release() goes by the order of the rows.
-                unordered = replace(loaded, aggregate_id="")
-                deliveries.append((unordered, [destinations.unhandled_of(arrival.queue)]))
-        if new_rows:
-            self._insert(cursor, new_rows)
-        lanes = self._deliver(deliveries, destinations.consumers)
-        destinations.refuse_removed()
-        return lanes
+        if not isinstance(self._store, PostgreSQLStore) or self._database.is_in_transaction:
+            return None
+        rows = _rows_for(arrivals, {}, destinations)
+        if not rows.events or len(rows.deliveries) > INSERT_ROWS:
+            return None
+        since = self._store.insert_received(rows.events, rows.deliveries, _possible_ids(arrivals))
+        return None if since is None else destinations.lanes(since)
 
-    def _lock_owners(self, messages: Sequence[Message]) -> dict[UUID, _Owner | None]:
+    def _write(self, arrivals: Sequence[Arrival], destinations: _Destinations) -> list[Lane]:
+        __traceback_hide__ = True
+        with self._store.timed_transaction() as cursor:
+            rows = _rows_for(arrivals, self._lock_owners(arrivals), destinations)
+            for chunk in sized_chunks(rows.events, _size_of, _STATEMENT_BYTES):
+                self._insert(cursor, chunk)
+            if not rows.deliveries:
+                return []
+            since = as_microseconds(read_clock(self._alias))
+            self._store.insert(rows.deliveries)
+            destinations.refuse_removed()
+        return destinations.lanes(since)
+
+    def _lock_owners(self, arrivals: Sequence[Arrival]) -> dict[UUID, _Owner | None]:
         """Lock the rows with the ids that these events may get, and return each row's topic and tenant.
 
         The value is None for a message that this project has enqueued itself.
         """
-        ids = [message.id for message in messages] + [_spare_id_of(message) for message in messages]
+        ids = _possible_ids(arrivals)
         rows = OutboxMessage.objects.using(self._alias).filter(message_id__in=ids)
         # The lock keeps pruning from deleting an event before its new delivery is committed.
         locked = rows.select_for_update().only("message_id", "kind", "topic", "headers").order_by()
@@ -170,87 +206,95 @@ class DurableInbox:
             params += [*row.values(), *payload_params]
         columns = ", ".join(map(database.quote, [*rows[0], "payload", "status", "published_at"]))
         sql = f"INSERT INTO {database.table} ({columns}) VALUES {', '.join(values)}"
+        if _size_of(rows[0]) > _STATEMENT_BYTES:
+            # Two more characters stand for the quotes of each value.
+            self._refuse_too_large(rows[0]["topic"], "  ".join([sql, *map(str, params)]))
         cursor.execute(sql, params)
 
-    def _deliver(
-        self, deliveries: Sequence[tuple[Message, list[int]]], consumers: Mapping[int, str]
-    ) -> list[Lane]:
-        """Create the deliveries, and return the lanes of the ``consumers``, which are given by id."""
-        if not deliveries:
-            return []
-        since = as_microseconds(read_clock(self._alias))
-        fan_out(deliveries, using=self._alias)
-        return [Lane(pk, name, "", 0, 0.0, since) for pk, name in consumers.items()]
+    def _refuse_too_large(self, topic: str, statement: str) -> None:
+        """Raise ``MessageTooLarge`` for a statement that would make the server drop the connection."""
+        __traceback_hide__ = True
+        if measured := size_limit(self._database.connection, statement):
+            size, limit, setting = measured
+            if size >= limit:
+                raise MessageTooLarge(topic, size, limit, setting=setting)
 
-    def _release(self, subscribers: _Subscribers) -> bool:
-        """Move the first waiting events that have a consumer. Return whether there were any."""
-        unhandled = Destination.objects.using(self._alias).filter(kind=DestinationKind.UNHANDLED)
-        queues = list(unhandled.values_list("id", flat=True))
-        waiting = Delivery.objects.using(self._alias).filter(
-            destination__in=queues, status=DeliveryStatus.PENDING
-        )
-        topics = waiting.order_by().values_list("topic", flat=True).distinct()
-        handled = [topic for topic in topics if subscribers(topic)]
-        if not handled:
-            return False
 
-        def move() -> list[Lane]:
-            with self._store.timed_transaction():
-                taken = self._store.take_waiting(
-                    queues, waiting.filter(topic__in=handled), RELEASE_ROWS
-                )
-                rows = OutboxMessage.objects.using(self._alias).filter(message_id__in=taken)
-                deliveries: list[tuple[Message, list[int]]] = []
-                consumers: dict[int, str] = {}
-                for message in messages_of(rows.order_by("id")):
-                    consumers |= subscribers(message.topic)
-                    deliveries.append((message, list(subscribers(message.topic))))
-                return self._deliver(deliveries, consumers)
-
-        lanes = self._database.retrying(move)
-        self._wake(lanes)
-        return True
+def _rows_for(
+    arrivals: Sequence[Arrival], owners: dict[UUID, _Owner | None], destinations: _Destinations
+) -> _Rows:
+    """Return the rows to insert. ``owners`` has the ids that are taken."""
+    __traceback_hide__ = True
+    rows = _Rows([], [])
+    for arrival in arrivals:
+        message = arrival.message
+        row_id = _row_id(message, owners)
+        if row_id not in owners:
+            owners[row_id] = _owner_of(message)
+            rows.events.append(_columns_of(arrival, row_id))
+        elif not arrival.consumer:
+            continue
+        rows.deliveries.extend(destinations.deliveries_of(arrival, _as_loaded(message, row_id)))
+    return rows
 
 
 class _Destinations:
     """Finds the destinations of the events in one transaction."""
 
-    def __init__(self, alias: str, subscribers: _Subscribers) -> None:
+    def __init__(
+        self, alias: str, subscribers: Subscribers, behind: set[int], consumer_ids: dict[str, int]
+    ) -> None:
+        """``behind`` has the consumers for which older events are waiting. ``consumer_ids`` is a cache."""
         self._alias = alias
         self._subscribers = subscribers
-        self._ids: dict[tuple[str, str], int] = {}
-        self.consumers: dict[int, str] = {}
-        """The names of the consumers that were found, by id."""
+        self._behind = set(behind)
+        self._ids: dict[str, dict[str, int]] = {
+            DestinationKind.CONSUMER: consumer_ids,
+            DestinationKind.UNHANDLED: {},
+        }
+        self._consumers: dict[int, str] = {}
+        """The names of the consumers that get deliveries, by id."""
 
-    def consumers_of(self, arrival: Arrival) -> list[int]:
-        """Return the ids of the consumers that get a delivery of the event."""
+    def deliveries_of(self, arrival: Arrival, loaded: Message) -> list[NewDelivery]:
+        """Return the deliveries of the next event. ``loaded`` is its message as its row will have it."""
+        __traceback_hide__ = True
         if arrival.consumer:
             # A task that no worker knows yet gets its deliveries all the same, and they wait for it.
             found = {self._id_of(DestinationKind.CONSUMER, arrival.consumer): arrival.consumer}
         else:
-            found = dict(self._subscribers(arrival.message.topic))
-        self.consumers |= found
-        return list(found)
+            found = dict(self._subscribers(loaded.topic))
+        would_overtake = loaded.is_ordered and not self._behind.isdisjoint(found)
+        if found and not would_overtake:
+            self._consumers |= found
+            return new_deliveries([(loaded, found)], self._alias)
+        if arrival.consumer:  # A handover goes by the topic.
+            raise _MustWait
+        if not found and _drops_unhandled(loaded.topic):
+            return []
+        self._behind.update(found)
+        unhandled_id = self._id_of(DestinationKind.UNHANDLED, fitted(arrival.queue, MAX_NAME))
+        return [waiting_delivery(loaded, unhandled_id)]
 
-    def unhandled_of(self, queue: str) -> int:
-        """Return the id of the destination at which the queue's events wait for a consumer."""
-        return self._id_of(DestinationKind.UNHANDLED, fitted(queue, MAX_NAME))
+    def lanes(self, since: int) -> list[Lane]:
+        """Return the lanes of the consumers that have got deliveries at this time, in microseconds."""
+        return [Lane(pk, name, "", 0, 0.0, since) for pk, name in self._consumers.items()]
 
     def refuse_removed(self) -> None:
         """Raise ``IntegrityError`` if an operator has just removed the only destination of an event.
 
         Its delivery was then skipped. The next attempt to store the event creates the destination again.
         """
-        rows = Destination.objects.using(self._alias).filter(pk__in=self._ids.values())
+        ids = [pk for by_name in self._ids.values() for pk in by_name.values()]
+        rows = Destination.objects.using(self._alias).filter(pk__in=ids)
         locked = list(rows.select_for_update().order_by("id").values_list("id"))
-        if len(locked) < len(self._ids):
+        if len(locked) < len(ids):
             raise IntegrityError("A consumer was removed while its events were being stored.")
 
     def _id_of(self, kind: str, name: str) -> int:
-        if (kind, name) not in self._ids:
+        if name not in self._ids[kind]:
             [stored] = store_destinations(kind, {name: ()}, using=self._alias)
-            self._ids[kind, name] = stored.id
-        return self._ids[kind, name]
+            self._ids[kind][name] = stored.id
+        return self._ids[kind][name]
 
 
 def _drops_unhandled(topic: str) -> bool:
@@ -279,6 +323,11 @@ def _spare_id_of(message: Message) -> UUID:
     return spare_id(message.id, *_owner_of(message))
 
 
+def _possible_ids(arrivals: Sequence[Arrival]) -> list[UUID]:
+    messages = [arrival.message for arrival in arrivals]
+    return [message.id for message in messages] + [_spare_id_of(message) for message in messages]
+
+
 def _row_id(message: Message, owners: Mapping[UUID, _Owner | None]) -> UUID:
     """Return the id under which the event is stored, or is to be stored."""
     spare = _spare_id_of(message)
@@ -294,6 +343,11 @@ def _as_loaded(message: Message, row_id: UUID) -> Message:
     """Return the message as it will be loaded from its row."""
     with_row_id = replace(message, id=row_id)
     return as_stored(with_row_id, message.event_id, message.source, _event_time_of(message))
+
+
+def _size_of(columns: Mapping[str, Any]) -> int:
+    """Return the approximate bytes of an event's row."""
+    return int(columns["size"]) + _OTHER_COLUMNS
 
 
 def _columns_of(arrival: Arrival, row_id: UUID) -> dict[str, Any]:

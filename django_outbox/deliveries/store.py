@@ -213,6 +213,15 @@ SELECT {{columns}} FROM {{table}} {{offer_index}}
 WHERE {_IN_LANE} AND offered_at IS NULL AND {{is_call}} AND {{wanted}}
 ORDER BY {{offer_order}} LIMIT %s
 """
+_LANES_FROM: Final = """
+SELECT queue, topic, id FROM {table} {due_index}
+WHERE status = 'pending' AND destination_id = %s AND {queues} ORDER BY {lane_order} LIMIT %s
+"""
+# With an expression in ORDER BY, no database follows the primary key through all other deliveries.
+_IDS_IN_QUEUES: Final = """
+SELECT id FROM {table} {due_index}
+WHERE status = 'pending' AND destination_id = %s AND queue IN ({queues}) ORDER BY id + 0 LIMIT %s
+"""
 #: The number of calls at the front of a lane that a search inspects.
 FRONT_CALLS: Final = 400
 #: The maximum number of SELECT statements in one UNION. SQLite allows 500.
@@ -287,6 +296,25 @@ class DeliveryStore(Lifecycle):
                     seen_queues.add((destination_id, queue))
                     queries.append((next_queue, [destination_id, queue]))
         return lanes
+
+    def first_of_lanes(
+        self, destination_id: int, rows: int, *, after: str | None = None
+    ) -> list[tuple[str, str, int]]:
+        """Return the queue, topic and id of the first pending deliveries, in the order of their lanes.
+
+        ``after`` skips all queues up to that one. Call this in a ``timed_transaction()``.
+        """
+        sql = self._sql(_LANES_FROM, queues="queue >= %s" if after is None else "queue > %s")
+        with self.database.connection.cursor() as cursor:
+            cursor.execute(sql, [destination_id, after or "", rows])
+            return list(cursor.fetchall())
+
+    def ids_in_queues(self, destination_id: int, queues: Sequence[str], rows: int) -> list[int]:
+        """Return the lowest ids of the pending deliveries in these queues, in a ``timed_transaction()``."""
+        sql = self._sql(_IDS_IN_QUEUES, queues=", ".join(["%s"] * len(queues)))
+        with self.database.connection.cursor() as cursor:
+            cursor.execute(sql, [destination_id, *queues, rows])
+            return [pk for (pk,) in cursor.fetchall()]
 
     def pending_in(self, lane: Lane) -> QuerySet[Delivery]:
         """Return the lane's pending deliveries from its ``due_since`` on, in their order."""

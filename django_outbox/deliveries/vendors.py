@@ -22,7 +22,7 @@ from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import MICROSECONDS, MYSQL_NOW
 from django_outbox.databases.errors import is_void_plan
-from django_outbox.databases.lifecycle import PUBLISHED_WITHOUT_RELAY
+from django_outbox.databases.lifecycle import PUBLISHED_WITHOUT_RELAY, WITHOUT_RELAY
 from django_outbox.databases.listening import PostgreSQLListener, WorkListener, channel_of
 from django_outbox.databases.round_trip import PreparedStatements, run_together
 from django_outbox.databases.rows import processed_row
@@ -345,15 +345,38 @@ SELECT started.*, {{message_columns}}, EXISTS (TABLE published)
 FROM (TABLE added UNION ALL TABLE taken) AS started LEFT JOIN {{outbox}} AS message ON message_id = %s
 """
 _INSERT: Final = """
-INSERT INTO {table} ({new_columns}, status)
+INSERT INTO {{table}} ({{new_columns}}, status)
 SELECT (value->>0)::bigint, (value->>1)::uuid, value->>2, (value->>3)::integer, value->>4,
     (value->>5)::smallint, (value->>6)::bigint, (value->>7)::boolean,
-    CASE WHEN (value->>8)::boolean THEN {now} END,
+    CASE WHEN (value->>8)::boolean THEN {{now}} END,
     CASE WHEN value->>6 IS NULL THEN 'pending' ELSE 'blocked' END
 FROM jsonb_array_elements(%s::jsonb)
-WHERE (value->>0)::bigint = ANY(ARRAY(SELECT id FROM {destinations} WHERE id = ANY(%s::bigint[])))
-{on_conflict}
+WHERE (value->>0)::bigint = ANY(ARRAY(SELECT id FROM {{destinations}} WHERE id = ANY(%s::bigint[])))
+    AND {wanted}
+{{on_conflict}}
 """
+# The unique index does not find a taken id in another partition, or an event that has got its spare id.
+_INSERT_RECEIVED: Final = f"""
+WITH stored AS (
+    INSERT INTO {{outbox}} ({{columns}}, status, published_at)
+    SELECT {{values}}, {WITHOUT_RELAY} FROM json_to_recordset(%s::json) AS new ({{types}})
+    WHERE NOT EXISTS (SELECT FROM {{outbox}} WHERE message_id = ANY(%s::uuid[]))
+        AND (SELECT count(*) FROM {{destinations}} WHERE id = ANY(%s::bigint[])) = %s
+    RETURNING 1
+)
+SELECT set_config('django_outbox.stored', count(*)::text, TRUE) FROM stored
+"""
+#: The types of the columns of a received event that are not text.
+_RECEIVED_TYPES: Final = {
+    "message_id": "uuid",
+    "schema_version": "smallint",
+    "sequence": "bigint",
+    "payload": "jsonb",
+    "headers": "jsonb",
+    "size": "integer",
+}
+_IS_STORED: Final = "current_setting('django_outbox.stored') <> '0'"
+_STORED_AT: Final = f"SELECT CASE WHEN {_IS_STORED} THEN {MICROSECONDS.format('{now}')} END"
 # A locked or requeued successor is not one of the new rows, so an earlier change has set ``may_unblock`` for it.
 _PROMOTE: Final = f"""
 UPDATE {{table}} SET status = 'pending' WHERE id = ANY(ARRAY(
@@ -456,21 +479,45 @@ class PostgreSQLStore(DeliveryStore):
         self._finish_statements: dict[tuple[bool, str], str] = {}
 
     def _insert(self, rows: Sequence[NewDelivery]) -> None:
-        ids = _array({row.destination_id for row in rows})
+        statements, params = self._inserting(rows, "TRUE")
+        statements = [self._sql(LOCK_DESTINATIONS), *statements]
+        params = [_array({row.destination_id for row in rows}), *params]
+        if self.database.is_in_transaction:  # The caller's other statements keep their own plans.
+            statements = [_SET_PLANNER, *statements, _RESET_PLANNER]
+        self.database.retrying(lambda: self._run(statements, params))
+
+    def insert_received(
+        self, events: Sequence[Mapping[str, Any]], rows: Sequence[NewDelivery], ids: Sequence[UUID]
+    ) -> int | None:
+        """Commit received events with their deliveries, and return the time in microseconds since 1970.
+
+        Change nothing and return None if a message has one of the ``ids``, or if a destination is gone.
+        """
+        __traceback_hide__ = True
+        destination_ids = {row.destination_id for row in rows}
+        destinations = _array(destination_ids)
+        changes, values = self._inserting(rows, _IS_STORED)
+        statements = [LOCK_DESTINATIONS, _insert_received(*events[0])]
+        statements = [*map(self._sql, statements), *changes, self._sql(_STORED_AT)]
+        params = [destinations, json.dumps(events, ensure_ascii=False), _array(ids)]
+        params += [destinations, str(len(destination_ids)), *values]
+        [(stored_at,)] = self.database.retrying(lambda: self._run(statements, params))
+        return None if stored_at is None else int(stored_at)
+
+    def _inserting(self, rows: Sequence[NewDelivery], wanted: str) -> tuple[list[str], list[str]]:
+        """Return the statements that insert deliveries if ``wanted`` holds, and their parameters."""
         values = json.dumps([(row.destination_id, row.message_id.hex, *row[2:]) for row in rows])
-        changes = [_INSERT]
-        params = [ids, values, ids]
+        changes = [_INSERT.format(wanted=wanted)]
+        params = [values, _array({row.destination_id for row in rows})]
         if keys := ordering_keys(rows):
             changes.append(_PROMOTE)
             params.append(json.dumps(keys))
         then = _ANNOUNCE if self._notifies else "SELECT 1"
-        statements = [self._sql(LOCK_DESTINATIONS)]
-        for change in changes:
-            template = f"WITH changed AS ({change} RETURNING {_ANNOUNCED}) {then}"
-            statements.append(self._sql(template))
-        if self.database.is_in_transaction:  # The caller's other statements keep their own plans.
-            statements = [_SET_PLANNER, *statements, _RESET_PLANNER]
-        self.database.retrying(lambda: self._run(statements, params))
+        statements = [
+            self._sql(f"WITH changed AS ({change} RETURNING {_ANNOUNCED}) {then}")
+            for change in changes
+        ]
+        return statements, params
 
     def _unblock(self, first_ids: Mapping[int, int]) -> tuple[list[int], bool]:
         if self.database.is_in_transaction:  # It may be a project's, so nothing is prepared.
@@ -773,5 +820,20 @@ def _first_start(row: Sequence[Any], token: UUID) -> ClaimedDelivery:
     )
 
 
-def _array(ids: Collection[int]) -> str:
+@lru_cache(maxsize=1)
+def _insert_received(*columns: str) -> str:
+    """Return the template that inserts received events with these columns."""
+    names = [f'"{column}"' for column in columns]
+    types = [_RECEIVED_TYPES.get(column, "text") for column in columns]
+    return _INSERT_RECEIVED.format(
+        columns=", ".join(names),
+        values=", ".join(f"{name}::{kind}" for name, kind in zip(names, types, strict=True)),
+        types=", ".join(f"{name} text" for name in names),
+        outbox="{outbox}",
+        destinations="{destinations}",
+        now="{now}",
+    )
+
+
+def _array(ids: Collection[int] | Collection[UUID]) -> str:
     return f"{{{','.join(map(str, ids))}}}"

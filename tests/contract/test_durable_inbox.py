@@ -205,6 +205,9 @@ def test_a_new_event_does_not_overtake_those_that_have_waited_for_a_consumer(sho
     handled = declare(shop)
     receive(events[5], inbox=inbox)
     shop.tick()
+    assert ids(handled) == ids(events[:2])
+    while inbox.release_waiting():
+        shop.tick()
     assert ids(handled) == ids(events)
 
 

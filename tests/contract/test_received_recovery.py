@@ -309,13 +309,13 @@ def test_a_merge_keeps_the_order_the_inbox_and_what_arrives_meanwhile(shop, monk
 
 
 def test_an_event_is_not_stored_without_the_task_that_was_just_removed(monkeypatch):
-    fan_out = receiving.fan_out
+    new_deliveries = receiving.new_deliveries
 
     def after_a_removal(*arguments, **options):
         Destination.objects.filter(name="former").delete()
-        return fan_out(*arguments, **options)
+        return new_deliveries(*arguments, **options)
 
-    monkeypatch.setattr(receiving, "fan_out", after_a_removal)
+    monkeypatch.setattr(receiving, "new_deliveries", after_a_removal)
     with pytest.raises(IntegrityError):
         receive(foreign(), consumer="former")
     assert not OutboxMessage.objects.exists()

@@ -7,6 +7,7 @@ It runs no handler or task. Schedules, other publishers and pruning are sent to 
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cached_property
 from typing import Final
 
 from django.db import connections
@@ -98,9 +99,12 @@ class DueWorkSearch(Passes):
 
     def _release_waiting(self) -> float | None:
         """Give received events to the consumers that were added after them, and repeat while any are left."""
-        inbox = DurableInbox(self._outbox.database, self.waker.wake_unpaused)
         with in_served_outbox():
-            return 0.0 if inbox.release_waiting() else None
+            return 0.0 if self._inbox.release_waiting() else None
+
+    @cached_property
+    def _inbox(self) -> DurableInbox:
+        return DurableInbox(self._outbox.database, self.waker.wake_unpaused)
 
     def _publish_and_wake(self, hints: Hints = NO_HINTS) -> None:
         self.waker.wake_if_due(self._catch_up(hints, _SLICE, False).lanes)

@@ -32,14 +32,16 @@ def deploy():
 
 def repeat_beside_a_frozen_attempt(work):
     is_frozen, thaws = Event(), Event()
+    before = Delivery.objects.filter(destination__name="ledger").count()
 
     def freeze_before_the_commit():
         own = connections["default"]
         commit = own.commit
 
         def late_commit():
-            is_frozen.set()
-            wait_for(thaws, "the successor has finished")
+            if Delivery.objects.filter(destination__name="ledger").count() > before:
+                is_frozen.set()
+                wait_for(thaws, "the successor has finished")
             commit()
 
         own.commit = late_commit
