@@ -18,7 +18,8 @@ from django_outbox.operations.dead_letters.inboxes import Inboxes
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.backlog import close_monitors
 from django_outbox.operations.monitoring.status import collect_status
-from tests.support.databases import on_postgresql
+from tests.support.costs import execute
+from tests.support.databases import on_mysql, on_postgresql
 from tests.support.proxy import TcpProxy
 from tests.support.receiving import Sender, foreign, receiver
 from tests.support.threads import wait_until
@@ -61,6 +62,18 @@ def test_events_take_effect_once_and_in_order_and_bad_ones_hold_up_nothing(recei
     assert receiver.handled(5)[-1] == named
     wait_until(lambda: StoredDeadLetter.objects.count() == 6, "the bad ones are in the table")
     assert LedgerEntry.objects.count() == OutboxMessage.objects.count() == 5
+
+
+@on_mysql
+def test_an_event_above_max_allowed_packet_holds_up_neither_events_nor_dead_letters(receiver):
+    [(limit,)] = execute("SELECT @@max_allowed_packet")
+    receiver.outbox["MAX_MESSAGE_BYTES"] = limit
+    call_command("outbox_topology")
+    good = events(4)
+    receiver.sender.send(*good[:2], foreign("'" * (limit // 2)), foreign(body="{"), *good[2:])
+    receiver.worker().wait_for_line("max_allowed_packet")
+    assert receiver.handled(4) == [str(each.id) for each in good]
+    wait_until(StoredDeadLetter.objects.exists, "the small dead letter is in the table")
 
 
 @on_postgresql

@@ -45,6 +45,7 @@ from django_outbox.exceptions import (
     InvalidPayload,
     InvalidReceivedPayload,
     MalformedMessage,
+    MessageTooLarge,
     OutboxError,
 )
 from django_outbox.foundation.background.agenda import Track, agenda
@@ -70,6 +71,7 @@ _LAST_STEP: Final = 5.0
 #: The transports in the reports of a process that may claim deliveries.
 _CLAIMING: Final = ("database", RELAY_READER)
 _NO_OUTBOX: Final = "its tenant is missing or unknown, and only tenants have an outbox"
+_TOO_LARGE: Final = "it exceeds the database's max_allowed_packet. Raise that limit, and requeue it"
 
 
 class _Unstored(NamedTuple):
@@ -192,6 +194,7 @@ class QueueReader:
     def _forget_subscription(self) -> None:
         """Drop the messages of a closed subscription. RabbitMQ delivers them again."""
         self._subscription = None
+        self._inboxes.clear()  # The next reader may leave events waiting.
         self._unstored.clear()
         self._refused.clear()
         self._suspects = 0
@@ -253,11 +256,13 @@ class QueueReader:
         try:
             with shared_connection(outbox.database), outbox.served(), in_served_outbox():
                 is_stored = self._inbox_of(outbox).store([event.arrival for event in batch])
-        except (DatabaseError, InvalidPayload) as error:
+        except (DatabaseError, InvalidPayload, MessageTooLarge) as error:
             if isinstance(error, DatabaseError) and not is_unfit_value(error):
                 raise
             if len(batch) > 1:
                 self._suspects = len(self._unstored)
+            elif isinstance(error, MessageTooLarge):
+                self._refuse(batch, _TOO_LARGE, cause="")
             else:
                 self._refuse(batch, f"the database cannot store it ({_cause_of(error)})")
             return
@@ -285,9 +290,11 @@ class QueueReader:
         self._unstored = [event for event in self._unstored if event.amqp.tag not in tags]
         self._suspects = max(self._suspects - len(batch), 0)
 
-    def _refuse(self, batch: Sequence[_Unstored], reason: str) -> None:
+    def _refuse(
+        self, batch: Sequence[_Unstored], reason: str, cause: str = Cause.MALFORMED
+    ) -> None:
         self._remove(batch)
-        self._refused += [_Refused(event.amqp, reason) for event in batch]
+        self._refused += [_Refused(event.amqp, reason, cause) for event in batch]
 
     def _dead_letter_first(self) -> None:
         """Move one refused message to the dead-letter queue. If that fails, hold it and read on."""

@@ -14,6 +14,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
 from hashlib import sha256
+from operator import attrgetter
 from time import monotonic
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -28,6 +29,8 @@ from django_outbox.consumers.failures import has_keyring
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.databases.connecting import own_connection
+from django_outbox.databases.features import size_limit
+from django_outbox.databases.rows import sized_chunks
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.event_types.plaintext import plaintext_fields
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
@@ -85,6 +88,7 @@ _AFTER_FAILURE: Final = 30.0
 #: nearly doubles it, and MariaDB and MongoDB accept 16 MiB.
 LARGEST: Final = 8_000_000
 _REASON_LENGTH: Final = 1_000
+_EXCEEDS_PACKET: Final = "too large for the database's max_allowed_packet"
 _NEEDS_KEYRING: Final = (
     "a personal or forbidden field is in plaintext, and the table needs a keyring to encrypt it"
 )
@@ -333,7 +337,12 @@ def _keep(queue: DeadLetterQueue, taken: Sequence[TakenLetter]) -> list[str]:
             with _in_tenant(tenant):
                 if hook:
                     _prepare(outbox_alias())
-                for part in _by_size([taken[each] for each in positions]):
+                largest = _largest(outbox_alias())
+                for position in positions:
+                    if taken[position].size > largest:
+                        refusals[position] = _EXCEEDS_PACKET
+                fitting = [taken[each] for each in positions if not refusals[each]]
+                for part in sized_chunks(fitting, attrgetter("size"), largest):
                     _store(outbox_alias(), queue, part)
         except (DatabaseError, OutboxError, EncryptionError) as error:
             if hook is None:
@@ -378,14 +387,13 @@ def _tenant(letter: DeadLetter) -> str | None:
     return name and printable(name)
 
 
-def _by_size(taken: Sequence[TakenLetter]) -> Iterator[Sequence[TakenLetter]]:
-    start = size = 0
-    for position, each in enumerate(taken):
-        if size + each.size > LARGEST:
-            yield taken[start:position]
-            start, size = position, 0
-        size += each.size
-    yield taken[start:]
+def _largest(alias: str) -> int:
+    """Return ``LARGEST``, or less if the server accepts only smaller statements."""
+    measured = size_limit(connections[alias], "")
+    if measured is None:
+        return LARGEST
+    _, limit, _ = measured
+    return min(LARGEST, limit * LARGEST // 2**24)
 
 
 def _store(alias: str, queue: DeadLetterQueue, taken: Sequence[TakenLetter]) -> None:
