@@ -267,9 +267,7 @@ def _unwrap(
     __traceback_hide__ = True
     kid = header["kid"]
     candidates = [key.secret for key in topic_keys if key.kid == kid]
-    missing: EncryptionError = UnknownKey(
-        "is not configured, or differs from the key with this id that encrypted the field.", kid=kid
-    )
+    missing: EncryptionError = UnknownKey("is not configured.", kid=kid)
     if keyring is not None:
         try:
             candidates.append(wrapping_key(keyring.opening(kid), str(header.get("top"))))
@@ -278,12 +276,27 @@ def _unwrap(
     for candidate in candidates:
         with suppress(InvalidUnwrap):
             return aes_key_unwrap(candidate, wrapped)
+    # If the keyring has a disabled key with this id, or could not be reloaded, that may be the reason.
+    if candidates and isinstance(missing, UnknownKey) and missing.__cause__ is None:
+        missing = UnknownKey("differs from the key with this id that encrypted the field.", kid=kid)
     try:
         raise missing
     finally:
         # The traceback refers to this frame. Break that reference cycle, or the header would stay
         # in memory until the next garbage collection.
         del missing
+
+
+def needs_other_bytes(token: str, topic: str, topic_keys: Sequence[Key]) -> bool:
+    """Return whether the topic's keys include the id of the field's key, but not that key itself."""
+    __traceback_hide__ = True
+    try:
+        place = member_binding(token)
+        if place and place["topic"] == topic and member_kid(token) in {it.kid for it in topic_keys}:
+            open_member(token, keyring=None, topic_keys=topic_keys, **place)
+    except EncryptionError as error:
+        return isinstance(error, UnknownKey)
+    return False
 
 
 def member_kid(token: str) -> str:

@@ -78,7 +78,7 @@ class SealedMember(dict[str, str]):
     def refuse(self, *args: object) -> NoReturn:
         """Raise ``UnknownKey``, which says how to get the missing key."""
         from django_outbox.encryption.conf import topic_keys
-        from django_outbox.encryption.jwe import member_subject_key
+        from django_outbox.encryption.jwe import member_subject_key, needs_other_bytes
 
         if member_subject_key(self[WRAPPER]) is not None:
             raise UnknownKey(
@@ -86,11 +86,18 @@ class SealedMember(dict[str, str]):
                 f' service to declare {self.topic} with encrypt_with="topic".',
                 kid=self.kid,
             )
+        if needs_other_bytes(self[WRAPPER], self.topic, topic_keys(self.topic)):
+            raise UnknownKey(
+                f"differs from the key with this id that {self.source!r} has used. Ask that service to"
+                f" run manage.py outbox_keys export --topic {self.topic} --kid {self.kid} --for NAME,"
+                ' and replace the key in OUTBOX_ENCRYPTION["TOPIC_KEYS"] with the output.',
+                kid=self.kid,
+            )
         if any(key.kid == self.kid for key in topic_keys(self.topic)):
             raise UnknownKey(
                 f"has not decrypted a field from {self.source!r}. If your event type of {self.topic}"
-                " does not mark the field with x-gdpr-sensitive, mark it. Otherwise the imported key"
-                " is another one with the same id, or the field was copied from another event.",
+                " does not mark the field with x-gdpr-sensitive, mark it. Otherwise the field is"
+                " damaged, or was copied from another event.",
                 kid=self.kid,
             )
         raise UnknownKey(

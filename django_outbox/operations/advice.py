@@ -118,10 +118,10 @@ _ADVICE: dict[str, Promise] = {
         " requeue any dead messages."
     ),
     Cause.MISSING_KEY: _(
-        "The process lacks the key that the message was encrypted with. If another service sent the"
-        " message, run manage.py outbox_keys export --topic TOPIC --for NAME there, and add the output to"
-        " OUTBOX_ENCRYPTION['TOPIC_KEYS']. Otherwise, add the key to the keyring. Restart the process,"
-        " then requeue any dead messages."
+        "The process has no key with the id that the error names, or has a different key under that id."
+        " If another service sent the message, run manage.py outbox_keys export --topic TOPIC --kid ID"
+        " --for NAME there, and put the output into OUTBOX_ENCRYPTION['TOPIC_KEYS']. Otherwise, put the"
+        " original key into the keyring. Restart the process, then requeue any dead messages."
     ),
     Cause.KEYS_UNREACHABLE: _(
         "The consumer cannot load its keyring. Check the key provider and the consumer's credentials."

@@ -243,7 +243,7 @@ groups:
         labels: { severity: page }
         annotations:
           runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-key-is-missing
-          summary: Messages cannot be decrypted, because a key is missing.
+          summary: Messages cannot be decrypted, because the right key is not available.
           description: >-
             Add the key to the consumer's keyring, or restore access to its key provider.
 

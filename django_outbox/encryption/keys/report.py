@@ -256,8 +256,7 @@ class KeyReport:
                 used = known["first_used_at"]
                 since = f"first used {used:%Y-%m-%d}" if used else "never used"
                 yield f"  {kid:<12} {known['state']:<10} {known['fingerprint']}  {since}"
-        for topic, kids in self.topic_keys.items():
-            yield f"This project has {_keys(kids)} for {topic!r}, which another service sends."
+        yield from self._imported_lines()
         yield from map(str, self.exports)
         for source, by_database in self.values.items():
             for using, counted in by_database.items():
@@ -281,6 +280,17 @@ class KeyReport:
                 yield f"{source} ({using}): {_values(counted.total)}{counts}"
         yield from map(str, self.pending_erasures)
         yield from not_counted(in_this_project(self.not_counted))
+
+    def _imported_lines(self) -> Iterator[str]:
+        counts = [each for by_database in self.values.values() for each in by_database.values()]
+        for topic, kids in self.topic_keys.items():
+            wrong = sorted({kid for each in counts for kid in each.wrong_topic_kids.get(topic, ())})
+            for kid in wrong:
+                yield f"The key {kid!r} for {topic!r} differs from the sender's key with this id."
+            if others := [kid for kid in kids if kid not in wrong]:
+                yield f"This project has {_keys(others)} for {topic!r}, which another service sends."
+        if self.topic_keys:
+            yield "Such keys are tested only with the messages that wait or are dead in the database."
 
 
 def _by_key(counts: Mapping[str, int], relation: str) -> list[str]:
@@ -315,7 +325,7 @@ def _verified(
 def _missing_topic_keys(
     place: str, counted: Census, topics: Mapping[str, list[str]]
 ) -> Iterator[str]:
-    """Yield a problem for each key that values need, and that their topic lacks in ``TOPIC_KEYS``."""
+    """Yield a problem for each key that values need, and that ``TOPIC_KEYS`` lacks or has with other bytes."""
     for topic, kids in topics.items():
         for kid in sorted(counted.topic_kids.get(topic, {})):
             count = counted.awaiting(topic, kid)
@@ -324,6 +334,13 @@ def _missing_topic_keys(
                     f"{place}: {count:,} values need the key {kid!r} of the service that sends"
                     f' {topic!r}. Add it to OUTBOX_ENCRYPTION["TOPIC_KEYS"], or discard their messages.'
                 )
+        for kid, count in sorted(counted.wrong_topic_kids.get(topic, {}).items()):
+            yield (
+                f"{place}: The key {kid!r} for {topic!r} differs from the sender's key with this id, so"
+                f" it cannot decrypt {_values(count)}. Run manage.py outbox_keys export --topic"
+                f" {shlex.quote(topic)} --kid {kid} --for NAME in the sender, and replace the key in"
+                ' OUTBOX_ENCRYPTION["TOPIC_KEYS"] with the output.'
+            )
 
 
 def leftovers(inventory: Inventory, rings: Iterable[Keyring]) -> Iterator[str]:

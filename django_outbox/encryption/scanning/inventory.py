@@ -41,6 +41,8 @@ class Census:
     #: How many of ``topic_kids`` are in received events that are finished, so that only a replay or a
     #: restore would read them. It has an entry, which may be 0, for each key of a received event.
     replay_only: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    #: How many of ``topic_kids`` are unfinished, and need another key than the imported one with their id.
+    wrong_topic_kids: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
 
     def awaiting(self, topic: str, kid: str) -> int:
         """Return the number of values under another service's key, except those in ``replay_only``."""

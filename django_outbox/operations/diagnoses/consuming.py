@@ -325,9 +325,14 @@ def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         code, level, words = "consumer_failing", Level.ERROR, {"name": row.name}
         if row.cause in KEY_CAUSES:
             code = "missing_key"
-            summary = _("'%(name)s' cannot decrypt messages, because a key is missing.") % words
+            summary = (
+                _("'%(name)s' cannot decrypt messages, because it cannot get the right key.")
+                % words
+            )
             if row.runs_tasks:
-                summary = _("Workers cannot decrypt the calls of tasks, because a key is missing.")
+                summary = _(
+                    "Workers cannot decrypt the calls of tasks, because they cannot get the right key."
+                )
         elif row.is_durable:
             continue  # These attempts include retries and revoked calls. A failure is a dead letter.
         elif row.streak >= _FAILURES:

@@ -195,7 +195,7 @@ def _succeeds(stats: Stats, tallies: Tallies, failed: list[Cohort]) -> bool:
 def _failing(stats: Stats, tallies: Tallies) -> Diagnosis | None:
     failed = list(filter(_has_failed, tallies.cohorts))
     if cohort := _first_tried(each for each in failed if each.cause in KEY_CAUSES):
-        summary = _("'%(name)s' cannot decrypt messages, because a key is missing.")
+        summary = _("'%(name)s' cannot decrypt messages, because it cannot get the right key.")
         summary %= {"name": tallies.name}
         advice = advice_for(cohort.cause)
         return _problem("missing_key", Level.ERROR, tallies, cohort, summary, advice)

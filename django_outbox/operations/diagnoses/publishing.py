@@ -224,7 +224,7 @@ def missing_key(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             button = Button(
                 _("View these messages"), selection=Selection(state=group.state, error=group.error)
             )
-            summary = _("Messages cannot be decrypted, because a key is missing.")
+            summary = _("Messages cannot be decrypted, because the right key is not available.")
             advice = advice_for(group.cause)
             yield Diagnosis("missing_key", Level.ERROR, "", summary, advice, button, group.text)
             return

@@ -43,6 +43,7 @@ from django_outbox.operations.personal_data.tokens import (
     can_decrypt,
     can_renew,
     census_of,
+    imported_key,
     kid_of,
     renewed,
 )
@@ -217,8 +218,10 @@ class DeadLetterSource(JsonColumnSource):
             if (place := binding_of(token)) and member_subject_key(token) is None:
                 if unusable is None:
                     unusable = _unusable_keys(using)
-                is_own = _needs_own_key(token, place["topic"], unusable)
-                needed[NeededKey(kid_of(token), "" if is_own else place["topic"])] += 1
+                if _needs_own_key(token, place["topic"], unusable):
+                    needed[NeededKey(kid_of(token))] += 1
+                else:
+                    needed[imported_key(token, place["topic"])] += 1
         return census_of(needed, {})
 
     def _inner_tokens(self, using: str) -> Iterator[str]:

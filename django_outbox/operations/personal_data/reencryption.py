@@ -75,6 +75,7 @@ from django_outbox.operations.personal_data.tokens import (
     can_decrypt,
     can_renew,
     census_of,
+    imported_key,
     kid_of,
     renewed,
 )
@@ -415,7 +416,8 @@ def _needed_key(member: Member, row: _Row) -> NeededKey:
     kid = kid_of(token)
     if row.kind == Kind.RECEIVED and (not kid or _waits_for_shared_key(token, row)):
         return NeededKey(kid)
-    return NeededKey(kid, _foreign_topic(member, row))
+    topic = _foreign_topic(member, row)
+    return imported_key(token, topic) if topic and row.is_unfinished else NeededKey(kid, topic)
 
 
 def _waits_for_shared_key(token: str, row: _Row) -> bool:

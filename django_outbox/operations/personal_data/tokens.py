@@ -17,6 +17,7 @@ from django_outbox.encryption.jwe import (
     is_receivers_member,
     member_binding,
     member_kid,
+    needs_other_bytes,
     open_member,
     seal_member,
     seal_member_as_receiver,
@@ -31,16 +32,31 @@ class NeededKey(NamedTuple):
     """It is empty if the value is damaged or in plaintext."""
     topic: str = ""
     """The topic if the key is another service's, and empty if it is in this project's keyring."""
+    is_wrong: bool = False
+    """Whether the value is still needed, and ``TOPIC_KEYS`` has another key with this id."""
+
+
+def imported_key(token: str, topic: str) -> NeededKey:
+    """Return the key of a value that is still needed, and that another service has encrypted."""
+    is_wrong = False
+    with suppress(EncryptionError):  # The report says that the topic's keys cannot be loaded.
+        is_wrong = needs_other_bytes(token, topic, topic_keys(topic))
+    return NeededKey(kid_of(token), topic, is_wrong)
 
 
 def census_of(needed: Counter[NeededKey], index_kids: Mapping[str, int]) -> Census:
     """Return these counts as a ``Census``."""
     by_topic: dict[str, dict[str, int]] = defaultdict(dict)
-    for (kid, topic), count in needed.items():
-        by_topic[topic][kid] = count
+    wrong: dict[str, dict[str, int]] = defaultdict(dict)
+    for (kid, topic, is_wrong), count in needed.items():
+        by_topic[topic][kid] = by_topic[topic].get(kid, 0) + count
+        if is_wrong:
+            wrong[topic][kid] = count
     own = by_topic.pop("", {})
     keyless = own.pop("", 0)
-    return Census(own, dict(index_kids), keyless, topic_kids=dict(by_topic))
+    return Census(
+        own, dict(index_kids), keyless, topic_kids=dict(by_topic), wrong_topic_kids=dict(wrong)
+    )
 
 
 def kid_of(token: str) -> str:

@@ -205,6 +205,14 @@ def test_another_services_key_is_counted_apart_from_an_own_key_with_its_id(rings
         assert counted.topic_kids == {TOPIC: {"a": 1}}
 
 
+@pytest.mark.parametrize("is_wrong", [False, True])
+def test_a_dead_letter_shows_whether_an_imported_key_is_the_senders(rings, is_wrong):
+    dead_letter(Keyring.of("default", [Key.of("a", bytes(range(32)))]) if is_wrong else THEIRS)
+    rings(default=ROTATED, TOPIC_KEYS=IMPORTED)
+    counted = DeadLetterSource().census("default")
+    assert counted.wrong_topic_kids == ({TOPIC: {"a": 1}} if is_wrong else {})
+
+
 def test_a_disabled_key_is_counted_in_a_dead_letter(rings):
     old = keyring()
     rings(default=[entry("b"), entry("a", "disabled")], TOPIC_KEYS=IMPORTED)

@@ -4,10 +4,11 @@ import json
 import os
 from base64 import b64encode
 from dataclasses import replace
+from io import StringIO
 from uuid import NAMESPACE_URL, uuid5
 
 import pytest
-from django.core.management import CommandError
+from django.core.management import CommandError, call_command
 from django.db import transaction
 
 from django_outbox import enqueue
@@ -16,7 +17,7 @@ from django_outbox.deliveries.loading import messages_of
 from django_outbox.encryption import Erased, begin_anew, erase, export_subject, rotation
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.erasure.outbox.messages import LeftoverSource
-from django_outbox.encryption.exceptions import StillInUse
+from django_outbox.encryption.exceptions import StillInUse, UnknownKey
 from django_outbox.encryption.jwe import exported_jwk, member_kid, seal_member, wrap
 from django_outbox.encryption.keys.keyrings import Key, Keyring
 from django_outbox.event_types import event_type
@@ -169,6 +170,21 @@ def test_the_status_tells_waiting_fields_from_those_for_a_replay(rings):
     Delivery.objects.update(status="done")
     assert "0 waiting or dead, 5 only for a replay" in run("outbox_keys", "status")
     assert "TOPIC_KEYS" not in run("outbox_reencrypt")
+
+
+def test_the_status_tells_an_imported_key_with_other_bytes_from_the_right_one(rings):
+    receive(sent())
+    rings(TOPIC_KEYS=imported(BILLING))
+    assert "has the key 'a'" in run("outbox_keys", "status")
+    rings(TOPIC_KEYS=imported(Keyring.of("default", [Key.of("a", os.urandom(32))])))
+    with pytest.raises(CommandError, match=f"'a' for '{SHARED}' differs.* 1 value"):
+        call_command("outbox_keys", "status", stdout=(output := StringIO()))
+    assert "has the key 'a'" not in output.getvalue()
+    [message] = messages_of(OutboxMessage.objects.all())
+    with pytest.raises(UnknownKey, match="differs from the key"):
+        len(read_message(message).payload["name"])
+    Delivery.objects.update(status="done")
+    assert "differs" not in run("outbox_keys", "status")
 
 
 def test_an_event_without_a_consumer_waits_even_in_a_project_without_keys(settings):
