@@ -24,7 +24,7 @@ from django_outbox.operations.audit import Actor
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.pauses import NAME_LENGTH, TEXT_LENGTH, active_pauses, pause, resume
 from django_outbox.operations.pauses.status import other_pauses, pause_warnings
-from django_outbox.operations.pauses.targets import queue_names, why_ignored
+from django_outbox.operations.pauses.targets import caveat_of, queue_names
 
 _TEXT = {"class": "vTextField", "autocomplete": "off"}
 
@@ -83,7 +83,7 @@ def list_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
     context = {
         "title": _("Pauses"),
         "pauses": [
-            (each, task_of(each.name) if each.kind == PauseKind.TOPIC else "", why_ignored(each))
+            (each, task_of(each.name) if each.kind == PauseKind.TOPIC else "", caveat_of(each))
             for each in active_pauses()
         ],
         "others": [(each, links.button(each.button)) for each in other_pauses()],

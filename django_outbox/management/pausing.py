@@ -25,7 +25,7 @@ from django_outbox.operations.audit import Actor
 from django_outbox.operations.messages.task_names import consumer_of_task, patterns_of_task
 from django_outbox.operations.pauses import active_pauses
 from django_outbox.operations.pauses.status import other_pauses
-from django_outbox.operations.pauses.targets import why_ignored
+from django_outbox.operations.pauses.targets import caveat_of
 
 
 class PauseCommand(OutboxCommand, ABC):
@@ -111,6 +111,6 @@ class PauseCommand(OutboxCommand, ABC):
         for each in active_pauses():
             end = f" until {with_zone(each.ends_at)}" if each.ends_at else ""
             yield f"{each}  since {with_zone(each.paused_at)}{end}  {each.paused_by}: {each.reason}"
-            if problem := why_ignored(each):
+            if problem := caveat_of(each):
                 yield f"  Warning: {problem}"
         yield from (each.summary for each in other_pauses())

@@ -275,6 +275,19 @@ def test_a_pause_holds_received_events(shop, outbox_settings, target):
     assert plain == ids(*events)
 
 
+def test_the_pause_of_a_topic_holds_the_events_that_arrive_later(shop):
+    ledger = declare(shop)
+    assert "still handled" not in run("outbox_pause", "--topic", "order.*", "--reason", "test")
+    events = foreign(aggregate=7), foreign(aggregate=7), foreign()
+    for event in events:
+        receive(event)
+        shop.tick()
+    assert not ledger
+    run("outbox_resume", "--topic", "order.*")
+    shop.tick()
+    assert sorted(ledger) == sorted(ids(*events))
+
+
 def test_the_pause_of_a_stored_queue_is_refused_with_a_command_that_works(shop):
     ledger, plain = declare(shop), declare(shop, "plain", topics=())
     with pytest.raises(CommandError) as refusal:

@@ -17,6 +17,7 @@ from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Li
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.monitoring.flow import QUEUE
 from django_outbox.operations.monitoring.stats import PauseSeen, Stats
+from django_outbox.operations.pauses.targets import still_arriving
 
 #: After this time, every worker that obeys a pause has left its queue, unless its handler is still running.
 _GRACE: Final = timedelta(seconds=30)
@@ -29,7 +30,6 @@ def paused(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         PauseKind.CONSUMER: _("The consumer '%(name)s' has been paused for %(time)s."),
         PauseKind.QUEUE: _("The queue '%(name)s' has been paused for %(time)s."),
     }
-    celery = outbox_settings().celery
     for each in (it for it in stats.pauses if not it.problem):
         words = {"name": each.name, "time": in_one_unit(stats.taken_at - each.paused_at)}
         advice = _("Its messages wait until somebody resumes it. None are lost.")
@@ -43,8 +43,8 @@ def paused(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 **words,
                 "name": task,
             }
-        elif each.kind == PauseKind.TOPIC and celery.receive_from and not celery.durable_inbox:
-            advice += " " + _("Events that arrive from other services are still handled.")
+        if warning := still_arriving(each.kind, each.name, stats.consumers):
+            advice += f" {warning}"
         yield Diagnosis("paused", Level.INFO, each.name, summary, advice, _button(), each.note)
 
 

@@ -7,17 +7,18 @@ from typing import Final
 
 from django.utils.translation import gettext as _
 
-from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import outbox_alias
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.messages.routing import form_problem, matches
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Pause, PauseKind
 from django_outbox.operations.diagnoses import Diagnosis, diagnose
-from django_outbox.operations.messages.task_names import declared_durable_tasks, runner_of, task_of
+from django_outbox.operations.messages.task_names import declared_durable_tasks, task_of
 from django_outbox.operations.monitoring.extensions import extensions
+from django_outbox.operations.monitoring.flow import consumer_processes
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.pauses import older_relays
+from django_outbox.operations.pauses.targets import still_arriving
 
 #: How many messages are read to find out which topics are in use.
 RECENT: Final = 10_000
@@ -28,8 +29,8 @@ def pause_warnings(stored: Pause) -> list[str]:
 
     For a pause of topics, a warning says that no known topic matches it, or names the relays whose
     release is too old to obey it. For any other pause, there is one warning for each paused queue
-    that is still being consumed. Another one names the queues in ``RECEIVE_FROM``, if they may have
-    events for the target.
+    that is still being consumed. Another one names the queues through which events for the target
+    keep arriving.
     """
     return [*_unmatched(stored), *_ignored(stored), *_received(stored)]
 
@@ -78,18 +79,9 @@ def _ignored(stored: Pause) -> list[str]:
 
 
 def _received(stored: Pause) -> list[str]:
-    is_event = stored.kind == PauseKind.TOPIC and not runner_of(stored.name)
-    is_task = stored.kind == PauseKind.CONSUMER and any(
-        each.task_name for each in all_consumers() if each.name == stored.name
-    )
-    queues = outbox_settings().celery.receive_from
-    if outbox_settings().celery.durable_inbox or not (queues and (is_event or is_task)):
-        return []
-    text = _(
-        "The pause stops only this project's own events, and not those that arrive through %s. Pause"
-        " their topic in the project that sends them."
-    )
-    return [text % ", ".join(f"'{each}'" for each in queues)]
+    processes = consumer_processes(stored._state.db or outbox_alias())
+    warning = still_arriving(stored.kind, stored.name, processes)
+    return [warning] if warning else []
 
 
 def other_pauses() -> list[Diagnosis]:

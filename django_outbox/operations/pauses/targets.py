@@ -30,7 +30,7 @@ from django_outbox.messages.routing import (
     pattern_regex,
 )
 from django_outbox.models import Delivery, OutboxMessage, Pause, PauseKind
-from django_outbox.operations.messages.task_names import task_of
+from django_outbox.operations.messages.task_names import runner_of, task_of
 from django_outbox.operations.monitoring.flow import ConsumerSeen, consumer_processes
 from django_outbox.operations.monitoring.tallies import TASK
 from django_outbox.operations.pauses.celery_messages import called_queues, celery_queue_of
@@ -97,6 +97,45 @@ def why_ignored(pause: Pause) -> str:
             return ""
         reason = _("The consumer now runs inside the relay. Pause it again.")
     return _("The pause of '%s' has no effect.") % shown_name(pause.name) + f" {reason}"
+
+
+def still_arriving(kind: str, name: str, processes: Sequence[ConsumerSeen]) -> str:
+    """Return a warning if events reach the consumers through a broker despite this pause, or ""."""
+    try:
+        queues = _queues_of(kind, name, processes) - set(outbox_settings().celery.stored_queues)
+    except ImproperlyConfiguredOutbox:  # The system checks report it.
+        return ""
+    if not queues:
+        return ""
+    text = _(
+        "Events that arrive through %s are still handled, because the pause holds only those in this"
+        " project's database. If another service sends them, pause the topic there."
+    )
+    return text % _listed(queues)
+
+
+def _queues_of(kind: str, name: str, processes: Sequence[ConsumerSeen]) -> set[str]:
+    """Return the brokers' queues whose workers may get such events, and do not apply the pause."""
+    received, consumers = set(outbox_settings().celery.receive_from), all_consumers()
+    if kind == PauseKind.CONSUMER and any(it.task_name for it in consumers if it.name == name):
+        return received
+    if kind != PauseKind.TOPIC or runner_of(name):
+        return set()
+    names = {
+        each.name
+        for each in consumers
+        # A Celery message can name a task that has no topics.
+        if (each.is_celery_task and not each.patterns)
+        or any(overlap(name, own) and may_subscribe(own, name) for own in each.patterns)
+    }
+    reports = [it for each in processes for it in each.reports if it.queue]
+    return received | {queue for queue, own in _readers(consumers, reports).items() if own & names}
+
+
+def caveat_of(pause: Pause) -> str:
+    """Return a warning if the pause holds nothing or only some messages, or an empty string."""
+    processes = consumer_processes(pause._state.db or outbox_alias())
+    return why_ignored(pause) or still_arriving(pause.kind, pause.name, processes)
 
 
 def _holds_stored_events(pause: Pause, alias: str) -> bool:

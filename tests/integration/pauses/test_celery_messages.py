@@ -12,6 +12,8 @@ from django.utils import timezone
 
 from django_outbox import enqueue
 from django_outbox.brokers.celery.task import ConsumerTask
+from django_outbox.consumers import consumer
+from django_outbox.consumers.registry import isolated_registry
 from django_outbox.models import ConsumerProcess, OutboxMessage, Pause, ProcessedMessage
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.diagnoses.pauses import ignored_on_queue
@@ -104,7 +106,30 @@ def test_the_workers_of_a_received_queue_are_not_blamed_for_a_pause():
 def test_the_pause_of_a_topic_warns_of_the_received_queues():
     assert "'invoices'" in pause("--topic", "order.*")
     [found] = [each for each in diagnose(collect_status()) if each.code == "paused"]
-    assert "from other services are still handled" in found.advice
+    assert "'invoices' are still handled" in found.advice
+
+
+@pytest.mark.parametrize("evidence", ["settings", "heartbeat"])
+def test_the_pause_of_a_topic_warns_of_any_queue_that_its_consumers_read(
+    settings, browse, evidence
+):
+    settings.OUTBOX = {}
+    with isolated_registry():
+        consumer("order.*", name="books")(lambda message: None)
+        if evidence == "settings":
+            queues = {"invoices": {"CONSUMERS": ["books"]}}
+            settings.OUTBOX = {"TOPOLOGY": {"EXCHANGE": "events", "QUEUES": queues}}
+        else:
+            report_of_worker("books")
+        warning = "are still handled"
+        assert warning not in pause("--topic", "refund.*")
+        assert warning in pause("--topic", "order.placed")
+        call_command("outbox_pause", stdout=(listed := StringIO()))
+        assert listed.getvalue().count(warning) == 1
+        page = browse("view_pause").get("/admin/django_outbox/pause/")
+        assert page.text.count(warning) == 1
+        found = diagnose(collect_status(with_brokers=False))
+        assert [each.subject for each in found if warning in each.advice] == ["order.placed"]
 
 
 def test_a_topic_that_only_arrives_from_another_service_cannot_be_paused():
