@@ -68,7 +68,9 @@ _MEANINGS: Final = {
     "due": _("These messages are ready, and wait for a process to take them."),
     "running": _("These messages are being handled now."),
     "blocked": _("These messages wait for an earlier message of their aggregate."),
-    "retrying": _("These messages have failed, and will be retried automatically."),
+    "retrying": _(
+        "These messages have failed or wait for an outage to end. They continue automatically."
+    ),
     "postponed": _("These messages are due later. They have not used an attempt."),
     "paused": _("These messages wait until a pause ends."),
     "dead": _(

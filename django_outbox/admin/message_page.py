@@ -209,7 +209,7 @@ _OF_A_TASK = {
     Progress.WAITING: gettext_lazy("The task waits for a worker."),
     Progress.PAUSED: gettext_lazy("The task waits until a pause ends."),
     Progress.RUNNING: gettext_lazy("The task is running."),
-    Progress.RETRYING: gettext_lazy("The task has failed, and will be retried."),
+    Progress.RETRYING: gettext_lazy("The task will be tried after a failure or an outage."),
     Progress.POSTPONED: _POSTPONED,
     Progress.HANDLED: gettext_lazy("The task has succeeded."),
     Progress.EXPECTED: gettext_lazy(

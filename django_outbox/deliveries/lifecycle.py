@@ -63,7 +63,7 @@ from django.db.models import (
 )
 from django.db.models.functions import Coalesce, Concat
 
-from django_outbox.causes import Cause
+from django_outbox.causes import OUTAGE_CAUSES, Cause
 from django_outbox.databases.bounded import has_none
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
@@ -98,6 +98,8 @@ WAITS_FOR_CODE: Final = Q(
     unroutable_since__isnull=False,
     available_at__gt=DatabaseNow(),
 )
+#: The wait for an outage uses no attempt, but nobody has scheduled it.
+_WILL_BE_RETRIED: Final = Q(attempts__gt=0) | Q(last_cause__in=[it.value for it in OUTAGE_CAUSES])
 _BLOCKING: Final = Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
 
 #: The ``last_error`` of a delivery that an operator has stopped.
@@ -115,9 +117,9 @@ class State(StrEnum):
     CLAIMED = auto()
     STARTED = auto()
     RETRYING = auto()
-    """It is due later, and has used at least one attempt."""
+    """It is due later, and has used at least one attempt or waits for the end of an outage."""
     POSTPONED = auto()
-    """It is due later, and has used no attempt."""
+    """It is due later for any other reason."""
     DONE = auto()
     DEAD = auto()
     DISCARDED = auto()
@@ -136,8 +138,8 @@ class State(StrEnum):
             case State.CLAIMED | State.STARTED:
                 return Q(_OPEN, _LEASED, is_running=self is State.STARTED)
             case State.RETRYING | State.POSTPONED:
-                attempts = Q(attempts=0) if self is State.POSTPONED else Q(attempts__gt=0)
-                return Q(pending, ~is_parked(), attempts, available_at__gt=DatabaseNow())
+                reason = _WILL_BE_RETRIED if self is State.RETRYING else ~_WILL_BE_RETRIED
+                return Q(pending, ~is_parked(), reason, available_at__gt=DatabaseNow())
             case _:
                 return Q(status=self.value)
 

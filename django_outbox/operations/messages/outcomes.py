@@ -138,6 +138,9 @@ _rank: Final = _WORST_FIRST.index
 _MEANINGS: Final = {
     MessageOutcome.WAITING: _("Due, scheduled, retrying, blocked or paused."),
     MessageOutcome.READY: _("Waits for a relay or a worker."),
+    MessageOutcome.RETRYING: _(
+        "Has failed, or waits for an outage to end. It continues by itself."
+    ),
     MessageOutcome.IN_FLIGHT: _("A worker is running it, or a relay is publishing it."),
     MessageOutcome.PAUSED: _("Waits until a pause ends."),
     MessageOutcome.HANDLED: _(

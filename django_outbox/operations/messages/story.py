@@ -234,7 +234,8 @@ def _of_delivery(delivery: Any) -> Receiver:
             progress = Progress.UNHANDLED
         case _:
             untried = Progress.POSTPONED if delivery.state == State.POSTPONED else Progress.WAITING
-            progress = Progress.RETRYING if delivery.attempts else untried
+            is_retrying = delivery.attempts or delivery.state == State.RETRYING
+            progress = Progress.RETRYING if is_retrying else untried
             due = max(delivery.available_at, destination.not_before or delivery.available_at)
     return Receiver(
         destination.kind,

@@ -207,12 +207,13 @@ class Tallies(Subject):
         """Return whether the cohort's deliveries have failed and wait for another attempt.
 
         If a broker has no queue for a delivery, or the queue accepts nothing, the delivery has failed
-        although no attempt was counted.
+        although no attempt was counted. The same applies while a consumer waits for an outage to end.
         """
         is_refused = self.kind == DestinationKind.PUBLISHER and (
             cohort.is_unknown or cohort.cause in STALL_CAUSES
         )
-        return cohort.state in WAITING and (cohort.attempts > 0 or is_refused)
+        is_held = self.kind != DestinationKind.PUBLISHER and cohort.state is State.RETRYING
+        return cohort.state in WAITING and (cohort.attempts > 0 or is_refused or is_held)
 
     def cause_of(self, *states: State) -> str:
         """Return the most frequent ``Cause`` of the deliveries in these states, or an empty string."""
