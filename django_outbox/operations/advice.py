@@ -66,8 +66,10 @@ _ADVICE: dict[str, Promise] = {
         " out-of-memory kills before you requeue the message."
     ),
     Cause.UNHANDLED: _(
-        "No consumer handles this topic. Declare a consumer or route the topic elsewhere, then requeue"
-        " any dead messages. If a Celery task was renamed and has no consumer_name, set that to the old"
+        "No consumer handles this topic. Declare a consumer, then requeue any dead messages. If nobody"
+        " needs the topic, a discard does not stop the next message. Declare a consumer that does"
+        " nothing, stop sending the topic (see the sender's SEND_TO or routes), or, for outbox_consume,"
+        " set the queue's WITHOUT_CONSUMER to 'acknowledge'. If a Celery task was renamed and has no consumer_name, set that to the old"
         " name before you requeue. Without it, a replay would repeat what the old name has handled."
     ),
     Cause.RAISED: _(

@@ -187,7 +187,9 @@ def events_unhandled(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             )
             advice = _(
                 'Deploy the task. If it was renamed, give it consumer_name="%(name)s". If nobody needs'
-                " the events, run manage.py outbox_discard --consumer %(option)s --status pending --all."
+                " the events, take the task out of the sender's SEND_TO, or deploy one with that name"
+                " that does nothing. Otherwise more will arrive. To discard those that wait, run"
+                " manage.py outbox_discard --consumer %(option)s --status pending --all."
             )
             option = each.name
             query = {"name": each.name}
@@ -200,8 +202,11 @@ def events_unhandled(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             )
             advice = _(
                 "Add the topic to a task's topics and deploy it, and the events are then handled. If nobody"
-                " needs them, run manage.py outbox_discard --consumer %(option)s --status pending"
-                " --topic TOPIC."
+                " needs them, that task can do nothing. To stop the next events without a task, take the"
+                " topic out of this queue's SEND_TO in the sender or remove its binding, or set"
+                " WITHOUT_CONSUMER to 'confirm' for the database publisher of the topic's route here."
+                " A discard removes only those that wait: manage.py outbox_discard --consumer"
+                " %(option)s --status pending --topic TOPIC."
             )
             option = f"{each.kind}:{each.name}"
             names = tuple(it.topic for it in topics)
