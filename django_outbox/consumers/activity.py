@@ -120,6 +120,10 @@ class ActivityReport:
     """The number of attempts that have failed since the last success."""
     failing_for: float = 0.0
     """The seconds since the current series of failed attempts began."""
+    failed_message: str = ""
+    """The id of the message of the last failure, if it is known."""
+    repeats: int = 0
+    """How many of the latest failures belong to that message. Successes in between do not matter."""
     cause: str = ""
     """The ``Cause`` of the last failure."""
     error: str = ""
@@ -210,6 +214,8 @@ class _Counters:
     failed: int = 0
     streak: int = 0
     failing_since: float = 0.0
+    failed_message: str = ""
+    repeats: int = 0
     last_result_at: float | None = None
     cause: str = ""
     error: str = ""
@@ -302,7 +308,14 @@ class Activity:
         self._ended_at = monotonic()
         self._running = None
 
-    def count(self, queue: str, consumer: str, cause: str | None = None, error: str = "") -> None:
+    def count(
+        self,
+        queue: str,
+        consumer: str,
+        cause: str | None = None,
+        error: str = "",
+        message_id: str = "",
+    ) -> None:
         """Count one handled message or, if ``cause`` is given, one failed attempt.
 
         ``cause`` is the failure's ``Cause`` value, and ``error`` describes the failure. A postponed
@@ -324,6 +337,10 @@ class Activity:
                 counters.streak += 1
                 if counters.streak == 1:
                     counters.failing_since = now
+                if message_id != counters.failed_message:
+                    counters.failed_message = message_id
+                    counters.repeats = 0
+                counters.repeats += bool(message_id)
                 counters.cause = cause
                 counters.error = error
 
@@ -420,6 +437,8 @@ class Activity:
             window=round(now - since, 3),
             streak=counters.streak,
             failing_for=round(now - counters.failing_since, 3) if counters.streak else 0.0,
+            failed_message=counters.failed_message,
+            repeats=counters.repeats,
             cause=counters.cause,
             error=shortened(counters.error, SHOWN_ERROR_LENGTH),
             last_result_ago=last_result_ago,

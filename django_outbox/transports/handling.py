@@ -251,7 +251,8 @@ class Handlers:
             return
         if isinstance(disposition, Postpone) and disposition.cause in UNKNOWN_CAUSES:
             return  # Waiting for a worker with newer code is not an attempt, and has its own report.
-        self.activity.count(queue, consumer, disposition.cause, disposition.reason)
+        message_id = str(message.id) if message else ""
+        self.activity.count(queue, consumer, disposition.cause, disposition.reason, message_id)
         if disposition.cause != Cause.HANDLER_POSTPONED:
             count_attempt(queue, consumer, message, has_failed=True)
 

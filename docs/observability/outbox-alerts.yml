@@ -149,7 +149,7 @@ groups:
       - alert: OutboxConsumerFailing
         expr: max by (job, subject) (django_outbox_problems{code="consumer_failing", level="error"}) > 0
         for: 15s
-        # The problem can disappear between two retries of one message. This needs Prometheus 2.42.
+        # The problem can disappear between two retries. This needs Prometheus 2.42.
         keep_firing_for: 10m
         labels: { severity: page }
         annotations:

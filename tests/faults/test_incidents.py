@@ -265,7 +265,7 @@ def test_a_message_is_postponed_without_end(stage: Stage, outbox_settings, monke
 
 
 @everywhere()
-def test_a_poison_message_fails_until_it_is_dead(stage: Stage):
+def test_a_poison_message_dies_and_only_a_second_one_makes_its_consumer_failing(stage: Stage):
     stage.running()
     stage.send({"do": "raise", "name": "Jeannette Doe"})
     wait_until(
@@ -273,6 +273,8 @@ def test_a_poison_message_fails_until_it_is_dead(stage: Stage):
     )
     if stage.transport != "celery":  # Redis has no dead-letter queue.
         diagnosed("dead_letters", "error")
+        assert "consumer_failing" not in problems()
+        stage.send({"do": "raise", "name": "Jeannette Doe"})
     failing = diagnosed("consumer_failing", "error")
     assert failing.subject == stage.consumer
     assert "ValueError" in failing.details

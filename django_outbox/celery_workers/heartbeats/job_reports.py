@@ -43,8 +43,9 @@ def report_attempts(
         failed = new.failed - old.failed
         if handled or failed:
             streak = min(new.streak, failed)
-            error = fitting_error(new.error)
-            rows.append([outbox, new.consumer, failed - streak, handled, streak, new.cause, error])
+            message_id = new.failed_message if new.repeats >= failed else ""
+            failure = [new.cause, fitting_error(new.error), message_id]
+            rows.append([outbox, new.consumer, failed - streak, handled, streak, *failure])
     # Each datagram wakes the main process, so the rows share one if they fit.
     fits = len(json.dumps(rows)) <= DATAGRAM_BYTES // 5  # macOS allows little more by default.
     if rows and fits:

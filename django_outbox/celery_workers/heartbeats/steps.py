@@ -132,12 +132,12 @@ class WritesHeartbeats(bootsteps.StartStopStep):
         return _SEARCH_INTERVAL
 
     def _count(self, *rows: Any) -> None:
-        for outbox, consumer, earlier, handled, streak, cause, error in rows:
+        for outbox, consumer, earlier, handled, streak, cause, error, message_id in rows:
             if activity := self.activities.get(OutboxTable(*outbox)):
                 # The last failures come after the successes, so that the activity sees their streak.
                 outcomes = [cause] * earlier + [None] * handled + [cause] * streak
                 for outcome in outcomes:
-                    activity.count("", consumer, outcome, error)
+                    activity.count("", consumer, outcome, error, message_id)
 
 
 class FollowsConnection(bootsteps.StartStopStep):

@@ -102,7 +102,7 @@ class TaskActivity(Activity):
         if seconds is not None:
             self.recorder.add_running_time(name, "", seconds)
         queue = self.queue_of(routing_key)
-        self.count(queue, name, cause, error)
+        self.count(queue, name, cause, error, message[0] if message else "")
         if message and isinstance(delay, int | float):
             again = RetryLater(timedelta(seconds=delay), error, cause)
             self.expect_again((queue, name), Attempted(*message), again)

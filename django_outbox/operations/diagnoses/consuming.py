@@ -318,7 +318,8 @@ def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     for row in [*(each for each in stats.flow if each.kind == CONSUMER), *queues.values()]:
         if row.name in reported or (row.kind == QUEUE and f"queue {row.name}" in reported):
             continue
-        is_pending = row.streak and _waiting(queues.get(row.queue, row)).number
+        queue = queues.get(row.queue, row)
+        is_pending = row.streak and _waiting(queue).number
         if not (row.recently_failed or is_pending) or row.cause == Cause.SERVICE_DOWN:
             continue
         ratio = (row.failure_ratio or 0.0) if row.recently_failed >= _FAILURES else 0.0
@@ -335,6 +336,14 @@ def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 )
         elif row.is_durable:
             continue  # These attempts include retries and revoked calls. A failure is a dead letter.
+        elif row.is_one_message and row.cause != Cause.OUTAGE:
+            # The message is reported as retrying or dead, if its broker keeps dead letters.
+            if queue.dead is not None or max(row.streak, row.recently_failed) < _FAILURES:
+                continue
+            summary = _(
+                "One message has failed repeatedly in '%(name)s', whose dead letters are unknown."
+            )
+            summary %= words
         elif row.streak >= _FAILURES:
             summary = _("The last %(number)d attempts of '%(name)s' have all failed.")
             summary %= {**words, "number": row.streak}
@@ -349,7 +358,6 @@ def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         reported |= {f"queue {row.queue}", row.name} if row.kind == CONSUMER else set()
         state = "retrying" if row.retrying and row.retrying.number else "dead"
         problem = _problem(code, level, row, summary, advice_for(row.cause), state, row.error)
-        queue = queues.get(row.queue, row)
         if queue.dead_cause in ("", row.cause):  # Only the table knows the cause.
             problem = replace(problem, dead_letter_queue=queue.dead_letter_queue)
         yield problem
@@ -511,7 +519,11 @@ def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
     Nothing is reported if that limit is None.
     """
-    causes = {row.dead_letter_queue: row.dead_cause for row in stats.flow}
+    # A broker does not know the cause, but the workers say if they have met an unhandled topic.
+    causes = {
+        row.dead_letter_queue: row.cause for row in stats.flow if row.cause == Cause.UNHANDLED
+    }
+    causes |= {row.dead_letter_queue: row.dead_cause for row in stats.flow if row.dead_cause}
     found: list[tuple[str, str, Count, str, Tallies | None]] = [
         (name, name, Count(number), causes.get(name, ""), None)
         for name, number in stats.dead_letters.items()

@@ -192,6 +192,17 @@ def _succeeds(stats: Stats, tallies: Tallies, failed: list[Cohort]) -> bool:
     return any(each.handled_per_minute for each in own)
 
 
+def _without_success(stats: Stats, tallies: Tallies) -> list[Cohort]:
+    """Return the failed cohorts, if they have had many attempts and nothing has succeeded since."""
+    failed = list(filter(_has_failed, tallies.cohorts))
+    if tallies.is_durable:  # The task has asked for these retries itself.
+        failed = [each for each in failed if each.cause != Cause.RAISED]
+    attempts = sum(
+        each.number * max(each.attempts - (each.state is State.STARTED), 1) for each in failed
+    )
+    return [] if attempts < MANY_ATTEMPTS or _succeeds(stats, tallies, failed) else failed
+
+
 def _failing(stats: Stats, tallies: Tallies) -> Diagnosis | None:
     failed = list(filter(_has_failed, tallies.cohorts))
     if cohort := _first_tried(each for each in failed if each.cause in KEY_CAUSES):
@@ -199,34 +210,31 @@ def _failing(stats: Stats, tallies: Tallies) -> Diagnosis | None:
         summary %= {"name": tallies.name}
         advice = advice_for(cohort.cause)
         return _problem("missing_key", Level.ERROR, tallies, cohort, summary, advice)
-    if tallies.is_durable:  # The task has asked for these retries itself.
-        failed = [each for each in failed if each.cause != Cause.RAISED]
-    attempts = sum(
-        each.number * max(each.attempts - (each.state is State.STARTED), 1) for each in failed
-    )
-    if attempts < MANY_ATTEMPTS or _succeeds(stats, tallies, failed):
+    failed = _without_success(stats, tallies)
+    count = _count(tallies, failed)
+    if count.number <= 1:  # One message may be at fault itself, so retrying() reports it.
         return None
-    count, cohort = _count(tallies, failed), max(failed, key=lambda each: each.number)
-    summary = ngettext(
-        "'%(name)s' is failing: %(number)s message waits for a retry, and none has been handled since.",
-        "'%(name)s' is failing: %(number)s messages wait for a retry, and none has been handled since.",
-        count.number,
+    cohort = max(failed, key=lambda each: each.number)
+    summary = _(
+        "'%(name)s' is failing: %(number)s messages wait for a retry, and none has been handled since."
     ) % {"name": tallies.name, "number": count}
     advice = advice_for(cohort.cause, tallies.consumer)
     return _problem("consumer_failing", Level.ERROR, tallies, cohort, summary, advice)
 
 
 def failing(stats: Stats) -> Iterator[Diagnosis]:
-    """Report each consumer or task that lacks a key, or has failed repeatedly and not succeeded since."""
+    """Report each consumer or task that lacks a key, or has failed for several messages and not succeeded since."""
     return filter(None, (_failing(stats, tallies) for tallies in _handlers(stats)))
 
 
 def retrying(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report the messages that failed more than ``limits.lag`` ago, unless ``failing()`` does."""
+    """Report the messages that have failed for ``limits.lag`` or repeatedly, unless ``failing()`` does."""
     for tallies in _handlers(stats):
         failed = list(filter(_has_failed, tallies.cohorts))
         cohort = _first_tried(failed)
-        if cohort and cohort.since_first_attempt > limits.lag and not _failing(stats, tallies):
+        if cohort is None or _failing(stats, tallies):
+            continue
+        if cohort.since_first_attempt > limits.lag or _without_success(stats, tallies):
             count = _count(tallies, failed)
             summary = ngettext(
                 "%(number)s message for '%(name)s' has failed and is being tried again.",

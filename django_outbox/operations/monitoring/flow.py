@@ -214,6 +214,8 @@ class FlowRow(Subject):
     """The number of attempts that failed within the last minute."""
     streak: int = 0
     """The highest number of attempts that have failed in a row in one worker, since its last success."""
+    is_one_message: bool = False
+    """Whether ``streak`` and ``recently_failed`` count only the attempts of one message."""
     cause: str = ""
     """The ``Cause`` of the most recent failure."""
     error: str = field(default="", repr=False)
@@ -380,9 +382,16 @@ def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
         failed_per_minute=_rate(found, now, lambda each: each.recently_failed),
         recently_failed=sum(each.recently_failed for each in reports),
         streak=failure.streak,
+        is_one_message=_is_one_message([failure, *(it for it in reports if it.recently_failed)]),
         cause=failure.cause,
         error=failure.error,
     )
+
+
+def _is_one_message(failing: Sequence[ActivityReport]) -> bool:
+    """Return whether the same message explains all the failures that these reports count."""
+    is_repeated = all(it.repeats >= max(it.streak, it.recently_failed, 1) for it in failing)
+    return is_repeated and len({each.failed_message for each in failing}) == 1
 
 
 def _are_postponed(reports: Sequence[ActivityReport]) -> bool:

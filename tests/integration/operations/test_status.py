@@ -455,7 +455,8 @@ def of_ledger() -> list[tuple[str, str]]:
         ),
         (waiting(-10, 5, cause=Cause.RAISED), []),
         (waiting(-100, 5, cause=Cause.RAISED), [("retrying", "warning")]),
-        (waiting(-100, 5, cause=Cause.RAISED, attempt=5), [("consumer_failing", "error")]),
+        (waiting(-100, 5, cause=Cause.RAISED, attempt=5), [("retrying", "warning")]),
+        (waiting(-10, 5, cause=Cause.RAISED, attempt=5), [("retrying", "warning")]),
         (
             {**waiting(-100, 5, cause=Cause.RAISED, attempt=5), "recently_handled": 9},
             [("retrying", "warning")],

@@ -129,11 +129,30 @@ def test_a_misspelt_pattern_leads_to_send_to(settings, app_path):
     assert "SEND_TO" in problem("retrying").advice
 
 
-def test_a_consumer_whose_only_message_waits_for_a_retry_is_failing_but_not_behind():
+def test_a_consumer_whose_only_message_waits_for_a_retry_is_neither_failing_nor_behind():
     deliver(**failed(2, attempts=3))
-    process(streak=3, failing_for=3600, last_result_ago=120)
-    assert [code for code, level, _ in problems() if level == "error"] == ["consumer_failing"]
-    assert "consumer_behind" not in [code for code, _, _ in problems()]
+    process(streak=3, repeats=3, failed_message="a", failing_for=3600, last_result_ago=120)
+    assert problems() == [("retrying", "warning", "ledger")]
+    deliver(**failed(2))
+    assert ("consumer_failing", "error", "ledger") in problems()
+
+
+@pytest.mark.parametrize(
+    ("other", "is_failing"),
+    [
+        ({"recently_handled": 9}, False),
+        ({"streak": 2, "recently_failed": 2, "repeats": 2, "failed_message": "a"}, False),
+        ({"streak": 1, "repeats": 1, "failed_message": "long ago"}, False),
+        ({"streak": 2, "recently_failed": 2, "repeats": 2, "failed_message": "b"}, True),
+        ({"streak": 2, "recently_failed": 2, "repeats": 1, "failed_message": "a"}, True),
+    ],
+)
+def test_one_dead_message_does_not_make_its_consumer_failing(other, is_failing):
+    deliver(status="dead")
+    process(streak=5, recently_failed=5, repeats=5, failed_message="a")
+    process("other:2", **other)
+    codes = {code for code, *_ in problems()}
+    assert codes == ({"consumer_failing", "dead_letters"} if is_failing else {"dead_letters"})
 
 
 def test_a_success_in_another_process_is_progress():
