@@ -479,3 +479,12 @@ def test_a_received_event_is_replayed_in_the_outbox_that_has_it(settings):
             call_command("outbox_replay", "--all", *options, stdout=StringIO())
             assert deliveries.get().status == "pending"
     assert stored() == [0, 1]
+
+
+def test_the_state_of_a_message_is_read_from_its_own_database(listed):
+    row = OutboxMessage.objects.using(OTHER).create(message_id=uuid7(), topic="a.b", payload={})
+    out = StringIO()
+    call_command("outbox_stats", id=row.message_id, stdout=out)
+    assert f"outbox in {OTHER}: due" in out.getvalue()
+    with pytest.raises(CommandError, match="No message has"):
+        call_command("outbox_stats", id=row.message_id, database="default")

@@ -23,6 +23,7 @@ from django_outbox.foundation.logs.names import shown_name, with_kind
 from django_outbox.foundation.logs.text import printable
 from django_outbox.foundation.logs.times import duration, in_words, with_zone
 from django_outbox.management.arguments import database_errors_in_words
+from django_outbox.management.one_message import state_lines, states_of
 from django_outbox.management.output import OutboxCommand, Verbatim, lines
 from django_outbox.operations.diagnoses import diagnose, headline, overdue
 from django_outbox.operations.diagnoses.merging import Problem, by_cause
@@ -96,6 +97,11 @@ class Command(OutboxCommand):
             " Examples: 90s, 15m, 2h.",
         )
         parser.add_argument(
+            "--id",
+            help="Show the state of this message for each consumer, without its payload. Give a"
+            " message id, a short id, a durable task's id, or the sender's id of a received event.",
+        )
+        parser.add_argument(
             "--database",
             help="The alias of the outbox's database. Default: all of OUTBOX['DATABASES'].",
         )
@@ -107,6 +113,9 @@ class Command(OutboxCommand):
             raise CommandError(f"DATABASES has no {alias!r}. It has: {', '.join(connections)}.")
         if seconds is not None and seconds <= 0:
             raise CommandError("--watch takes a number of seconds above 0.")
+        if options["id"] is not None:
+            self._show_message(alias, options)
+            return
         omitted = [] if alias else left_out()
         found = self._show(alias, omitted, options)
         try:
@@ -121,6 +130,19 @@ class Command(OutboxCommand):
         for name, each in found.items():
             if options["max_age"] is not None and isinstance(each, Stats):
                 _fail_if_too_old(each, options["max_age"], f"In {name}: " if name else "")
+
+    def _show_message(self, alias: str | None, options: dict[str, Any]) -> None:
+        if options["watch"] is not None or options["max_age"] is not None:
+            raise CommandError("--id cannot be combined with --watch or --max-age.")
+        aliases = [alias] if alias else listed_aliases() or [outbox_alias()]
+        messages, failures = states_of(str(options["id"]).strip(), aliases)
+        if options["json"]:
+            self.stdout.write(json.dumps({"messages": messages}))
+        else:
+            for each in messages:
+                self.stdout.write(lines(state_lines(each)))
+        if failures:
+            raise CommandError(lines(failures))
 
     def _show(
         self, alias: str | None, omitted: list[str], options: dict[str, Any]

@@ -28,3 +28,15 @@ def identities_of(event_ids: Iterable[str], recent: OutboxMessageQuerySet) -> se
     """Return the ids that handlers would see for these ids from any source of the ``recent`` events."""
     sources = list(recent.values_list("source", flat=True).distinct()[:_SOURCES])
     return {event_identity(source or "", each) for each in event_ids for source in sources}
+
+
+def with_event_id(among: OutboxMessageQuerySet, text: str, most: int) -> set[int]:
+    """Return the primary keys of received events to which their sender gave this id.
+
+    Each of its two queries returns at most ``most``. The old events of a source without recent ones are missed.
+    """
+    __traceback_hide__ = True
+    recent = recently_received(among)
+    derived = among.filter(message_id__in=identities_of([text], recent)).order_by()
+    places = (derived, recent.filter(event_id=text))
+    return {pk for rows in places for pk in rows.values_list("pk", flat=True)[:most]}
