@@ -1,4 +1,4 @@
-"""The search among one task's calls by an argument.
+"""The search among one task's calls by an argument, and the steps that it shares with the search in payloads.
 
 Arguments may be encrypted and have no index, so each request reads a limited number of calls, newest
 first. The term is posted and compared in this process. Neither it nor a value that matches
@@ -7,7 +7,7 @@ reaches a URL, a log or an SQL statement.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from time import monotonic
 from typing import Any, Final
@@ -25,14 +25,15 @@ from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.choosing import row_id
 from django_outbox.admin.deliveries import is_name
 from django_outbox.admin.links import Links
-from django_outbox.admin.rows import age, id_link, short_ids
+from django_outbox.admin.rows import age, id_link, name, note_of, short_ids
 from django_outbox.admin.terms import Term
 from django_outbox.foundation.logs.text import printable
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.messages.pasted import ids_in, unwrapped
-from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.selection import FoundMessages, Selection
 from django_outbox.operations.messages.states import with_state
+from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.monitoring.tallies import TASK
 
 #: The most calls that one request reads.
@@ -51,13 +52,13 @@ class Searched:
     """What one request has read and found."""
 
     looked_to: int | None
-    """The id of the row before which the search can continue, or None if no older call is left."""
+    """The id of the row before which the search can continue, or None if no older one is left."""
     matches: dict[int, str] = field(default_factory=dict, repr=False)
     """The values that have matched, by the id of their row."""
     read: int = 0
     unreadable: int = 0
     shortened: int = 0
-    """The number of calls that are not JSON, of which only Celery's text for logs was searched."""
+    """The number of messages of which only a part was searched, such as Celery's text for logs."""
 
 
 @sensitive_variables()
@@ -79,58 +80,98 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         searched = _search(among, selection, term)
         entry.count = len(searched.matches)
         entry.details = f"Calls searched: {searched.read:,}."
-    found = list(with_state(among.filter(pk__in=list(searched.matches)).order_by("-id")))
-    note_outcomes(found)
+    found = rows_found(among, searched)
     if found:
         which = Selection(message_ids=tuple(each.message_id for each in found))
         with audited("messages.reveal", which, by=Actor.of_request(request)) as entry:
             audit_rows(request, found, _("Matching arguments revealed"))
             entry.count = len(found)
             entry.details = "Only the arguments that matched a search."
-    short = short_ids(each.message_id for each in found)
-
-    def cells(call: Any) -> dict[str, Any]:
-        return {
-            "link": id_link(
-                call.message_id, short[call.message_id], admin.page_address(call.pk), new_tab=True
-            ),
-            "badge": badge(call),
-            "age": age(call.created_at, call.clock),
-            "value": lambda: printable(searched.matches[call.pk]),
-        }
-
     context = {
         "title": _("Calls of %s") % task,
         "task": task,
         "back": back,
-        "searched": searched,
         "is_continued": bool(selection.before),
-        "oldest": among.filter(pk=searched.looked_to or 0).first(),
+    }
+    return results_page(admin, request, "found_calls.html", term, searched, found, context)
+
+
+def rows_found(among: OutboxMessageQuerySet, searched: Searched) -> list[OutboxMessage]:
+    """Return the messages that have matched, newest first, with their states."""
+    found = list(with_state(among.filter(pk__in=list(searched.matches)).order_by("-id")))
+    note_outcomes(found)
+    return found
+
+
+@sensitive_variables()
+def results_page(
+    admin: MessagesAdmin,
+    request: HttpRequest,
+    template: str,
+    term: str,
+    searched: Searched,
+    found: list[OutboxMessage],
+    context: dict[str, Any],
+) -> HttpResponse:
+    """List the matches, and say how far back the search has got."""
+    __traceback_hide__ = True
+    short = short_ids(each.message_id for each in found)
+
+    def cells(message: Any) -> dict[str, Any]:
+        url = admin.page_address(message.pk)
+        return {
+            "name": name(task_of(message.topic) or message.topic, note_of(message)),
+            "link": id_link(message.message_id, short[message.message_id], url, new_tab=True),
+            "badge": badge(message),
+            "age": age(message.created_at, message.clock),
+            "value": lambda: printable(searched.matches[message.pk]),
+        }
+
+    covered = admin.get_queryset(request).filter(pk__gte=searched.looked_to or 0)
+    shared = {
+        "searched": searched,
+        "oldest": covered.order_by("id").first(),
         "found": [(each, cells(each)) for each in found],
         # A function, so that the term is not among the variables of a template's error report.
         "term": lambda: term,
     }
-    return admin.respond(request, "found_calls.html", context, is_personal=True)
+    return admin.respond(request, template, shared | context, is_personal=True)
 
 
 @sensitive_variables()
 def _search(among: OutboxMessageQuerySet, selection: Selection, term: str) -> Searched:
     __traceback_hide__ = True
-    calls = selection.find(among=among, newest_first=True, most=CALLS, seconds=SECONDS)
-    ids = [each.id for each in calls.matches]
-    searched = Searched(calls.looked_to)
     wanted = Term(term)
     own_ids = {unwrapped(term), *ids_in(term)}
-    until = monotonic() + SECONDS
-    for row in _rows(among, ids):
-        searched.read += 1
+
+    def look_at(row: OutboxMessage, searched: Searched) -> None:
+        __traceback_hide__ = True
         for own in own_ids & {row.correlation_id, str(row.message_id)} - {""}:
             searched.matches[row.pk] = own
+        arguments = arguments_of(as_call(row))
+        searched.shortened += isinstance(arguments["args"], str)
+        if values := wanted.found_in(_values(arguments)):
+            searched.matches[row.pk] = " · ".join(values)
+
+    calls = selection.find(among=among, newest_first=True, most=CALLS, seconds=SECONDS)
+    return read_messages(among, calls, look_at, monotonic() + SECONDS)
+
+
+@sensitive_variables()
+def read_messages(
+    among: OutboxMessageQuerySet,
+    messages: FoundMessages,
+    look_at: Callable[[OutboxMessage, Searched], None],
+    until: float,
+) -> Searched:
+    """Let ``look_at`` note whether each message matches, until enough do or ``monotonic()`` is ``until``."""
+    __traceback_hide__ = True
+    ids = [each.id for each in messages.matches]
+    searched = Searched(messages.looked_to)
+    for row in _rows(among, ids):
+        searched.read += 1
         try:
-            arguments = arguments_of(as_call(row))
-            searched.shortened += isinstance(arguments["args"], str)
-            if values := wanted.found_in(_values(arguments)):
-                searched.matches[row.pk] = " · ".join(values)
+            look_at(row, searched)
         except Exception:  # A key is missing, or another program has written the row.
             searched.unreadable += 1
         if row.pk != ids[-1] and (len(searched.matches) >= MATCHES or monotonic() >= until):

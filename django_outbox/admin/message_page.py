@@ -241,7 +241,7 @@ def _read_message(messages: OutboxMessageQuerySet, object_id: str) -> OutboxMess
     return with_state(messages.defer(None).filter(pk=pk)).first()
 
 
-def _without_arguments(message: OutboxMessage) -> Any:
+def without_arguments(message: OutboxMessage) -> Any:
     """Return the message's payload, without the arguments if the message calls a task."""
     if message.kind in CALL_KINDS:
         return {**message.payload, "call": MASK}
@@ -329,7 +329,7 @@ def _message_page(
     is_final = (
         state is MessageState.DISCARDED and not among.filter(RESTORE.takes, pk=message.pk).exists()
     )
-    topic, payload = message.topic, _without_arguments(message)
+    topic, payload = message.topic, without_arguments(message)
     is_personal = has_personal(topic, payload)
     holds_others = state.status in (Status.PENDING, Status.DEAD)
     with bound_to_outbox():  # A cloned message must not show what the original tenant has stored.

@@ -12,9 +12,11 @@ from typing import TYPE_CHECKING, Any
 from django.contrib import admin
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
+from django.utils.decorators import method_decorator
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
+from django.views.decorators.debug import sensitive_post_parameters
 
 from django_outbox.admin import menu, rows
 from django_outbox.admin.base import MessagesAdmin
@@ -52,6 +54,7 @@ class OutboxMessageAdmin(MessagesAdmin):
         ("id/<uuid:key>/", "search.by_id", "by_id"),
         ("search/", "search.search_page", "search"),
         ("search/calls/", "call_search.page", "find_calls"),
+        ("search/payloads/", "payload_search.page", "find_payloads"),
         ("act/<slug:name>/", "actions.action_page", "act"),
         ("progress/<uuid:key>/", "progress.progress_page", "progress"),
         ("<int:pk>/reveal/", "message_page.reveal", "reveal"),
@@ -72,6 +75,7 @@ class OutboxMessageAdmin(MessagesAdmin):
 
         return MessageList
 
+    @method_decorator(sensitive_post_parameters("text"))
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
@@ -84,6 +88,8 @@ class OutboxMessageAdmin(MessagesAdmin):
             "title": _("Outbox messages"),
             "can_search_people": people_can_be_searched(),
             "can_search_calls": may_reveal_arguments(self, request),
+            # A function, so that the text is not among the variables of an error report.
+            "unmatched_text": lambda: request.POST.get("text", ""),
             "panel_seconds": dashboard.SECONDS,
             **(extra_context or {}),
         }

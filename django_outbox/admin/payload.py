@@ -58,20 +58,32 @@ def pretty(value: Any) -> str:
     return text if len(text) <= SHOWN else f"{text[:SHOWN]}\n…"
 
 
-def _rendered(topic: str, payload: Any, show: Callable[[Member], SafeString]) -> SafeString:
+def unmasked_text(topic: str, payload: Any) -> str:
+    """Return the text of ``masked_html()``, with a value that nobody can guess for each masked field."""
     __traceback_hide__ = True
-    # Replace personal fields with placeholders, escape the JSON, then replace the placeholders with
-    # HTML. The nonce is random, so a payload cannot contain a placeholder.
-    nonce = uuid4().hex
+    return _with_placeholders(topic, payload, lambda member: SafeString())[0]
+
+
+def _with_placeholders(
+    topic: str, payload: Any, show: Callable[[Member], SafeString]
+) -> tuple[str, str, list[SafeString]]:
+    """Return the JSON with ``nonce:index`` for each personal field, the nonce, and those fields' HTML."""
+    __traceback_hide__ = True
+    nonce = uuid4().hex  # It is random, so a payload cannot contain a placeholder.
     holder = [deepcopy(payload)]
     shown: list[SafeString] = []
     for member in find_personal_fields(topic, holder):
         shown.append(show(member))
         member.replace(f"{nonce}:{len(shown) - 1}")
-    text = escape(pretty(holder[0]))
+    return pretty(holder[0]), nonce, shown
+
+
+def _rendered(topic: str, payload: Any, show: Callable[[Member], SafeString]) -> SafeString:
+    __traceback_hide__ = True
+    text, nonce, shown = _with_placeholders(topic, payload, show)
     stand_in = re.compile(rf"&quot;{nonce}:(\d+)&quot;")
     # The text is escaped, and the replacements come from format_html.
-    return mark_safe(stand_in.sub(lambda found: shown[int(found[1])], text))  # noqa: S308
+    return mark_safe(stand_in.sub(lambda found: shown[int(found[1])], escape(text)))  # noqa: S308
 
 
 def _masked(member: Member) -> SafeString:

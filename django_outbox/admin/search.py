@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from functools import partial
+from http import HTTPStatus
 from uuid import UUID
 
 from django.apps import apps
@@ -32,7 +33,7 @@ from django_outbox.models import DeadLetterStatus, Delivery, OutboxMessageQueryS
 from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.operations.messages.outcomes import dead_letters, has_outcomes
 from django_outbox.operations.messages.pasted import ids_in, readings, unwrapped
-from django_outbox.operations.messages.received_ids import identities_of, recently_received
+from django_outbox.operations.messages.received_ids import with_event_id
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import declared_durable_tasks
 from django_outbox.operations.personal_data.index_tags import tags_to_search
@@ -82,7 +83,11 @@ def search_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     if request.method != "POST" or not text:
         return HttpResponseRedirect(admin.list_address())
     found = _in_each_outbox(admin, partial(_search, admin, request, text))
-    return _show(admin, request, found, _not_found(is_address=bool(_ADDRESS.fullmatch(text))))
+    response = _show(admin, request, found, _not_found(is_address=bool(_ADDRESS.fullmatch(text))))
+    if not found:
+        # The browser posts the text again, so the list can offer it without a URL, cookie or session.
+        response.status_code = HTTPStatus.TEMPORARY_REDIRECT
+    return response
 
 
 @sensitive_variables()
@@ -107,8 +112,8 @@ def _search_exactly(
     is_withheld = _is_withheld(text)
     own = _by_message_id(among, text)
     found = set() if own is None else {own}
-    if outbox_settings().celery.durable_inbox and not is_withheld:
-        found |= _by_event_id(among, text)
+    if outbox_settings().celery.durable_inbox and not is_withheld and "\x00" not in text:
+        found |= with_event_id(among, text, 2)
     if len(found) > 1:
         return admin.list_address(query_string(Selection(event_id=text)))
     if found:
@@ -125,17 +130,6 @@ def _search_exactly(
 def _is_withheld(text: str) -> bool:
     """Return whether the text must not be sent to the database, which may log it."""
     return bool(_ADDRESS.fullmatch(unwrapped(text))) and people_can_be_searched()
-
-
-@sensitive_variables()
-def _by_event_id(among: OutboxMessageQuerySet, text: str) -> set[int]:
-    """Return the primary keys of a few received events to which their sender gave this id."""
-    if "\x00" in text:
-        return set()
-    recent = recently_received(among)
-    derived = among.filter(message_id__in=identities_of([text], recent)).order_by()
-    places = (derived, recent.filter(event_id=text))
-    return {pk for rows in places for pk in rows.values_list("pk", flat=True)[:2]}
 
 
 @sensitive_variables()
@@ -236,6 +230,9 @@ def _not_found(*, is_address: bool) -> str:
         )
     if is_address and people_can_be_searched():
         sentences.append(_("To search for an aggregate id with an @, put a colon before it."))
+    sentences.append(
+        _("To find this exact value in the payloads' plain fields, choose “Look in payloads”.")
+    )
     return " ".join(sentences)
 
 

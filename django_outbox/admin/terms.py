@@ -17,7 +17,7 @@ from django_outbox.foundation.logs.times import local
 from django_outbox.operations.messages.pasted import ids_in, unwrapped
 
 #: Digits with a leading zero are a code, so ``007`` is not 7.
-_NUMBER: Final = re.compile(r"-?(?:0|[1-9]\d*)(?:\.\d+)?(?:e[+-]\d{1,3})?")
+NUMBER: Final = re.compile(r"-?(?:0|[1-9]\d*)(?:\.\d+)?(?:e[+-]\d{1,3})?")
 _THOUSANDS: Final = re.compile(r"-?[1-9]\d{0,2}(?:[.,' _]\d{3})+")
 _DAY: Final = re.compile(r"\d{4}-\d\d-\d\d")
 _TIMESTAMP: Final = re.compile(r"\d{4}-\d\d-\d\d[t ]\d\d:\d\d[\d:.]*(?:z|[+-]\d\d:?\d\d)?")
@@ -63,7 +63,7 @@ class Term:
     def matches(self, value: str) -> bool:
         """Return whether the value is the term, or contains it as a whole word."""
         __traceback_hide__ = True
-        if self._numbers and _NUMBER.fullmatch(value) and Decimal(value) in self._numbers:
+        if self._numbers and NUMBER.fullmatch(value) and Decimal(value) in self._numbers:
             return True
         return any(map(self._pattern.search, _spellings(value)))
 
@@ -131,5 +131,5 @@ def _numbers(text: str) -> Iterator[Decimal]:
         if _THOUSANDS.fullmatch(whole):
             whole = re.sub(r"[^\d-]", "", whole)
         number = f"{whole or 0}.{fraction}" if fraction else whole
-        if _NUMBER.fullmatch(number):
+        if NUMBER.fullmatch(number):
             yield Decimal(number)

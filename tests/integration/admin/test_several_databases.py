@@ -190,3 +190,14 @@ def test_a_pause_names_the_database_in_which_it_has_failed(client):
         client.post(f"{PAUSES}new/", TOPIC | EVERYWHERE)
     assert f"failed in the database '{OTHER}'" in told(client.get(PAUSES), "error")
     assert Pause.objects.active().exists()
+
+
+@pytest.mark.parametrize(("start", "other"), [(LIST, OTHER), (THERE, "default")])
+def test_the_search_in_payloads_offers_the_other_databases(client, start, other):
+    order = dead(other)
+    OutboxMessage.objects.using(other).update(payload={"order": "SO-7"})
+    offer = client.post(f"{start}search/", {"text": "SO-7"}, follow=True)
+    assert f'formaction="{start}search/payloads/"' in offer.text
+    first = client.post(f"{start}search/payloads/", {"text": "SO-7"})
+    [url] = re.findall('formaction="(.*?)"', first.text)
+    assert f"{LIST}in/{other}/{order.pk}/change/" in client.post(url, {"term": "SO-7"}).text

@@ -169,3 +169,10 @@ def test_the_keys_of_a_dictionary_are_found(mail, support):
     call = mail.delay({4711: "gold"})
     assert found(support.post(SEARCH, {"term": "4711"})) == [call.id]
     assert found(support.post(SEARCH, {"term": "args"})) == []
+
+
+def test_the_id_of_a_task_finds_its_state_but_no_argument(mail, support):
+    said = run("outbox_stats", "--id", mail.delay(ADDRESS).id)
+    assert "shop.mail" in said
+    assert ADDRESS not in said
+    assert found(support.post(f"{LIST}search/payloads/", {"term": ADDRESS})) == []
