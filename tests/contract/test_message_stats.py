@@ -15,12 +15,12 @@ from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.operations.messages import received_ids
 from tests.integration.admin.conftest import make
 from tests.support.celery_shop import PATH, shop
-from tests.support.databases import on_every_database
+from tests.support.databases import on_every_database, on_every_database_and_mongodb
 from tests.support.receiving import STORING, foreign, receive
 
 __all__ = ["shop"]
 
-pytestmark = [pytest.mark.slow, on_every_database]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
@@ -45,6 +45,7 @@ def shown(text):
     return json.loads(stats("--json", f"--id={text}"))["messages"]
 
 
+@on_every_database
 def test_each_consumer_has_its_state_and_no_payload_is_shown(receiver):
     with transaction.atomic():
         message_id = enqueue("order.placed", {"order": "SO-88213"}).message_id
@@ -60,6 +61,7 @@ def test_each_consumer_has_its_state_and_no_payload_is_shown(receiver):
     assert list(Delivery.objects.order_by("id").values()) == before
 
 
+@on_every_database_and_mongodb
 def test_an_id_may_be_short_or_pasted(database):
     row = make(last_error="no route\x1b[2J")
     for text in (row.message_id.hex[-8:], f" “{row.message_id.hex.upper()}”, "):
@@ -80,6 +82,7 @@ def test_a_received_event_is_found_by_either_id(receiver, monkeypatch, recent, e
         shown("order 8")
 
 
+@on_every_database
 def test_an_event_whose_id_was_taken_is_shown_too(receiver):
     taken = make().message_id
     receive(foreign(event_id=taken))
@@ -88,6 +91,7 @@ def test_an_event_whose_id_was_taken_is_shown_too(receiver):
     assert [each["id"] for each in shown(spare)] == [str(spare)]
 
 
+@on_every_database_and_mongodb
 def test_a_wrong_id_is_an_error(database):
     for text in ("", "order 7", "\0"):
         with pytest.raises(CommandError, match="not a valid message id"):

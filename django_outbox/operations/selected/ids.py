@@ -9,10 +9,12 @@ from typing import Any, Final
 from uuid import UUID
 
 from django.db import Error as DatabaseError
+from django.db import connections
 from django.db.models import Q, QuerySet
 
 from django_outbox.conf import has_durable_setting
 from django_outbox.databases import outbox_alias, serving
+from django_outbox.databases.features import uses_sql
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
 from django_outbox.foundation.orm.tables import has_table
@@ -38,7 +40,10 @@ def short_id_in(text: str) -> str:
 
 
 def ids_like(part: str, rows: QuerySet[Any]) -> set[UUID]:
-    """Return up to two message ids of these rows that begin or end with ``part``. No index helps."""
+    """Return ids of these rows that begin or end with ``part``, enough to tell one from several."""
+    if not uses_sql(connections[rows.db]):  # MongoDB's backend cannot match a part of a UUID.
+        ids = rows.order_by().values_list("message_id", flat=True).iterator()
+        return {it for it in ids if str(it).startswith(part) or str(it).endswith(part)}
     found = rows.filter(Q(message_id__endswith=part) | Q(message_id__startswith=part))
     return set(found.order_by().values_list("message_id", flat=True).distinct()[:2])
 
