@@ -98,8 +98,8 @@ class Command(OutboxCommand):
         )
         parser.add_argument(
             "--id",
-            help="Show the state of this message for each consumer, without its payload. Give a"
-            " message id, a short id, a durable task's id, or the sender's id of a received event.",
+            help="Show one message's state for each consumer. Give its id, short id, task id or"
+            " sender's id.",
         )
         parser.add_argument(
             "--database",

@@ -1,24 +1,27 @@
 """Support finds an order by a value in its payload, but never by one that its page hides."""
 
 import pytest
+from django.contrib import admin
+from django.contrib.auth.models import User
+from django.contrib.messages.storage.cookie import CookieStorage
 from django.db import OperationalError, connection
 from django.template.response import TemplateResponse
 from django.test.utils import CaptureQueriesContext
 from django.views.debug import ExceptionReporter
 
-from django_outbox.admin import call_search, lists, payload_search
+from django_outbox.admin import call_search, lists, payload_search, search
 from django_outbox.admin.messages import OutboxMessageAdmin
 from django_outbox.admin.payload import SHOWN
 from django_outbox.messages.routing import CALL_PREFIXES, DJANGO_TASKS, DOCUMENT_PREFIXES
 from django_outbox.models import OutboxMessage
 from tests.integration.admin.conftest import LIST, NAME, TOPIC, hidden, make
-from tests.support.databases import on_every_database
+from tests.support.databases import on_every_database, on_mongodb
 from tests.support.receiving import foreign, receive
 
 pytestmark = pytest.mark.slow
 
 SEARCH = f"{LIST}search/payloads/"
-ORDER = "SO-88213"
+ORDER = "20278213"  # It could be a short id too.
 
 
 @pytest.fixture
@@ -34,6 +37,7 @@ def look(client, term):
     return found(client.post(SEARCH, {"term": term}))
 
 
+@on_every_database
 def test_a_search_without_a_match_offers_the_payloads(support):
     order = make(payload={"order": ORDER})
     offer = support.post(f"{LIST}search/", {"text": ORDER}, follow=True)
@@ -155,3 +159,19 @@ def test_an_error_report_lacks_the_value(support, monkeypatch, url, owner, name)
     data = report.get_traceback_data()
     frames = [each["vars"] for each in data["frames"]]
     assert ORDER not in f"{frames} {data['filtered_POST_items']}"
+
+
+@on_mongodb
+def test_both_steps_work_on_mongodb(database, rf, monkeypatch):
+    def post(view, **data):
+        request = rf.post(SEARCH, data)
+        request.user = User(is_superuser=True, is_staff=True)  # MongoDB has no test users.
+        request._messages = CookieStorage(request)
+        return view(admin.site._registry[OutboxMessage], request)
+
+    monkeypatch.setattr(call_search, "MATCHES", 1)
+    older, newer = make(payload={"order": int(ORDER)}), make(payload={"orders": [ORDER]})
+    assert post(search.search_page, text=ORDER).status_code == 307
+    for before, message in ((0, newer), (newer.pk, older)):
+        page = post(payload_search.page, term=ORDER, before=before).render()
+        assert f"{LIST}{message.pk}/change/" in page.text
