@@ -2,15 +2,18 @@
 
 An action on a filter covers the matches on all pages, oldest first. It is limited to those that the
 confirmation page counted or, if there were too many, to messages that were enqueued before then.
+It changes only the deliveries that the rows of the list stand for.
 """
 
 from __future__ import annotations
 
 import shlex
-from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Any
+from uuid import UUID
 
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest
@@ -20,7 +23,7 @@ from django.utils.translation import gettext as _
 
 from django_outbox.admin.audit import audit_rows, audit_selection
 from django_outbox.admin.base import MessagesAdmin
-from django_outbox.admin.choosing import NAMED, Choice
+from django_outbox.admin.choosing import NAMED, Choice, row_id
 from django_outbox.admin.confirming import (
     ACTIONS,
     AdminAction,
@@ -32,13 +35,22 @@ from django_outbox.admin.confirming import (
 )
 from django_outbox.admin.links import Links
 from django_outbox.admin.lists import query_string, selection_in
+from django_outbox.admin.rows import aggregate_of
 from django_outbox.databases import database_for
 from django_outbox.databases.bounded import has_none
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.rows import chunks
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.messages.routing import fitting_topic
-from django_outbox.models import AuditEntry, Delivery, OutboxMessageQuerySet, Status
+from django_outbox.models import (
+    AuditEntry,
+    Delivery,
+    DeliveryStatus,
+    DestinationKind,
+    OutboxMessageQuerySet,
+    Status,
+)
+from django_outbox.models.paused import read_pauses
 from django_outbox.operations.bulk import SELECTION, Step
 from django_outbox.operations.messages.changes import (
     CHUNK,
@@ -48,27 +60,27 @@ from django_outbox.operations.messages.changes import (
     RESTORE,
     Action,
     Changed,
-    count_reasons,
 )
 from django_outbox.operations.messages.deliveries import applies_to
 from django_outbox.operations.messages.failed import failures_among
-from django_outbox.operations.messages.forgotten import Include, ageing_warning, is_ageing
+from django_outbox.operations.messages.forgotten import ageing_warning, is_ageing
 from django_outbox.operations.messages.outcomes import (
     MessageOutcome,
     dead_letters,
-    deciding_deliveries,
     has_delivery,
     has_outcomes,
     is_message_of_letter,
+    listed_among,
 )
 from django_outbox.operations.messages.replay_order import passed_text
-from django_outbox.operations.messages.search import Match
+from django_outbox.operations.messages.search import Match, MessageSearch
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.tallies import TASK
-from django_outbox.operations.selected.base import Consent, Preview
+from django_outbox.operations.selected.audience import Audience
+from django_outbox.operations.selected.base import Consent
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
-from django_outbox.operations.selected.outbox import preview_of
+from django_outbox.operations.selected.outbox import SelectedMessages
 
 #: The most messages that a confirmation page counts without being asked to count all of them.
 MOST = 100_000
@@ -76,6 +88,9 @@ MOST = 100_000
 SECONDS = 1.5
 #: The maximum number of matching messages that one request of a bulk action reads.
 _PER_STEP = 20_000
+#: The most deliveries to spare that a confirmation form posts back.
+_SPARED = 50_000
+_WAITING = MessageOutcome.WAITING
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +98,11 @@ class Chosen(Choice):
     """The messages that an action applies to: those with ``ids``, or all matches of a filter."""
 
     selection: Selection | None = None
+    spared: tuple[str, ...] | None = None
+    """The deliveries of the counted messages that the confirmation page has left out, if it knows them.
+
+    Each is written as ``MESSAGE-DESTINATION`` with primary keys, because a replay can change its own id.
+    """
 
     @classmethod
     def read(cls, form: QueryDict) -> Chosen:
@@ -90,12 +110,19 @@ class Chosen(Choice):
         selection = selection_in(form.get("filters", "")) if "filters" in form else None
         if selection is None and "filters" in form:
             raise BadRequest("The submitted filters are not valid.")
-        return cls.posted(form, is_whole_list=selection is not None, selection=selection)
+        spared = tuple(form.get("spared", "").split()) if "spared" in form else None
+        for each in spared or ():
+            for number in each.split("-", 1):
+                row_id(number)
+        is_whole_list = selection is not None
+        return cls.posted(form, is_whole_list=is_whole_list, selection=selection, spared=spared)
 
     def fields(self) -> Iterator[tuple[str, str]]:
         yield from Choice.fields(self)
         if self.selection is not None:
             yield "filters", query_string(self.selection)
+        if self.spared is not None:
+            yield "spared", " ".join(self.spared)
 
     def last_id(self, among: OutboxMessageQuerySet) -> int:
         """Return the highest row id that the action may change."""
@@ -113,14 +140,18 @@ class Chosen(Choice):
 
 @dataclass(frozen=True, slots=True)
 class _Reach:
-    """How an action follows listed messages to their deliveries. Ticked ones have no ``selection``."""
+    """How an action follows listed messages to their deliveries."""
 
     action: Action
-    selection: Selection | None
+    listed: Selection
+    """The filters of the list."""
+    is_ticked: bool = False
+    spared: frozenset[str] | None = None
+    """As in ``Chosen``. If they are known, all other deliveries are changed, whatever their state is now."""
 
     @property
     def has_deliveries(self) -> bool:
-        if self.selection is not None and not self.selection.outcome:
+        if not (self.is_ticked or self.listed.outcome):
             return False
         return self.action is not REPLAY and has_outcomes()
 
@@ -142,28 +173,79 @@ class _Reach:
 
     def deliveries(self, messages: OutboxMessageQuerySet) -> QuerySet[Delivery]:
         """Return the deliveries that the action applies to, for at most one chunk of messages."""
-        outcome = MessageOutcome.DISCARDED if self.action is RESTORE else None
-        if self.selection is not None:
-            outcome = self.selection.outcome
-        return deciding_deliveries(messages, outcome).filter(self._takes_delivery())
+        keys = self._keys_of(messages)
+        if self.spared is None:
+            ids = self._listed_ids(list(keys))
+        else:
+            ids = [pk for pk, pair in _unfinished(keys).items() if pair not in self.spared]
+        rows = Delivery.objects.using(messages.db).filter(id__in=ids)
+        return rows.filter(self._takes_delivery())
+
+    def divide(self, counted: Sequence[int]) -> tuple[QuerySet[Delivery], tuple[str, ...]]:
+        """Return the deliveries of these messages that the action changes, and those that it spares."""
+        changed: set[int] = set()
+        spared: list[str] = []
+        for ids in chunks(counted):
+            messages = every_message().filter(id__in=ids)
+            changed.update(self.deliveries(messages).values_list("id", flat=True))
+            unfinished = _unfinished(dict(messages.values_list("message_id", "id")))
+            spared += (pair for pk, pair in unfinished.items() if pk not in changed)
+        database = database_for(every_message().db)
+        rows = Delivery.objects.using(database.alias)
+        rows = rows.filter(database.has_pk_in(sorted(changed))) if changed else rows.none()
+        return rows, tuple(spared)
 
     def all_deliveries(self, messages: OutboxMessageQuerySet) -> QuerySet[Delivery]:
-        """Return ``deliveries()`` for all chosen messages, however many a filter matches."""
-        if self.selection is None:
-            return self.deliveries(messages)
-        rows = self.selection.outcome.candidates() if self.selection.outcome else None
+        """Return ``deliveries()`` for all matches of a filter, however many they are."""
+        rows = self.listed.outcome.candidates() if self.listed.outcome else None
         if rows is None:
             return Delivery.objects.using(messages.db).none()
         own = messages.filter(message_id=OuterRef("message_id"))
-        return rows.using(messages.db).filter(self._takes_delivery(), ~has_none(own))
+        rows = rows.using(messages.db).filter(destination__kind__in=DestinationKind.values)
+        return rows.filter(self._takes_delivery(), ~has_none(own))
+
+    def _keys_of(self, messages: OutboxMessageQuerySet) -> dict[UUID, int]:
+        """Return the primary keys, by message id, of the messages whose deliveries the action can change."""
+        has_left = Q(status=Status.PUBLISHED)
+        if self.action is DISCARD:  # The discard of a replay makes its message published again.
+            has_left |= Q(pk__in=list(_replays(messages).not_leased().values_list("pk", flat=True)))
+        return dict(messages.filter(has_left).values_list("message_id", "id"))
+
+    def _listed_ids(self, message_ids: list[UUID]) -> list[int]:
+        """Return the ids of the deliveries that the list's rows of these messages stand for."""
+        rows = self.listed.listed_deliveries(message_ids, read_pauses(every_message().db))
+        by_message = defaultdict[UUID, list[Any]](list)
+        for each in rows.values_list("id", "message_id", "rank", named=True):
+            by_message[each.message_id].append(each)
+        tab = self.listed.outcome
+        if tab is None and self.action is RESTORE:
+            tab = MessageOutcome.DISCARDED
+        return [each.id for own in by_message.values() for each in listed_among(own, tab)]
 
     def _takes_delivery(self) -> Q:
         found = applies_to(self.action)
         if self.action is REQUEUE:  # A countdown is not a failure.
             found &= ~Q(State.POSTPONED.condition, last_cause="")
-        if self.selection is not None and self.selection.error:
-            found &= self.selection.has_error()
+        if self.listed.error and not self.is_ticked and self.spared is None:
+            found &= self.listed.has_error()
         return found
+
+
+def _replays(messages: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
+    """Return the messages that are in the outbox again because of a replay."""
+    return messages.filter(status__in=DISCARD.statuses, replayed_at__isnull=False)
+
+
+def _unfinished(keys: dict[UUID, int]) -> dict[int, str]:
+    """Return the deliveries of these messages that are not done, as in ``Chosen.spared``, by their ids."""
+    rows = Delivery.objects.using(every_message().db).filter(message_id__in=list(keys))
+    rows = rows.filter(destination__kind__in=DestinationKind.values)
+    found = rows.values_list("id", "message_id", "destination_id", "status")
+    return {
+        pk: f"{keys[message_id]}-{destination_id}"
+        for pk, message_id, destination_id, status in found
+        if status != DeliveryStatus.DONE
+    }
 
 
 def _among(matches: Sequence[Match], counted: Sequence[int]) -> Sequence[Match]:
@@ -177,24 +259,22 @@ class MessageFlow(Flow[Chosen]):
 
     subject = "messages"
 
-    def preview(self, action: AdminAction, chosen: Chosen) -> Confirmation:
+    def preview(self, action: AdminAction, chosen: Chosen, audience: Audience) -> Confirmation:
         """Count the chosen messages by topic.
 
         For a filter, counting stops after ``MOST`` messages or ``SECONDS`` seconds, unless the operator
         has asked to count all of them.
         """
         among = self.admin.get_queryset(self.request)
-        reach = _Reach(action.action, chosen.selection)
-        messages = chosen.messages(among)
+        reach = self._reach(action, chosen)
         if chosen.selection is None:
-            seen = self._count_ticked(reach, chosen, messages)
+            seen = self._count_ticked(reach, chosen, among, audience)
         else:
-            seen = self._count_matches(reach, chosen, chosen.selection, among)
+            seen = self._count_matches(reach, chosen, among, audience)
             seen.parts = parts_of(chosen.selection)
             seen.context["command"] = command_for(action, chosen.selection)
-        if action.name == REQUEUE.name and not seen.has_rest:
-            with database_for(among.db).reading_many():
-                _add_risks(seen, reach, messages)
+            if action.action is RESTORE:
+                seen.narrow = partial(_of_discard, chosen.selection, _task_of_origin(self.request))
         if action.action in (REQUEUE, DISCARD):
             seen.context["failed_elsewhere"] = _count_failed_elsewhere(chosen, among)
         posted = self.request.POST
@@ -207,39 +287,50 @@ class MessageFlow(Flow[Chosen]):
         }
         return seen
 
+    def _reach(self, action: AdminAction, chosen: Chosen) -> _Reach:
+        if chosen.selection is not None:
+            return _Reach(action.action, chosen.selection)
+        listed = selection_in(_list_query(self.request, chosen)) or Selection()
+        return _Reach(action.action, listed, is_ticked=True)
+
     def _count_ticked(
-        self, reach: _Reach, chosen: Chosen, ticked: OutboxMessageQuerySet
+        self, reach: _Reach, chosen: Chosen, among: OutboxMessageQuerySet, audience: Audience
     ) -> Confirmation:
+        ticked = chosen.messages(among)
         # Read the leases only once, because a lease can start or expire between two queries.
         in_flight = list(ticked.in_flight().values_list("pk", flat=True))
         free = ticked.exclude(pk__in=in_flight)
         rows = reach.changeable(free).values_list("id", "status", "topic")
         matches = [Match(*row, error="", is_in_flight=False) for row in rows]
-        seen = _counted(reach.action, chosen, [matches])
+        seen = _counted(reach, chosen, among, matches, audience)
         seen.counts += Changed(in_flight=len(in_flight), others=free.count() - len(matches))
         seen.named = [
-            ("", f"{each.topic} {each.message_id}", self.admin.page_address(each.pk))
+            (
+                aggregate_of(each),
+                f"{each.topic} {each.message_id}",
+                self.admin.page_address(each.pk),
+            )
             for each in ticked.order_by("id")[:NAMED]
         ]
         return seen
 
     def _count_matches(
-        self, reach: _Reach, chosen: Chosen, selection: Selection, among: OutboxMessageQuerySet
+        self, reach: _Reach, chosen: Chosen, among: OutboxMessageQuerySet, audience: Audience
     ) -> Confirmation:
+        selection = reach.listed
         last = chosen.last_id(among)
         chosen = replace(chosen, last=last)
         conditions = (reach.takes_now(selection), Q(id__lte=last))
         found = selection.find(*conditions, among=among, most=MOST, seconds=SECONDS)
+        matches = found.matches
         # A search that was narrowed to a range of ids may have missed matches outside that range.
-        if found.selection is selection and (found.looked_to or last) >= last:
-            matches = _among(found.matches, chosen.counted)
-            return _counted(reach.action, chosen.remembering([it.id for it in matches]), [matches])
-        if "count_all" not in self.request.POST:
-            return Confirmation(chosen, Changed(len(found.matches)), Counter(), has_rest=True)
-        batches = selection.search(*conditions, among=among).batches()
-        seen = _counted(reach.action, chosen, (each.matches for each in batches))
-        seen.chosen = replace(chosen, total=seen.number + seen.counts.skipped)
-        return seen
+        if found.selection is not selection or (found.looked_to or last) < last:
+            if "count_all" not in self.request.POST:
+                counts = Changed(len(matches))
+                return Confirmation(chosen, counts, Counter(), audience, has_rest=True)
+            batches = selection.search(*conditions, among=among).batches()
+            matches = [match for batch in batches for match in batch.matches]
+        return _counted(reach, chosen, among, _among(matches, chosen.counted), audience)
 
     def prepare(self, action: AdminAction, chosen: Chosen, reason: str, consent: Consent) -> Start:
         """Store the ticked ids, or the filters and what the confirmation page has counted."""
@@ -248,16 +339,20 @@ class MessageFlow(Flow[Chosen]):
         title = str(action.title)
         plan = replace(chosen, last=chosen.last_id(among)).plan()
         plan |= {"action": action.slug, "from_task": _task_of_origin(request)}
+        plan["counted"] = chosen.counted
+        if chosen.spared is not None:
+            plan["spared"] = chosen.spared
         if selection := chosen.selection:
             plan[SELECTION] = selection.as_json()
-            plan |= {"after": selection.after, "counted": chosen.counted}
+            plan["after"] = selection.after
             which = _("everything that matches: %s") % selection.describe()
             return Start(plan, selection, partial(audit_selection, request, which, title, reason))
         plan["ids"] = list(chosen.ids)
         named = chosen.messages(among).order_by("id")
         ids = tuple(named.values_list("message_id", flat=True))
-        reach = _Reach(action.action, None)
-        rows = list(reach.changeable(_accepted(reach, named, consent).not_leased()))
+        reach = replace(self._reach(action, chosen), spared=_spared_in(plan))
+        counted = named.filter(pk__in=chosen.counted or chosen.ids)
+        rows = list(reach.changeable(_accepted(reach, counted, consent).not_leased()))
         logged = Selection(message_ids=ids) if ids else "no existing message"
         return Start(plan, logged, partial(audit_rows, request, rows, title, reason))
 
@@ -268,10 +363,20 @@ class MessageFlow(Flow[Chosen]):
         if step.plan["after"] >= step.plan["last"]:
             return True
         if "ids" in step.plan:
-            self._change(step, _Reach(action, None), among, step.plan["ids"])
+            reach = _Reach(action, Selection(), is_ticked=True, spared=_spared_in(step.plan))
+            ids = list(step.plan.get("counted") or step.plan["ids"])
+            # The confirmation page has promised to skip these, whatever their state is now.
+            uncounted = among.filter(pk__in=set(step.plan["ids"]).difference(ids))
+            in_flight = uncounted.in_flight().count()
+            skipped = Changed(in_flight=in_flight, others=uncounted.count() - in_flight)
+            self._change(step, reach, among, ids, skipped)
             return True
         selection = Selection.from_json(step.plan[SELECTION])
-        reach = _Reach(action, selection)
+        spared = _spared_in(step.plan)
+        if action is DISCARD and spared is not None and selection.outcome in _WAITING.parts:
+            # A counted retry must not escape because it has become due.
+            selection = replace(selection, outcome=_WAITING)
+        reach = _Reach(action, selection, spared=spared)
         rest = replace(selection, after=step.plan["after"], before=step.plan["last"] + 1)
         search = rest.search(reach.takes_now(selection), among=among)
         for batch in search.batches(most=_PER_STEP, seconds=step.seconds_left):
@@ -281,18 +386,27 @@ class MessageFlow(Flow[Chosen]):
             for start in range(0, len(ids), CHUNK):
                 if start and not step.seconds_left:
                     return False
-                self._change(step, reach, search.wanted, ids[start : start + CHUNK])
+                self._change(step, reach, search.wanted, ids[start : start + CHUNK], Changed())
             step.record(after=batch.looked_to or step.plan["last"])
         return bool(step.plan["after"] >= step.plan["last"])
 
     def _change(
-        self, step: Step, reach: _Reach, among: OutboxMessageQuerySet, ids: list[int]
+        self,
+        step: Step,
+        reach: _Reach,
+        among: OutboxMessageQuerySet,
+        ids: list[int],
+        skipped: Changed,
     ) -> None:
         """Change one chunk. Each transaction commits together with the record of its progress."""
         reason = step.plan["reason"]
         consent = consent_in(step.plan)
         apply = partial(reach.action.apply, reason=reason, include=consent.forgotten)
-        record = partial(self.record, step, after=max(ids))
+        after = max(step.plan.get("ids") or ids)
+
+        def record(done: Changed) -> None:
+            self.record(step, done + skipped, after=after)
+
         chunk = among.filter(pk__in=ids)
         if not reach.has_deliveries:
             apply(chunk, record=record)
@@ -301,13 +415,15 @@ class MessageFlow(Flow[Chosen]):
             matching = list(_accepted(reach, chunk, consent).values_list("pk", flat=True))
         # The outbox comes first, so that a message which gets its delivery meanwhile is not missed.
         rows = self.admin.get_queryset(self.request).filter(pk__in=matching)
+        replays = set(_replays(rows).values_list("message_id", flat=True))
         first = apply(rows, record=lambda done: step.record(done.changed))
         deliveries = SelectedDeliveries(reach.action, reach.deliveries(rows), consent)
         message_ids = dict(deliveries.changeable().values_list("id", "message_id"))
         forgotten = len(set(deliveries.forgotten().values_list("message_id", flat=True)))
 
         def record_as_messages(done: Changed) -> None:
-            changed = min(done.changed, len(set(message_ids.values())))
+            # A discarded replay has already been counted with its outbox row.
+            changed = min(done.changed, len(set(message_ids.values()) - replays))
             others = max(first.others - changed - forgotten, 0)
             record(Changed(changed, first.in_flight, others, first.forgotten + forgotten))
 
@@ -329,40 +445,59 @@ def _accepted(
     return messages.filter(~has_delivery(consent.leaves_out(reach.action.verb)))
 
 
-def _counted(action: Action, chosen: Chosen, batches: Iterable[Sequence[Match]]) -> Confirmation:
-    """Preview the action on the outbox rows that were found."""
-    preview = Preview()
-    ageing = set[str]()
-    for matches in batches:
-        preview += preview_of(matches, lambda rows: action.skips(rows, Include.NONE))
-        for ids in chunks([each.id for each in matches]) if action is REPLAY else ():
-            ageing.update(
-                every_message().filter(is_ageing(), id__in=ids).values_list("topic", flat=True)
-            )
-    warnings = list(filter(None, [ageing_warning(ageing)]))
-    if preview.counts.passed:
-        warnings.append(passed_text(preview.counts.passed))
-    return Confirmation(chosen, preview.counts, preview.by_topic(), warnings=warnings)
+def _spared_in(plan: dict[str, Any]) -> frozenset[str] | None:
+    return frozenset(plan["spared"]) if "spared" in plan else None
 
 
-def _add_risks(seen: Confirmation, reach: _Reach, messages: OutboxMessageQuerySet) -> None:
-    """Add the warnings and the questions of a requeue or a restore, and the discards that it undoes."""
+def _of_discard(selection: Selection, task: str, note: str) -> list[tuple[str, str]]:
+    return [("filters", query_string(selection, error=note, undo=1)), ("from_task", task)]
+
+
+def _counted(
+    reach: _Reach,
+    chosen: Chosen,
+    among: OutboxMessageQuerySet,
+    matches: Sequence[Match],
+    audience: Audience,
+) -> Confirmation:
+    """Preview the action on the messages that were found, and on their deliveries."""
     action = reach.action
-    rows: QuerySet[Delivery] = Delivery.objects.using(messages.db).none()
-    if reach.has_deliveries:
+    chosen = replace(chosen.remembering([each.id for each in matches]), spared=None)
+    messages = chosen.messages(among)
+    rows: QuerySet[Delivery] = Delivery.objects.using(among.db).none()
+    if reach.has_deliveries and matches and chosen.counted:
+        rows, spared = reach.divide([each.id for each in matches])
+        chosen = replace(chosen, spared=spared if len(spared) <= _SPARED else None)
+    elif reach.has_deliveries and matches:
         rows = reach.all_deliveries(messages)
-    deliveries = SelectedDeliveries(action, rows, Consent())
-    forgotten = set(deliveries.forgotten().values_list("message_id", flat=True))
-    untouched = deliveries.untouched()
-    seen.counts += Changed(-untouched.total(), forgotten=len(forgotten))
-    seen.by_topic -= untouched
-    seen.add_risks(messages, deliveries)
-    if action is RESTORE and reach.selection is not None:
-        reasons = count_reasons(messages.filter(RESTORE.takes), rows)
-        seen.context["discards"] = [
-            (line, number, query_string(reach.selection, error=line, undo=1))
-            for line, number in reasons.most_common(NAMED)
-        ]
+    deliveries = SelectedDeliveries(action, rows, Consent(), is_counted=True)
+    if action is DISCARD:  # Before the outbox rows, because those of a replay may have deliveries.
+        with database_for(among.db).reading_many():
+            audience.add_deliveries(action.verb, rows)
+    selected = SelectedMessages(action, MessageSearch(messages), Consent())
+    preview = selected.preview_of(matches, audience)
+    seen = Confirmation(chosen, preview.counts, preview.by_topic(), audience)
+    if action is REPLAY:
+        seen.warnings += _replay_warnings(matches, preview.counts)
+    elif action is not DISCARD:
+        with database_for(among.db).reading_many():
+            forgotten = set(deliveries.forgotten().values_list("message_id", flat=True))
+            untouched = deliveries.untouched()
+            seen.counts += Changed(-untouched.total(), forgotten=len(forgotten))
+            seen.by_topic -= untouched
+            seen.add_deliveries(messages, deliveries)
+    return seen
+
+
+def _replay_warnings(matches: Sequence[Match], counts: Changed) -> Iterator[str]:
+    ageing = set[str]()
+    for ids in chunks([each.id for each in matches]):
+        rows = every_message().filter(is_ageing(), id__in=ids)
+        ageing.update(rows.values_list("topic", flat=True))
+    if warning := ageing_warning(ageing):
+        yield warning
+    if counts.passed:
+        yield passed_text(counts.passed)
 
 
 def _count_failed_elsewhere(chosen: Chosen, among: OutboxMessageQuerySet) -> int:

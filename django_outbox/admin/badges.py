@@ -26,14 +26,15 @@ from django_outbox.deliveries.recovery.stages import is_revoked_call
 from django_outbox.messages.routing import Kind
 from django_outbox.models import DestinationKind, OutboxMessage, Status
 from django_outbox.models.paused import Paused, read_pauses
-from django_outbox.operations.messages.failed import failures_among
+from django_outbox.operations.messages.failed import Failure, failures_among
 from django_outbox.operations.messages.outcomes import (
     MessageOutcome,
     has_outcomes,
     held_in_outbox,
+    listed_among,
     outcome_of,
-    worst_first,
 )
+from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState, state_of
 from django_outbox.operations.messages.story import Progress
 from django_outbox.operations.messages.task_names import queue_in_topic, task_of
@@ -73,19 +74,25 @@ class Summary:
     errors: list[str] = field(default_factory=list)
 
 
-def note_outcomes(messages: Iterable[OutboxMessage]) -> None:
+def note_outcomes(messages: Iterable[OutboxMessage], listed: Selection | None = None) -> None:
     """Give each message its ``summary``. The number of queries does not depend on their number.
 
-    The messages must have been loaded through ``with_state()``.
+    The messages must have been loaded through ``with_state()``. In a list, ``listed`` has the filters,
+    and a summary describes only the consumers that match them.
     """
+    listed = listed or Selection()
+    tab = None if listed.outcome in _SUCCEEDED else listed.outcome
     rows: list[Any] = list(messages)
     paused = read_pauses(outbox_alias()) if rows and has_outcomes() else Paused()
     published = [each.message_id for each in rows if each.status == Status.PUBLISHED]
-    deliveries, held = _deliveries(published, paused), held_in_outbox(paused)
+    deliveries, held = _deliveries(listed, published, paused), held_in_outbox(paused)
     on_brokers, queue_of = failures_among(rows), cache(queue_of_destination)
     calls = _durable_calls([each.pk for each in rows if each.kind == Kind.DURABLE_TASK])
     for message in rows:
-        own, failed = deliveries.get(message.message_id, []), on_brokers.get(message.message_id, [])
+        own = listed_among(deliveries.get(message.message_id, []), tab)
+        failed = on_brokers.get(message.message_id, [])
+        if tab:  # Other failures behind a broker do not put a message into a tab.
+            failed = [each for each in failed if each.is_in_table and tab is MessageOutcome.DEAD]
         queue, is_revoked = calls.get(message.pk, (queue_in_topic(message.topic), False))
         summary = _in_outbox(message)
         has_succeeded = all(outcome_of(each) in _SUCCEEDED for each in own)
@@ -93,6 +100,7 @@ def note_outcomes(messages: Iterable[OutboxMessage]) -> None:
             summary.state = failed[0].progress
             summary.queue = failed[0].name if failed[0].is_in_table else ""
         elif own:
+            own.sort(key=lambda each: (each.rank, not each.last_error))
             summary = summary_of_delivery(own[0], outcome_of(own[0]))
             queue = queue or queue_of(own[0].destination.kind, own[0].destination.name)
             is_unhandled = own[0].destination.kind == DestinationKind.UNHANDLED
@@ -105,7 +113,7 @@ def note_outcomes(messages: Iterable[OutboxMessage]) -> None:
         elif message.kind == Kind.DURABLE_TASK and message.status == Status.PUBLISHED:
             summary.state = Progress.UNKNOWN  # Its delivery has been pruned.
         summary.queue = summary.queue or queue
-        summary.errors = _errors(message, own, [(each.name, each.error) for each in failed])
+        summary.errors = _errors(message, summary.state, own, failed)
         summary.attempts = (own[0] if own else message).attempts
         message.summary = summary
 
@@ -141,12 +149,11 @@ def _with_revokes(rows: QuerySet[Any]) -> QuerySet[Any]:
     return annotated
 
 
-def _deliveries(ids: Collection[UUID], paused: Paused) -> dict[UUID, list[Any]]:
+def _deliveries(listed: Selection, ids: Collection[UUID], paused: Paused) -> dict[UUID, list[Any]]:
     found = defaultdict(list)
     if ids and has_deliveries(outbox_alias()):
-        for each in for_summary(worst_first(ids, outbox_alias(), paused)).select_related(
-            "destination"
-        ):
+        rows = for_summary(listed.listed_deliveries(ids, paused))
+        for each in rows.select_related("destination"):
             found[each.message_id].append(each)
     return found
 
@@ -173,15 +180,17 @@ def _in_outbox(message: OutboxMessage) -> Summary:
     return Summary(state, TIMES[MessageOutcome(state.value)][0], at)
 
 
-def _errors(message: OutboxMessage, own: list[Any], others: list[tuple[str, str]]) -> list[str]:
-    """Return the last error of each consumer that has not succeeded, or else that of the relay."""
-    failed = (
-        it for it in own if outcome_of(it) not in _SUCCEEDED or it.last_cause == Cause.EXPECTED
-    )
-    found = [
-        (each.destination.name, each.last_error) for each in failed if each.last_error
-    ] + others
-    if found:
+def _errors(
+    message: OutboxMessage, state: TextChoices, own: list[Any], failed: list[Failure]
+) -> list[str]:
+    """Return the last error of each consumer that has the row's state, or else that of the relay."""
+    found = []
+    for each in own:
+        its_state = summary_of_delivery(each, outcome_of(each)).state
+        if each.last_error and its_state not in _SUCCEEDED and its_state == state:
+            found.append((each.destination.name, each.last_error))
+    found += [(each.name, each.error) for each in failed if each.progress == state]
+    if found or (own and state not in _SUCCEEDED):
         return [error if task_of(message.topic) else f"{name}: {error}" for name, error in found]
     # An earlier release may have restored the message, and left the note of its discard.
     is_discarded = message.status == Status.DISCARDED

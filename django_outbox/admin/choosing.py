@@ -79,11 +79,9 @@ class Choice:
         return replace(self, last=table.aggregate(last=Max("id"))["last"] or 0)
 
     def remembering(self, found: Sequence[int]) -> Self:
-        """Return the choice with the ids that the confirmation page has found in the whole list."""
-        if self.ids:
-            return replace(self, total=0)
+        """Return the choice with the ids that the confirmation page has counted."""
         known = tuple(found) if len(found) <= REMEMBERED else ()
-        return replace(self, total=len(found), counted=known or self.counted)
+        return replace(self, total=0 if self.ids else len(found), counted=known or self.counted)
 
     def plan(self) -> dict[str, Any]:
         """Return the part of a bulk action's plan that is the same for every kind of row."""

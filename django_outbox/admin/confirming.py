@@ -21,7 +21,8 @@ from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.bulk import BulkAction
-from django_outbox.admin.choosing import ReasonForm
+from django_outbox.admin.choosing import NAMED, ReasonForm
+from django_outbox.databases import database_for
 from django_outbox.deliveries.recovery.rules import Rule, ruled
 from django_outbox.models import AuditEntry, Delivery, OutboxMessageQuerySet
 from django_outbox.operations.bulk import Step
@@ -32,6 +33,7 @@ from django_outbox.operations.messages.changes import (
     RESTORE,
     Action,
     Changed,
+    count_reasons,
 )
 from django_outbox.operations.messages.forgotten import (
     Include,
@@ -43,6 +45,7 @@ from django_outbox.operations.messages.outcomes import MessageOutcome
 from django_outbox.operations.messages.replay_order import passed_text
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import task_of
+from django_outbox.operations.selected.audience import Audience
 from django_outbox.operations.selected.base import Consent
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
 from django_outbox.operations.selected.warnings import warnings_about
@@ -55,6 +58,8 @@ _QUESTIONS: Final = {"interrupted": Rule.WARNS, "revoked": Rule.IF_NAMED}
 _COUNTS: Final = ("in_flight", "forgotten", "discarded", "partly", "handled", "refused", "passed")
 #: The number of chunks of calls that a confirmation page decrypts for its warnings.
 _WARNED_CHUNKS: Final = 2
+#: Seconds for which a confirmation page inspects single messages to name their consumers.
+AUDIENCE_SECONDS = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,10 +112,8 @@ ACTIONS: Final = {
             DISCARD,
             gettext_lazy("Discard"),
             gettext_lazy(
-                "These messages will not be sent or run, and those that they were blocking will follow."
-                " An event is discarded only for the consumers at which it has the state that the list"
-                " shows. You can restore the messages until they are pruned, except for revoked calls."
-                " The reason is stored with each message."
+                "Messages that these were blocking will follow. You can restore a discarded message"
+                " until it is pruned, unless it is a revoked call. The reason is stored with it."
             ),
             ngettext_lazy("%d message discarded.", "%d messages discarded."),
             frozenset({MessageOutcome.DEAD, MessageOutcome.WAITING, *MessageOutcome.WAITING.parts}),
@@ -131,9 +134,7 @@ ACTIONS: Final = {
             REPLAY,
             gettext_lazy("Replay"),
             gettext_lazy(
-                "The messages are delivered again to every consumer with their original"
-                " message ids. A consumer skips a message as long as its inbox records it."
-                " Deliveries that have failed run again, even if they were then discarded."
+                "The messages are delivered again with their original message ids."
                 " A replayed Celery task runs again, so a filter includes Celery tasks only if"
                 " it selects them by message id, correlation id or topic. The calls of durable tasks"
                 " are skipped."
@@ -172,6 +173,7 @@ class Confirmation:
     counts: Changed
     by_topic: Counter[str]
     """The messages that would be changed."""
+    audience: Audience
     parts: list[tuple[object, object]] = field(default_factory=list)
     """The label and the value of each filter."""
     warnings: list[str] = field(default_factory=list)
@@ -185,16 +187,34 @@ class Confirmation:
     revoked: int = 0
     included: str = ""
     """``interrupted`` or ``revoked``, if the action includes these calls because it has no others."""
+    has_left_out_calls: bool = False
+    """Whether ``named`` would include calls that the action leaves out."""
+    narrow: Callable[[str], Iterable[tuple[str, str]]] | None = None
+    """A function that returns the hidden inputs which choose only the discard with a given note."""
     context: dict[str, Any] = field(default_factory=dict)
     """What only this list adds to the page."""
 
-    def add_risks(self, messages: OutboxMessageQuerySet, deliveries: SelectedDeliveries) -> None:
+    def add_deliveries(
+        self, messages: OutboxMessageQuerySet, deliveries: SelectedDeliveries
+    ) -> None:
+        """Add the consumers of the deliveries, and the risks of running them and the outbox rows."""
+        if deliveries.action is not DISCARD:
+            self._add_risks(messages, deliveries)
+        accepted = Consent(
+            interrupted=self.included == "interrupted", revoked=self.included == "revoked"
+        )
+        changed = replace(deliveries, consent=accepted).changeable()
+        with database_for(changed.db).reading_many():
+            self.audience.add_deliveries(deliveries.action.verb, changed)
+
+    def _add_risks(self, messages: OutboxMessageQuerySet, deliveries: SelectedDeliveries) -> None:
         """Add the warnings, and count the interrupted and revoked calls, which the other numbers must not include."""
-        if deliveries.action is DISCARD:
-            return
         # The warnings cover all work that the operator can still include.
         risky = replace(deliveries, consent=Consent(Include.ALL, interrupted=True, revoked=True))
         self.warnings += warnings_about(risky.action, messages, risky, max_chunks=_WARNED_CHUNKS)
+        if risky.action is RESTORE:
+            discarded = (messages.filter(RESTORE.takes), risky.changeable())
+            self.audience.discards.update(count_reasons(*discarded))
         topics = deliveries.applicable().values_list("topic", flat=True)
         found = {
             name: Counter(topics.filter(ruled(deliveries.action.verb, Delivery, rule)))
@@ -207,8 +227,7 @@ class Confirmation:
         if self.included:
             self.by_topic = found[self.included]
             self.counts += Changed(self.by_topic.total())
-        if any(found[name] for name in found if name != self.included):
-            self.named = []  # It would name calls that are left out.
+        self.has_left_out_calls = any(found[name] for name in found if name != self.included)
 
     @property
     def number(self) -> int:
@@ -223,6 +242,22 @@ class Confirmation:
         return bool(
             is_open or counts.changed or counts.forgotten or counts.partly or counts.handled
         )
+
+    @property
+    def discards(self) -> list[tuple[str, int, list[tuple[str, str]]]]:
+        """Return the note and the number of the largest discards that are undone, and how to choose each."""
+        reasons = self.audience.discards
+        found = []
+        for note, number in reasons.most_common(NAMED):
+            fits_filter = 0 < len(note) <= 255
+            narrow = self.narrow if fits_filter and len(reasons) > 1 else None
+            found.append((note, number, list(narrow(note)) if narrow else []))
+        return found
+
+    @property
+    def other_discards(self) -> int:
+        """Return the number of undone discards whose note is not listed in ``discards``."""
+        return sum(number for _note, number in self.audience.discards.most_common()[NAMED:])
 
     @property
     def topics(self) -> list[tuple[str, int]]:
@@ -265,7 +300,7 @@ class Flow(BulkAction, Generic[_C]):
         self.name = name
 
     @abstractmethod
-    def preview(self, action: AdminAction, chosen: _C) -> Confirmation:
+    def preview(self, action: AdminAction, chosen: _C, audience: Audience) -> Confirmation:
         """Count what the action would change now, if the operator accepts no risk."""
 
     @abstractmethod
@@ -299,7 +334,7 @@ class Flow(BulkAction, Generic[_C]):
         self, action: AdminAction, chosen: _C, back: str, form: ReasonForm | None = None
     ) -> HttpResponse:
         """Render the page that counts the chosen work and asks for a reason."""
-        seen = self.preview(action, chosen)
+        seen = self.preview(action, chosen, Audience(AUDIENCE_SECONDS))
         counts = seen.counts
         context = {
             "title": action.title,

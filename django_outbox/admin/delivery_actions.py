@@ -40,11 +40,12 @@ from django_outbox.foundation.logs.names import shown_name
 from django_outbox.models import AuditEntry, Delivery
 from django_outbox.operations.audit import described
 from django_outbox.operations.bulk import SELECTION, Step
-from django_outbox.operations.messages.changes import CHUNK, REQUEUE, Changed
+from django_outbox.operations.messages.changes import CHUNK, DISCARD, REQUEUE, Changed
 from django_outbox.operations.messages.deliveries import applies_to
 from django_outbox.operations.messages.delivery_lists import DeliveryList
 from django_outbox.operations.messages.faults import Fault, having_fault, with_fault
 from django_outbox.operations.messages.selection import Selection, every_message
+from django_outbox.operations.selected.audience import Audience
 from django_outbox.operations.selected.base import Consent
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
 
@@ -52,19 +53,11 @@ _ACTIONS: Final = {
     "requeue": replace(
         ACTIONS["requeue"],
         effect=gettext_lazy(
-            "These messages get all of their attempts again, only at this consumer. Fix the cause"
-            " first, or they will fail again."
+            "These messages get all of their attempts again. Fix the cause first, or they will fail"
+            " again."
         ),
     ),
-    "discard": replace(
-        ACTIONS["discard"],
-        effect=gettext_lazy(
-            "These messages will not be handled here, unless you restore them from the list of"
-            " discarded messages before they are pruned. If an event has failed, a replay to all"
-            " consumers can run it too. Other consumers still get them. Messages that they were"
-            " blocking will be handled."
-        ),
-    ),
+    "discard": ACTIONS["discard"],
 }
 _RETRY_NOW: Final = replace(
     ACTIONS["requeue"],
@@ -136,6 +129,11 @@ class Chosen(Choice):
         if not self.ids:
             yield "everything", "1"
 
+    def of_discard(self, note: str) -> Iterator[tuple[str, str]]:
+        """Yield the hidden inputs that choose only the deliveries of the discard with this note."""
+        filters = replace(self.filters, error=note, is_for_undo=True)
+        return replace(self, counted=(), total=0, filters=filters).fields()
+
     @property
     def source(self) -> DeliveryList:
         """Return the list from which the deliveries are taken."""
@@ -181,7 +179,7 @@ class DeliveryFlow(Flow[Chosen]):
         """Return the action that a stored plan carries out."""
         return action_for(self.name, plan["chosen"]["state"])
 
-    def preview(self, action: AdminAction, chosen: Chosen) -> Confirmation:
+    def preview(self, action: AdminAction, chosen: Chosen, audience: Audience) -> Confirmation:
         """Count, by topic, all deliveries that the action would change now."""
         rows = chosen.of_fault(self._rows(chosen).filter(applies_to(action.action)))
         ids = sorted(rows.values_list("id", flat=True)[: REMEMBERED + 1])
@@ -190,13 +188,13 @@ class DeliveryFlow(Flow[Chosen]):
             total = rows.count()
         else:  # Count exactly those that the form posts back.
             rows = Delivery.objects.using(rows.db).filter(database_for(rows.db).has_pk_in(ids))
-        selected = SelectedDeliveries(action.action, rows, Consent())
-        preview = selected.preview()
+        selected = SelectedDeliveries(action.action, rows, Consent(), is_counted=True)
+        preview = selected.count()
         counts = preview.counts + Changed(others=max(len(chosen.ids) - total, 0))
         counted = replace(chosen.remembering(ids), total=total)
-        seen = Confirmation(counted, counts, preview.by_topic())
+        seen = Confirmation(counted, counts, preview.by_topic(), audience)
         self._describe(seen, chosen, ids)
-        seen.add_risks(every_message().none(), selected)
+        seen.add_deliveries(every_message().none(), selected)
         return seen
 
     def _describe(self, seen: Confirmation, chosen: Chosen, ids: list[int]) -> None:
@@ -207,6 +205,7 @@ class DeliveryFlow(Flow[Chosen]):
         seen.parts = [(KINDS[chosen.kind], shown_name(chosen.name))]
         if not chosen.ids:
             seen.parts += [(_("State"), STATE_LABELS[chosen.state]), *parts_of(chosen.filters)]
+            seen.narrow = chosen.of_discard
             if chosen.fault and named:
                 seen.context["fault"] = Fault.parse(named[0].fault)
         if len(ids) <= NAMED:
@@ -242,12 +241,21 @@ class DeliveryFlow(Flow[Chosen]):
         chosen = Chosen(**step.plan["chosen"] | {"filters": filters})
         action = self.action_in(step.plan).action
         consent = consent_in(step.plan)
-        rows = self._rows(chosen).exclude(consent.leaves_out(action.verb))
+        rows = self._rows(chosen)
+        if action is DISCARD and chosen.counted and chosen.state != "dead":
+            # A counted retry must not escape because it has become due.
+            everywhere = DeliveryList(chosen.kind, chosen.name, "").rows()
+            rows = chosen.narrowed(visible(self.admin, self.request, everywhere))
+        rows = rows.exclude(consent.leaves_out(action.verb))
         stored = Delivery.objects.using(rows.db)
         selected = SelectedDeliveries(action, stored, consent)
         while chunk := list(self._rest(rows, step.plan).values_list("id", flat=True)[:CHUNK]):
             ids = list(chosen.of_fault(stored.filter(id__in=chunk)).values_list("id", flat=True))
             record = partial(self._record, step, len(ids), chunk[-1])
+            if (
+                chosen.ids and chosen.counted
+            ):  # The page has promised to skip the other ticked ones.
+                ids = sorted(set(ids).intersection(chosen.counted))
             selected.change(ids, step.plan["reason"], record)
             if len(chunk) == CHUNK and not step.seconds_left:
                 return False

@@ -68,6 +68,7 @@ from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.messages.changes import Changed
 from django_outbox.operations.messages.forgotten import Include
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.selected.audience import Audience
 from django_outbox.operations.selected.base import Consent
 from django_outbox.operations.selected.letters import SelectedLetters
 
@@ -131,13 +132,13 @@ class LetterFlow(Flow[Chosen]):
 
     subject = "dead_letters"
 
-    def preview(self, action: AdminAction, chosen: Chosen) -> Confirmation:
+    def preview(self, action: AdminAction, chosen: Chosen, audience: Audience) -> Confirmation:
         """Count the chosen dead letters. A broker can count a whole queue, but read only its start."""
         now = read_clock(outbox_alias())
         selected = SelectedLetters(
             action.action, chosen.store, chosen.queue, chosen.selection, Consent()
         )
-        preview = selected.preview()
+        preview = selected.preview(audience)
         counts = preview.counts
         is_cut = chosen.is_whole_list and preview.unread > 0
         if is_cut:
@@ -148,7 +149,7 @@ class LetterFlow(Flow[Chosen]):
             length = chosen.store.count([chosen.queue])[chosen.queue] or preview.unread
             counts = replace(counts, changed=length - counts.forgotten - counts.handled)
             chosen = replace(chosen, posted=chosen.posted | {"shown_at": [now.isoformat()]})
-        seen = Confirmation(chosen, counts, Counter() if is_cut else preview.by_topic())
+        seen = Confirmation(chosen, counts, Counter() if is_cut else preview.by_topic(), audience)
         seen.has_unread = is_cut and not action.is_dangerous
         seen.parts = [(_("Queue"), chosen.queue), *parts_of(chosen.filters)]
         seen.context["parent"] = (self.request.get_full_path(), _("Dead letters"))

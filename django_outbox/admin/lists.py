@@ -182,7 +182,7 @@ class LetterForm(FilterForm):
     aggregate = forms.CharField(required=False, max_length=360, label=_("Aggregate"))
     since = _time_field(_("Dead since"))
     until = _time_field(_("Dead before"))
-    state = outbox = undo = task = correlation = source = event = tag = before = None  # type: ignore[assignment]  # Removes the fields.
+    state = outbox = task = correlation = source = event = tag = before = None  # type: ignore[assignment]  # Removes the fields.
 
     def selection(self) -> Selection | None:
         """Return the selection that the filters describe, or None if one of them is invalid."""
@@ -327,7 +327,7 @@ class MessageList(ChangeList):
             if self.found.looked_to is not None and uses_sql(connections[messages.db]):
                 page = page.annotate(looked_back_to=Subquery(self._last_scanned()[:1]))
         self.result_list = with_state(cast("OutboxMessageQuerySet", page))
-        note_outcomes(self.result_list)
+        note_outcomes(self.result_list, self.selection)
 
     @property
     def this_page(self) -> dict[str, Any]:

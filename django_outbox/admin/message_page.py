@@ -1,4 +1,4 @@
-"""The page of one message: its timeline, its masked payload and the message that blocks it."""
+"""The page of one message: why it is not finished, its masked payload and its timeline."""
 
 from __future__ import annotations
 
@@ -143,7 +143,8 @@ def _at_receivers(receivers: Sequence[Receiver], task: str) -> Iterator[Timeline
             title = _("Failed: %(name)s") % {"name": name}
             yield TimelineEntry(failure.failed_at, title, failure.exception, "bad")
         if each.at is not None and (each.is_done or has_failed):
-            title = f"{capfirst(str(each.progress.label))}: {name}"
+            label = _("failed") if each.progress == Progress.DEAD else str(each.progress.label)
+            title = f"{capfirst(label)}: {name}"
             yield TimelineEntry(each.at, title, kind="bad" if has_failed else "good")
 
 
@@ -165,10 +166,6 @@ def _present_state(message: OutboxMessage, clock: datetime) -> Iterator[Timeline
                 "time": left,
             }
             yield TimelineEntry(message.lease_expires_at, _("In flight"), detail)
-        case MessageState.DEAD:
-            yield TimelineEntry(
-                None, _("Dead"), _("it will not be retried unless you requeue it"), "bad"
-            )
         case MessageState.DISCARDED:
             yield TimelineEntry(
                 due if due <= clock else None, _("Discarded"), _("it will not be sent"), "bad"
@@ -196,7 +193,7 @@ def _present_state(message: OutboxMessage, clock: datetime) -> Iterator[Timeline
                 "time": in_words(clock - due)
             }
             yield TimelineEntry(due, _("Due"), detail)
-        case MessageState.PUBLISHED:
+        case MessageState.PUBLISHED | MessageState.DEAD:
             pass
 
 
@@ -335,11 +332,16 @@ def _message_page(
     with bound_to_outbox():  # A cloned message must not show what the original tenant has stored.
         story = story_of(message, among.db)
     told = story_context(admin, request, message, story, revealed=revealed)
+    deliveries = [each.delivery for each in story.receivers if each.delivery]
+    # A replay would change nothing while no delivery has ended.
+    is_open = bool(deliveries) and not any(each.finished_at for each in deliveries)
+    is_final |= is_open and state is MessageState.PUBLISHED
     cause, caused = cause_of(message, among), caused_by(message, among)
     note_outcomes([message, *filter(None, [cause]), *caused.messages])
     event_id = as_received(message).canonical_event_id
     chain = Selection(correlation_id=message.correlation_id or event_id)
     top, meaning = _headline(message, story)
+    states = {each.receiver.progress for each in told["causes"]}
     can_see_call = has_arguments(topic) and may_reveal_arguments(admin, request)
     is_hidden = is_personal or told["has_traceback"] or can_see_call
     context = {
@@ -368,9 +370,9 @@ def _message_page(
         "behind": waiting_behind(message, among) if holds_others else None,
         "blocked_by": blocked_by(message, among) if state is MessageState.BLOCKED else None,
         "actions": [] if is_handed_over or is_final else offered_actions(admin, request, acts_as),
-        # A replay concerns every consumer, so it is not the first answer to the failure of one.
-        "has_failed": bool(told["dead_at"] or told["retrying_at"])
-        and state is MessageState.PUBLISHED,
+        "is_mixed": len(states) > 1,
+        # The consumers above the payload do not repeat the state of the headline.
+        "has_badges": len(states) > 1 or any(f">{each.label}<" not in top for each in states),
         "aggregate_link": message.aggregate_id and admin.list_address(aggregate_query(message)),
         "source_link": message.source
         and admin.list_address(query_string(Selection(source=message.source))),

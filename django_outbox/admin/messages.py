@@ -122,6 +122,16 @@ class OutboxMessageAdmin(MessagesAdmin):
 
         return detail_page(self, request, object_id, extra_context or {})
 
+    def get_actions(self, request: HttpRequest, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        """Return the actions. A replay concerns all consumers, so a tab that lists only some has none."""
+        from django_outbox.admin.lists import selection_in
+
+        actions = super().get_actions(request, *args, **kwargs)
+        listed = selection_in(request.GET.urlencode())
+        if listed and listed.outcome and listed.outcome.in_outbox:
+            actions.pop("replay_selected", None)
+        return actions
+
     # Permissions.
 
     def has_requeue_permission(self, request: HttpRequest) -> bool:

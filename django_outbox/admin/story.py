@@ -4,7 +4,7 @@ and webhook endpoint.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -45,7 +45,23 @@ _KINDS = {
     "webhook": gettext_lazy("Webhook endpoint"),
     "unhandled": gettext_lazy("No consumer, from the queue"),
 }
-_FAILED_FIRST = {Progress.DEAD: 0, Progress.RETRYING: 1}
+#: The states that can explain why a message is not finished, starting with the most urgent.
+_CAUSES = (
+    Progress.DEAD,
+    Progress.RETRYING,
+    Progress.POSTPONED,
+    Progress.BLOCKED,
+    Progress.PAUSED,
+    Progress.UNHANDLED,
+    Progress.RUNNING,
+    Progress.WAITING,
+    Progress.STOPPED,
+    Progress.EXPIRED,
+    Progress.DISCARDED,
+    Progress.EXPECTED,
+)
+#: The most consumers that are shown above the payload.
+_ABOVE = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,30 +142,47 @@ def story_context(
     """
     links = Links(admin.admin_site, request)
     blocking = blockers(links, [each.delivery for each in story.receivers if each.delivery])
-    lines = [
-        _shown(admin, links, message, each, blocking, revealed=revealed) for each in story.receivers
-    ]
-    lines.sort(key=lambda each: _FAILED_FIRST.get(each.receiver.progress, len(_FAILED_FIRST)))
+    shown = [each for each in story.receivers if not _is_default_publisher(each)]
+    lines = [_shown(admin, links, message, each, blocking, revealed=revealed) for each in shown]
+    lines.sort(key=_urgency)
+    causes = [each for each in lines if _urgency(each) < len(_CAUSES)][:_ABOVE]
     letters = [
         (queue, row, links.page("dead_letters", queue=queue, id=row.message_id))
         for queue, row in story.dead_letters
     ]
-    dead = list(_names(lines, Progress.DEAD))
     return {
         "receivers": lines,
+        "causes": causes,
+        "other_receivers": lines[len(causes) :],
         "has_more_receivers": story.is_cut,
         "has_unknown": any(each.progress == Progress.UNKNOWN for each in story.receivers),
         "has_consumers": any(each.kind == "consumer" for each in story.receivers),
         "dead_letters": letters,
-        "dead_at": dead or [q for q, row, _url in letters if row.status == DeadLetterStatus.DEAD],
-        "blocked_at": list(_names(lines, Progress.BLOCKED)),
-        "retrying_at": list(_names(lines, Progress.RETRYING)),
+        "open_letters": [each for each in letters if each[1].status == DeadLetterStatus.DEAD],
+        "ended_letters": [each for each in letters if each[1].status != DeadLetterStatus.DEAD],
         "has_traceback": any(each.failure and each.failure.row.traceback for each in lines),
     }
 
 
-def _names(lines: Iterable[ShownReceiver], progress: Progress) -> Iterator[str]:
-    return (each.name for each in lines if each.receiver.progress == progress)
+def _has_own_state(receiver: Receiver) -> bool:
+    """Return whether more is known of the receiver than the outbox row says."""
+    if receiver.delivery or receiver.failure:
+        return True
+    is_implied = receiver.progress in (Progress.WAITING, Progress.PAUSED)
+    return receiver.kind != "publisher" and not is_implied
+
+
+def _is_default_publisher(receiver: Receiver) -> bool:
+    is_default = (receiver.kind, receiver.name) == ("publisher", "default")
+    return is_default and not _has_own_state(receiver)
+
+
+def _urgency(line: ShownReceiver) -> int:
+    """Return the position of the line's state in ``_CAUSES``, or the end if it explains nothing."""
+    receiver = line.receiver
+    if receiver.progress in _CAUSES and _has_own_state(receiver):
+        return _CAUSES.index(receiver.progress)
+    return len(_CAUSES)
 
 
 def name_of(receiver: Receiver) -> str:

@@ -6,6 +6,7 @@ A command only selects. This class previews or applies, records the action, and 
 from __future__ import annotations
 
 from argparse import ArgumentParser
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final
@@ -31,12 +32,15 @@ from django_outbox.operations.messages.changes import Action, Changed
 from django_outbox.operations.messages.forgotten import discarded_text, forgotten_text, partly_text
 from django_outbox.operations.messages.outcomes import MessageOutcome
 from django_outbox.operations.messages.replay_order import passed_text
+from django_outbox.operations.selected.audience import Audience
 from django_outbox.operations.selected.base import Preview, Selected
 from django_outbox.operations.selected.ids import unmatched_among
 from django_outbox.operations.selected.letters import SelectedLetters
 
 #: The maximum number of groups that --dry-run lists.
 _GROUPS: Final = 10
+#: The most reasons of earlier discards that are listed.
+_REASONS: Final = 10
 _DONE: Final = {"requeue": "Requeued", "discard": "Discarded", "replay": "Replayed"}
 
 
@@ -72,6 +76,7 @@ class ActionCommand(OutboxCommand):
 
     options: dict[str, Any]
     progress: ProgressLine
+    audience: Audience
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)
@@ -79,7 +84,7 @@ class ActionCommand(OutboxCommand):
         parser.add_argument(
             "--dry-run",
             action="store_true",
-            help="Show how many messages would be changed, without changing them.",
+            help="Show how many messages would change, and for which consumers.",
         )
         parser.add_argument("--reason", default="", help=self.reason_help)
         add_database_argument(parser)
@@ -100,6 +105,7 @@ class ActionCommand(OutboxCommand):
     @errors_in_words()
     def _handle_each(self, **options: Any) -> None:
         self.options = options
+        self.audience = Audience()
         with ProgressLine(self.stderr, options["verbosity"]) as self.progress:
             self.run()
 
@@ -108,6 +114,15 @@ class ActionCommand(OutboxCommand):
         for text in texts:
             self.progress.end()
             self.stdout.write(text)
+
+    def list_discards(self, reasons: Counter[str]) -> None:
+        """Print the earlier discards that the action undoes, with their numbers."""
+        if reasons:
+            self.say(["The selection has these earlier discards to undo:"])
+        largest = reasons.most_common(_REASONS)
+        self.say(f"{number:,} {line or 'discarded without a reason'}" for line, number in largest)
+        if others := reasons.total() - sum(number for _line, number in largest):
+            self.say([f"{others:,} with other reasons"])
 
     def carry_out(self, parts: Sequence[Part], ids: Sequence[UUID], logged: str) -> bool:
         """Preview or apply the action, and print the result. Return whether any work matched.
@@ -137,7 +152,7 @@ class ActionCommand(OutboxCommand):
     def _preview(self, parts: Sequence[Part]) -> Changed:
         total = Changed()
         for part in parts:
-            preview = part.selected.preview()
+            preview = part.selected.preview(self.audience)
             counts = preview.counts
             total += counts
             if counts.changed or counts.skipped or counts.unhandled or counts.handled:
@@ -151,6 +166,7 @@ class ActionCommand(OutboxCommand):
                 unread = f"{message_count_text(preview.unread)} {part.which}"
                 self.say([f"The dry run has not read {unread}. The action itself reads them all."])
                 total += Changed(refused=preview.unread)
+        self.say(f"{fate.label}: {names}." for fate, names in self.audience.lines())
         if total.problems:
             raise CommandError(lines(total.problems))
         return total

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 from difflib import get_close_matches
 from shlex import quote
-from typing import Final
 
 from django.core.management.base import CommandError
 
@@ -37,9 +36,6 @@ from django_outbox.operations.messages.task_names import (
 from django_outbox.operations.selected.database import SelectedRows, select_rows
 from django_outbox.operations.selected.ids import letters_named
 from django_outbox.operations.selected.letters import SelectedLetters
-
-#: The most reasons that a restore lists.
-_REASONS: Final = 10
 
 
 class ChangingCommand(ActionCommand):
@@ -123,10 +119,7 @@ class ChangingCommand(ActionCommand):
     def _list_reasons(self, rows: SelectedRows, selection: Selection) -> None:
         """Print the discards that a restore undoes, and refuse if ``--error`` matches several."""
         reasons = rows.reasons()
-        if reasons:
-            self.say(["The selection has these earlier discards to undo:"])
-        for line, number in reasons.most_common(_REASONS):
-            self.say([f"{number:,} {line or 'discarded without a reason'}"])
+        self.list_discards(reasons)
         named = [each for each in reasons if selection.error.casefold() in each.casefold()]
         if selection.error and named and len({*map(str.casefold, reasons)}) > 1:
             raise CommandError(
@@ -163,6 +156,9 @@ def _part(rows: SelectedRows, selection: Selection, consumer: Destination | None
         return Part(rows, which, "call", "calls")
     if selection.message_ids and rows.message_ids() and not rows.in_outbox.message_ids():
         return Part(rows, which, "delivery", "deliveries")  # One event can have several.
+    has_several = sum(not each.runs_tasks for each in rows.destinations) > 1
+    if has_several and rows.deliveries and rows.deliveries.applicable().exists():
+        return Part(rows, which, "message", "messages and deliveries")
     return Part(rows, which)
 
 

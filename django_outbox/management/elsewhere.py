@@ -28,6 +28,7 @@ from django_outbox.operations.messages.changes import DISCARD, Action
 from django_outbox.operations.messages.deliveries import operable_destinations, option_value
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import is_call, task_of
+from django_outbox.operations.selected.audience import Audience
 from django_outbox.operations.selected.base import Consent
 from django_outbox.operations.selected.database import SelectedRows, select_rows
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
@@ -93,7 +94,7 @@ class Elsewhere:
 
     def letters_without_reason(self, letters: Sequence[SelectedLetters]) -> str:
         """Describe the dead letters that ``outbox_discard --id`` leaves out for lack of a reason."""
-        number = sum(each.preview().counts.changed for each in letters)
+        number = sum(each.preview(Audience()).counts.changed for each in letters)
         if not number:
             return ""
         ids = sorted({it for each in letters for it in each.message_ids()})

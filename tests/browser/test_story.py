@@ -30,7 +30,7 @@ def test_failures_can_be_read_on_a_wide_and_on_a_narrow_screen(sit_down, outbox_
             size = {"width": width, "height": 900}
             somebody = sit_down("view", "reveal", viewport=size, color_scheme=scheme)
             page = somebody.visit(f"{LIST}{message.pk}/change/")
-            assert page.locator("[data-summary=dead]").bounding_box()["y"] < 500
+            assert page.locator("[data-progress=dead]").bounding_box()["y"] < 500
             for step in ("masked", "revealed"):
                 if step == "revealed":
                     page.locator("form[action$='/reveal/'] button").click()

@@ -149,7 +149,7 @@ def test_the_admin_finds_a_received_event_and_tells_its_story(shop, browse, even
     [line] = page.context["receivers"]
     assert (line.name, line.receiver.progress) == ("ledger", "dead")
     assert line.receiver.failure is not None
-    assert [each.title for each in page.context["timeline"]] == ["Received", "Dead: ledger"]
+    assert [each.title for each in page.context["timeline"]] == ["Received", "Failed: ledger"]
     for listed in (search(client, "/billing"), client.get(page.context["aggregate_link"])):
         assert listed.context["cl"].result_count == 1
         assert "order 9 from /billing" in listed.text

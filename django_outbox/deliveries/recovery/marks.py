@@ -44,6 +44,12 @@ def without_notes(error: str) -> str:
     return "\n".join(line for line in error.split("\n") if not line.startswith(NOTE))
 
 
+def note_in(error: str) -> str:
+    """Return the note of the latest discard in a ``last_error``, or "" if it has left none."""
+    line = error.rpartition("\n")[2]
+    return line if line.startswith(NOTE) else ""
+
+
 def remove_notes(rows: QuerySet[Any]) -> None:
     """Remove the notes from at most one chunk of messages or deliveries, which are about to run again."""
     ids_by_error: dict[str, list[int]] = defaultdict(list)

@@ -197,6 +197,8 @@ class Command(ActionCommand):
             deliveries = SelectedDeliveries(self.action, rows, consent)
             self.say(risk_warnings(deliveries))
             self.say(warnings_about(self.action, every_message().none(), deliveries))
+            if self.options["dry_run"]:
+                self.audience.add_deliveries(self.action.verb, deliveries.changeable())
         letters = SelectedLetters.in_each(self.action, stores, queues, selection, consent)
         parts = [Part.of_letters(each) for each in letters]
         if self.action is DISCARD and self.options["dry_run"] and len(of_deliveries) < len(queues):

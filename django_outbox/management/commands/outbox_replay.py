@@ -110,6 +110,7 @@ class Command(ActionCommand):
             selection, consent, receiver, self.progress.looked_through
         )
         self.say(warnings)
+        self.list_discards(selected.reasons())
         part = Part(selected, f"({selection.describe()})")
         if not self.carry_out([part], selection.message_ids, logged):
             self.say([f"Nothing to replay: no message matches ({selection.describe()})."])

@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import cache, cached_property
+from typing import TYPE_CHECKING
 from uuid import UUID
 
 from django.db import Error as DatabaseError
@@ -43,6 +44,9 @@ from django_outbox.operations.receivers import (
 )
 from django_outbox.tenants import tenant_of
 from django_outbox.transports.dead_letters import DeadLetter
+
+if TYPE_CHECKING:
+    from django_outbox.operations.dead_letters.actions import Group
 
 
 def message_in(letter: DeadLetter) -> Message:
@@ -104,7 +108,7 @@ class Inboxes:
                 if (message.id, consumer.name) in forced:
                     remember(consumer, [message])
 
-    def likely_consumers(self, row: StoredDeadLetter) -> tuple[Consumer, ...]:
+    def likely_consumers(self, row: StoredDeadLetter | DeadLetter | Group) -> tuple[Consumer, ...]:
         """Return the consumers that a requeue would probably reach, without reading the content."""
         # Only the content names the task for certain, but letter_of() repeats it in one of these.
         names = (row.reason.partition(": ")[0], row.topic)

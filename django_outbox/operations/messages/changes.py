@@ -20,8 +20,8 @@ from django_outbox.deliveries.recovery.marks import (
     REVOKE_LIFTED,
     REVOKED,
     note_for,
+    note_in,
     remove_notes,
-    without_notes,
 )
 from django_outbox.deliveries.recovery.rules import Rule, Verb, may, ruled
 from django_outbox.deliveries.recovery.stages import Stage, in_stage
@@ -164,8 +164,7 @@ def count_reasons(*discarded: QuerySet[Any]) -> Counter[str]:
     found = Counter[str]()
     for rows in discarded:
         for error, number in rows.order_by().values_list("last_error").annotate(Count("id")):
-            line = error.rpartition("\n")[2]
-            found["" if without_notes(line) else line] += number
+            found[note_in(error)] += number
     return found
 
 

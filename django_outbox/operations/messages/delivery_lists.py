@@ -36,7 +36,9 @@ SEARCHED = 50_000
 def filtered(rows: QuerySet[Delivery], filters: Selection) -> QuerySet[Delivery]:
     """Keep the deliveries that match the filters. Their times are those at which they became dead."""
     rows = rows.filter(replace(filters, error="").delivery_filter(rows.db))
-    if error := filters.error:
+    if filters.error and filters.is_for_undo:
+        rows = rows.filter(filters.has_error())
+    elif error := filters.error:
         # Groups are named after the exception, which the last error of a ``RejectMessage`` omits.
         is_raised = Q(fault__istartswith=f"{error}\n") | Q(fault__icontains=f".{error}\n")
         rows = with_fault(rows).filter(Q(last_error__icontains=error) | is_raised)

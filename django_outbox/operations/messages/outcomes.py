@@ -1,19 +1,19 @@
-"""The one state that operators see for a call or an event, whichever table has it.
+"""The states that operators see for a call or an event, whichever table has them.
 
-A message has the state of its outbox row until it is published. After that, it has the state of the
-delivery that most needs attention, or is dead if it has a row in the table of dead letters.
-One SQL expression decides this for badges, tabs and actions.
+A message has the state of its outbox row until it is published. After that, it has the state of each
+of its deliveries, and is dead if it has a row in the table of dead letters. It is handled or published
+only if it has no other state. One SQL expression decides this for badges, tabs and actions.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Any, Final
 from uuid import UUID
 
 from django.db.models import Case, OuterRef, Q, QuerySet, Subquery, TextChoices, UUIDField, When
 from django.db.models.functions import Coalesce
-from django.db.models.lookups import In
+from django.db.models.lookups import Exact
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.conf import outbox_settings
@@ -70,23 +70,14 @@ class MessageOutcome(TextChoices):
 
     def messages(self, among: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
         """Filter the messages to those with this outcome."""
+        if self in _SUCCEEDED:
+            return among.published().filter(Exact(_worst_rank(), _rank(self)))
         paused = self._pauses(among.db)
-        own = (
-            _ranked(paused)
-            .filter(message_id=OuterRef("message_id"))
-            .order_by("rank")
-            .values("rank")
-        )
-        # These never leave for a broker, so their deliveries must have been pruned.
-        default = Case(
-            When(kind__in=(Kind.DURABLE_TASK, Kind.RECEIVED), then=-1),
-            default=_rank(MessageOutcome.PUBLISHED),
-        )
-        worst = Case(
-            When(has_dead_letter(), then=_rank(MessageOutcome.DEAD)),
-            default=Coalesce(Subquery(own[:1]), default),
-        )
-        found = among.published().filter(In(worst, [_rank(each) for each in self.parts]))
+        has_outcome = ~has_none(self._deliveries(paused).filter(message_id=OuterRef("message_id")))
+        if self is MessageOutcome.DEAD:
+            has_outcome |= has_dead_letter()
+        # In a CASE, the planner cannot turn the lookups for each message into a join of whole tables.
+        found = among.published().filter(Case(When(has_outcome, then=True), default=False))
         return found | self.unpublished(among, paused)
 
     def unpublished(
@@ -113,8 +104,10 @@ class MessageOutcome(TextChoices):
         if self in (MessageOutcome.DEAD, MessageOutcome.DISCARDED):
             return Delivery.objects.filter(status=self.value)
         is_open = Q(status=DeliveryStatus.PENDING) | Q(status=DeliveryStatus.BLOCKED)
-        rows = _ranked(self._pauses(outbox_alias()))
-        return rows.filter(is_open, rank__in=[_rank(each) for each in self.parts])
+        return self._deliveries(self._pauses(outbox_alias())).filter(is_open)
+
+    def _deliveries(self, paused: Paused) -> QuerySet[Any]:
+        return _ranked(paused).filter(rank__in=[_rank(each) for each in self.parts])
 
 
 _WAITING: Final = (
@@ -125,7 +118,7 @@ _WAITING: Final = (
     MessageOutcome.SCHEDULED,
 )
 _SUCCEEDED: Final = (MessageOutcome.HANDLED, MessageOutcome.PUBLISHED)
-#: If the deliveries of a message differ, the first of these outcomes is that of the message.
+#: If the deliveries of a message differ, the first of these outcomes most needs attention.
 _WORST_FIRST: Final = (
     MessageOutcome.DEAD,
     *_WAITING,
@@ -207,17 +200,28 @@ def _ranked(paused: Paused) -> QuerySet[Any]:
     return _operable().annotate(rank=Case(*whens, default=_rank(MessageOutcome.READY)))
 
 
+def _worst_rank() -> Case:
+    """Return an expression for the rank of a published message's worst outcome. It ignores pauses."""
+    own = _ranked(Paused()).filter(message_id=OuterRef("message_id")).order_by("rank")
+    # These never leave for a broker, so their deliveries must have been pruned.
+    default = Case(
+        When(kind__in=(Kind.DURABLE_TASK, Kind.RECEIVED), then=-1),
+        default=_rank(MessageOutcome.PUBLISHED),
+    )
+    return Case(
+        When(has_dead_letter(), then=_rank(MessageOutcome.DEAD)),
+        default=Coalesce(Subquery(own.values("rank")[:1]), default),
+    )
+
+
 def has_delivery(condition: Q, outcome: MessageOutcome | None = None) -> Q:
     """Return a filter for the messages with a delivery that meets the condition, and has any given outcome."""
-    rows: QuerySet[Any] = _operable()
-    if outcome:
-        ranked = _ranked(outcome._pauses(outbox_alias()))
-        rows = ranked.filter(rank__in=[_rank(it) for it in outcome.parts])
+    rows = outcome._deliveries(outcome._pauses(outbox_alias())) if outcome else _operable()
     return ~has_none(rows.filter(condition, message_id=OuterRef("message_id")))
 
 
 def worst_first(ids: Collection[UUID], alias: str, paused: Paused) -> QuerySet[Any]:
-    """Return the deliveries of these messages. The first one of each message decides its outcome."""
+    """Return the deliveries of these messages, starting with those that most need attention."""
     return _ranked(paused).using(alias).filter(message_id__in=ids).order_by("rank", "id")
 
 
@@ -227,28 +231,24 @@ def outcome_of(delivery: Any) -> MessageOutcome:
 
 
 def outcomes_of(ids: Collection[UUID]) -> dict[UUID, MessageOutcome]:
-    """Return the outcome of each of these messages that is in the outbox."""
+    """Return the worst outcome of each of these messages that is in the outbox."""
     rows = OutboxMessage.objects.using(outbox_alias()).filter(message_id__in=ids)
     if not has_outcomes():
         return {it.message_id: MessageOutcome(state_of(it).value) for it in with_state(rows)}
-    found = {}
+    found: dict[UUID, MessageOutcome] = {}
     for outcome in _WORST_FIRST:
         for message_id in outcome.messages(rows).values_list("message_id", flat=True):
-            found[message_id] = outcome
+            found.setdefault(message_id, outcome)
     return found
 
 
-def deciding_deliveries(
-    messages: OutboxMessageQuerySet, selected: MessageOutcome | None = None
-) -> QuerySet[Delivery]:
-    """Return the deliveries that give these messages their outcome, or that have the ``selected`` one.
+def listed_among(deliveries: Sequence[Any], tab: MessageOutcome | None) -> list[Any]:
+    """Return those of one message's deliveries that its row in this tab stands for.
 
-    An action on a message changes only these. So discarding an event that is dead at one consumer
-    does not take it away from the others.
+    They come from ``worst_first()``. If there is no tab, they are those with the worst outcome. An
+    action on the row changes only these, so that it takes nothing away from other consumers.
     """
-    published = list(messages.published().values_list("message_id", flat=True))
-    rows = worst_first(published, messages.db, read_pauses(messages.db))
-    rows = rows.values_list("id", "message_id", "rank", named=True)
-    worst = {each.message_id: outcome_of(each) for each in reversed(list(rows))}
-    ids = [it.id for it in rows if outcome_of(it) in (selected or worst[it.message_id]).parts]
-    return Delivery.objects.using(messages.db).filter(id__in=ids)
+    if not deliveries:
+        return []
+    outcomes = (tab or outcome_of(deliveries[0])).parts
+    return [each for each in deliveries if outcome_of(each) in outcomes]

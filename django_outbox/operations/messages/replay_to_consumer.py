@@ -105,6 +105,13 @@ def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destina
     return configured_brokers()[0].destination(name, queue)
 
 
+def publisher_to(name: str, queue: str) -> str | None:
+    """Return the alias of the publisher that sends a replay to this Celery queue or task, if one does."""
+    if _is_plain_queue(name, queue):
+        return name
+    return _publisher_of_task(name, queue) if queue or not _patterns_in_database(name) else None
+
+
 def _is_plain_queue(name: str, queue: str) -> bool:
     """Return whether the replay names a queue that has a list in ``SEND_TO``.
 

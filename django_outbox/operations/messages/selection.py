@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime
@@ -19,12 +19,14 @@ from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc
 from django_outbox.foundation.logs.times import with_zone
 from django_outbox.messages.routing import TASK_CONSUMERS, fitting_topic, matches, pattern_regex
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
+from django_outbox.models.paused import Paused
 from django_outbox.operations.messages.outcomes import (
     MessageOutcome,
     dead_letters,
     has_dead_letter,
     has_delivery,
     is_message_of_letter,
+    worst_first,
 )
 from django_outbox.operations.messages.search import IndexRows, Match, MessageSearch, rows_of_time
 from django_outbox.operations.messages.states import MessageState
@@ -418,18 +420,21 @@ class Selection:
             return Q((f"{column}__iregex", f"{in_error}|{in_last_line}"))
         return Q((f"{column}__icontains", self.error))
 
+    def listed_deliveries(self, ids: Collection[UUID], paused: Paused) -> QuerySet[Any]:
+        """Return the deliveries of these messages for ``listed_among()``, if they match ``error``."""
+        rows = worst_first(ids, outbox_alias(), paused)
+        return rows.filter(self.has_error()) if self.error and self.with_delivery_errors else rows
+
     def _conditions(self) -> Iterator[Q]:
         """Yield a condition for each filter. Raise ``ValueError`` if a topic pattern is invalid."""
         yield replace(self, error="").common_filter(outbox_alias(), time="created_at")
         if self.error:
             has_error = self.has_error()
-            yield (
-                has_error
-                | has_delivery(has_error, self.outcome)
-                | has_dead_letter(self.has_error("reason"))
-                if self.with_delivery_errors
-                else has_error
-            )
+            if self.with_delivery_errors:
+                has_error |= has_delivery(self.has_error(), self.outcome)
+                if self.outcome in (None, MessageOutcome.DEAD):
+                    has_error |= has_dead_letter(self.has_error("reason"))
+            yield has_error
         if self.index_tags:
             from django_outbox.operations.personal_data.index_tags import has_one_of
 

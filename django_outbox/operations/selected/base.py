@@ -19,6 +19,7 @@ from django_outbox.models import Delivery
 from django_outbox.operations.messages.changes import Changed
 from django_outbox.operations.messages.forgotten import Include
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.selected.audience import Audience
 
 #: It is called after each chunk, with the numbers of rows that were inspected and changed so far.
 OnProgress: TypeAlias = Callable[[int, int], object]
@@ -83,8 +84,8 @@ class Preview:
 class Selected(Protocol):
     """An action, together with the work that an operator has selected for it."""
 
-    def preview(self) -> Preview:
-        """Count what ``apply()`` would change and skip, without changing anything."""
+    def preview(self, audience: Audience) -> Preview:
+        """Count what ``apply()`` would change and skip, and add its consumers to ``audience``."""
 
     def message_ids(self) -> set[UUID]:
         """Return the ids of the messages that the action changes, or counts as skipped.

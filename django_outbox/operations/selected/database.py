@@ -22,6 +22,7 @@ from django_outbox.operations.messages.changes import (
 from django_outbox.operations.messages.deliveries import operable_destinations
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import destinations_of_tasks, is_call
+from django_outbox.operations.selected.audience import Audience
 from django_outbox.operations.selected.base import Consent, OnProgress, Preview
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
 from django_outbox.operations.selected.outbox import SelectedMessages
@@ -52,10 +53,10 @@ class SelectedRows:
             reasons += count_reasons(self.deliveries.changeable())
         return reasons
 
-    def preview(self) -> Preview:
+    def preview(self, audience: Audience) -> Preview:
         """Count what ``apply()`` would change and skip."""
-        preview = self.in_outbox.preview() if self.in_outbox else Preview()
-        return preview + self.deliveries.preview() if self.deliveries else preview
+        preview = self.deliveries.preview(audience) if self.deliveries else Preview()
+        return preview + self.in_outbox.preview(audience) if self.in_outbox else preview
 
     def message_ids(self) -> set[UUID]:
         """Return the ids of the messages that are selected in either table."""

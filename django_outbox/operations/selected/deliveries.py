@@ -21,6 +21,7 @@ from django_outbox.operations.messages.changes import DISCARD, RESTORE, Action, 
 from django_outbox.operations.messages.deliveries import applies_to, recall_successes
 from django_outbox.operations.messages.forgotten import Include, forgotten_deliveries
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.selected.audience import Audience
 from django_outbox.operations.selected.base import Consent, Group, OnProgress, Preview
 
 #: The number of leading characters of an error by which a preview groups deliveries.
@@ -40,6 +41,8 @@ class SelectedDeliveries:
     action: Action
     rows: QuerySet[Delivery]
     consent: Consent
+    is_counted: bool = False
+    """Whether the action applied to all ``rows`` a moment ago, so that a preview must count them all."""
 
     @classmethod
     def matching(
@@ -79,7 +82,7 @@ class SelectedDeliveries:
 
     def applicable(self) -> QuerySet[Delivery]:
         """Return the deliveries that the action would change if the operator accepted every risk."""
-        return self.rows.filter(applies_to(self.action))
+        return self.rows if self.is_counted else self.rows.filter(applies_to(self.action))
 
     def changeable(self) -> QuerySet[Delivery]:
         """Return the deliveries that the action changes."""
@@ -98,8 +101,13 @@ class SelectedDeliveries:
                 topics.pop(message_id, None)
         return Counter(topics.values())
 
-    def preview(self) -> Preview:
+    def preview(self, audience: Audience) -> Preview:
         """Count what ``apply()`` would change and skip."""
+        audience.add_deliveries(self.action.verb, self.changeable())
+        return self.count()
+
+    def count(self) -> Preview:
+        """Return the numbers of ``preview()``."""
         groups = Counter[Group]()
         rows = self.changeable().annotate(head=Substr("last_error", 1, _HEAD)).order_by()
         counted = rows.values_list("status", "topic", "head").annotate(Count("id"))

@@ -5,17 +5,26 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from shlex import quote
 from uuid import UUID
 
 from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
 from django_outbox.models import Status
-from django_outbox.operations.dead_letters.actions import SearchableStore, shortfall, unsent_of
+from django_outbox.operations.dead_letters.actions import (
+    FoundLetters,
+    SearchableStore,
+    shortfall,
+    unsent_of,
+)
+from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
+from django_outbox.operations.dead_letters.inboxes import Inboxes, message_in
 from django_outbox.operations.dead_letters.queues import IN_TABLE, ON_BROKER
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.messages.changes import DISCARD, Action, Changed
 from django_outbox.operations.messages.forgotten import Include
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.selected.audience import Audience
 from django_outbox.operations.selected.base import Consent, Group, OnProgress, Preview
 from django_outbox.parts import uses_celery
 from django_outbox.transports.dead_letters import Decision, Visit
@@ -53,7 +62,7 @@ class SelectedLetters:
             found.append(cls(action, stores.store_of(queue), queue, selection, consent, shared))
         return found
 
-    def preview(self) -> Preview:
+    def preview(self, audience: Audience) -> Preview:
         """Count what ``apply()`` would change and skip. A broker's queue is read only in part."""
         unsent = () if self.action is DISCARD else unsent_of(self.selection, self.consent.forgotten)
         try:
@@ -65,6 +74,11 @@ class SelectedLetters:
         if self.consent.forgotten is Include.ALL:
             visit = replace(visit, forgotten=0)
         changed = found.matching - visit.forgotten - visit.handled
+        # The caller adds the dead deliveries of all queues at once, because they may share messages.
+        if not isinstance(self.store, DeadDeliveries) and (changed or found.is_cut):
+            self._add_consumers(
+                audience, found, is_all=changed == len(found.letters) == found.matching
+            )
         groups = {Group(Status.DEAD, it.topic, it.reason): it.number for it in found.groups}
         return Preview(self._counts(changed, visit), Counter(groups), visit.total - visit.seen)
 
@@ -106,6 +120,17 @@ class SelectedLetters:
         )
         self.requeued.update(visit.requeued_ids)
         return visit
+
+    def _add_consumers(self, audience: Audience, found: FoundLetters, *, is_all: bool) -> None:
+        """Add the consumers. They are counted only if ``found`` lists exactly what the action changes."""
+        queue = self.queue.removesuffix(ON_BROKER).removesuffix(IN_TABLE)
+        consumers_of = Inboxes(queue, datetime.now(UTC)).likely_consumers
+        if is_all and not found.is_cut:
+            letters = ((message_in(each), consumers_of(each)) for each in found.letters)
+            audience.add_letters(self.action.verb, queue, letters)
+        else:
+            names = {each.name for group in found.groups for each in consumers_of(group)}
+            audience.add_unread_letters(self.action.verb, queue, names)
 
     def _counts(self, changed: int, visit: Visit) -> Changed:
         problem = shortfall(self.queue, visit)

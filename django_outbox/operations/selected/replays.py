@@ -10,13 +10,14 @@ from django.db.models import Q
 from django_outbox.consumers.registry import is_registered
 from django_outbox.messages.routing import DURABLE_CONSUMER, Kind
 from django_outbox.messages.task_kinds import task_kind
-from django_outbox.models import OutboxMessageQuerySet, Status
+from django_outbox.models import DestinationKind, OutboxMessageQuerySet, Status
 from django_outbox.operations.messages.changes import REPLAY, Changed
 from django_outbox.operations.messages.forgotten import Include, Skipped, ageing_warning, is_ageing
 from django_outbox.operations.messages.replay_to_consumer import (
     destination_of,
     kinds_for,
     passed_at,
+    publisher_to,
     replay_to_consumer,
     replayable_to,
     skipped_for,
@@ -24,6 +25,8 @@ from django_outbox.operations.messages.replay_to_consumer import (
 )
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.task_names import is_call
+from django_outbox.operations.receivers import sharing_a_queue
+from django_outbox.operations.selected.audience import Place, Resend
 from django_outbox.operations.selected.base import Consent, OnProgress
 from django_outbox.operations.selected.outbox import SelectedMessages
 
@@ -63,6 +66,16 @@ class SelectedForConsumer(SelectedMessages):
             unhandled=sent.not_taken,
             passed=sent.passed,
         )
+
+    def resend(self) -> Resend:
+        """Return the consumer and, on a broker, the others that read its queue."""
+        name = self.receiver.name
+        queue = self.receiver.queue
+        if alias := publisher_to(name, queue):
+            return Resend((Place(DestinationKind.PUBLISHER.value, alias),), self.receiver.force)
+        is_on_broker = Kind.RECEIVED not in kinds_for(name, queue)
+        others = sorted(sharing_a_queue(name, queue)) if is_on_broker else []
+        return Resend(tuple(map(Place.of_consumer, [name, *others])), self.receiver.force)
 
     def skipped_among(self, rows: OutboxMessageQuerySet) -> Skipped:
         """Find the messages in one chunk that the consumer does not get."""

@@ -55,7 +55,7 @@ def test_a_page_tells_the_life_of_a_message_in_any_state(browse):
         "in_flight": ["Enqueued", "1 attempt", "In flight"],
         "blocked": ["Enqueued", "Blocked"],
         "other_kind": ["Enqueued", "Other kind"],
-        "dead": ["Enqueued", "Dead"],
+        "dead": ["Enqueued"],
         "published": ["Enqueued", "Published"],
         "discarded": ["Enqueued", "Discarded"],
     }

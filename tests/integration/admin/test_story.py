@@ -102,7 +102,6 @@ def test_each_delivery_has_its_own_state(outbox_settings, browse):
     declare("later", lambda message: None)
     assert story(row) == {
         "publisher broker": "published",
-        "publisher default": "published",
         "consumer later": "unknown",
         "consumer ledger": "dead",
         "consumer search": "retrying",
@@ -110,7 +109,10 @@ def test_each_delivery_has_its_own_state(outbox_settings, browse):
     }
     viewer = browse("view")
     page = page_of(row, viewer)
-    assert re.findall(r'data-summary="(\w+)"', page) == ["dead", "retrying"]
+    assert re.findall(r'data-progress="(\w+)"', page.partition("outbox-payload")[0]) == [
+        "dead",
+        "retrying",
+    ]
     assert f"<code>{LOCATION}</code>" in page
     assert "Lovelace" not in page + page_of(row) + str(StoredFailure.objects.values())
     assert viewer.post(f"{LIST}{row.pk}/reveal/").status_code == 403
@@ -134,7 +136,6 @@ def test_the_local_publisher_shows_the_consumer_that_failed(outbox_settings):
         OutboxMessage.objects.update(available_at=DatabaseNow())
         Relay().drain()
         assert story(row) == {
-            "publisher default": expected,
             "consumer ledger": expected,
             "consumer stock": "handled",
         }
@@ -152,7 +153,7 @@ def test_a_dead_letter_on_rabbitmq_is_not_shown_as_only_published(plant, setting
     declare(max_attempts=1)
     [row] = send(1)
     Relay().drain()
-    assert story(row) == {"publisher default": "published", "consumer ledger": "unknown"}
+    assert story(row) == {"consumer ledger": "unknown"}
     receiver_for(queues=[plant.queue]).run(max_messages=1)
     plant.wait_for_dead(1)
     assert story(row)["consumer ledger"] == "dead"
@@ -175,7 +176,7 @@ def test_a_dead_letter_on_kafka_is_not_shown_as_only_published(kafka, settings):
     [row] = send(1)
     Relay().drain()
     receiver_for(queues=[group.queue]).run(max_messages=1)
-    assert story(row) == {"publisher default": "published", "consumer ledger": "dead"}
+    assert story(row) == {"consumer ledger": "dead"}
 
 
 @pytest.mark.parametrize("options", [{}, {"autoretry_for": (ValueError,)}])
@@ -196,7 +197,7 @@ def test_a_celery_task_is_found_although_it_is_not_in_the_registry(options):
     StoredFailure.objects.all().delete()
     process_once("book", message, lambda message: None)
     ProcessedMessage.objects.create(consumer="at work: book", message_id=message.id)
-    assert story(row) == {"publisher default": "published", "consumer book": "handled"}
+    assert story(row) == {"consumer book": "handled"}
 
 
 def test_a_postponement_keeps_the_exception_of_the_last_failure():

@@ -399,8 +399,8 @@ def test_a_restore_counts_the_discards_and_offers_each(operator, store):
     with pytest.raises(CommandError, match="--error 'discarded: OPS-1'"):
         run("outbox_requeue", "--task=shop.mail", "--status=discarded", "--error=OPS-1")
     form = {"filters": operator.get(f"{TASK}&state=discarded").context["message_filters"]}
-    _, (_, number, filters) = operator.post(f"{LIST}act/restore/", form).context["discards"]
-    assert act(operator, "act/restore/", {"filters": filters}).number == number == 2
+    _, (_, number, fields) = operator.post(f"{LIST}act/restore/", form).context["preview"].discards
+    assert act(operator, "act/restore/", dict(fields)).number == number == 2
     assert set(listed(operator, "state=waiting")) == set(own)
 
 

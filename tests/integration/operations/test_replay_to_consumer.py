@@ -97,13 +97,16 @@ def test_a_dry_run_promises_what_the_replay_then_sends(database, plant, outbox_s
     def replay(*arguments):
         out = StringIO()
         call_command("outbox_replay", "--all", "--new-consumer", "ledger", *arguments, stdout=out)
-        first, *_, last = out.getvalue().splitlines()
-        return first, last
+        return [line for line in out.getvalue().splitlines() if not line.startswith(" ")]
 
     others = "1 with topics that 'ledger' does not handle."
-    assert replay("--dry-run") == ("Would replay 2 messages (published).", f"Would skip {others}")
+    assert replay("--dry-run") == [
+        "Would replay 2 messages (published).",
+        f"Would skip {others}",
+        "Will run for: ledger (2).",
+    ]
     assert plant.broker.count(plant.queue) == 0
-    assert replay() == ("Replayed 2 messages (published).", f"Skipped {others}")
+    assert replay() == ["Replayed 2 messages (published).", f"Skipped {others}"]
     received(plant, 2)
 
 
