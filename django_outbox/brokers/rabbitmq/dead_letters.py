@@ -26,6 +26,7 @@ from django_outbox.brokers.rabbitmq.connection import CloseReason
 from django_outbox.brokers.rabbitmq.frames import Outgoing, parse_properties
 from django_outbox.brokers.rabbitmq.management import read_delivery_limit
 from django_outbox.brokers.rabbitmq.options import ConnectionOptions
+from django_outbox.brokers.rabbitmq.paced_subscription import CHUNK_BYTES, PacedSubscription
 from django_outbox.brokers.rabbitmq.publisher import ConfirmingPublisher, RabbitMQOptions
 from django_outbox.brokers.rabbitmq.retries import CONFIRM_TIMEOUT, copy_of, first_routing_key
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery, Subscription
@@ -303,23 +304,28 @@ def _why_refused(receipt: Receipt) -> str:
     return f"the original queue does not exist, or this user may not write to it ({receipt.reason})"
 
 
-class _Portions(Subscription):
+class _Portions(PacedSubscription):
     """A subscription that reads a queue in chunks, even if earlier chunks stay unacknowledged."""
 
     def __init__(self, options: ConnectionOptions, queue: str) -> None:
         self._is_paused = False
+        self._left = _PORTION
+        """How many more messages the current consumer can get without an ack."""
         super().__init__(options, (queue,), prefetch=_PORTION)
 
     def portion(self, size: int) -> list[AmqpDelivery]:
-        """Return the next ``size`` messages, or fewer after a timeout or a lost connection."""
+        """Return the next ``size`` messages, or fewer if they are large, after a timeout or on a lost connection."""
         if self._is_paused:
             self.call(self._resume)
-        taken: list[AmqpDelivery] = []
-        while len(taken) < size and (more := self.take(size - len(taken), _SILENCE)):
-            taken += more
+            self._left = _PORTION
+        wanted = min(size, self._left)
+        taken = self.chunk(wanted, _SILENCE)
+        self._left -= len(taken)
+        is_cut_short = len(taken) < wanted and sum(len(it.body) for it in taken) >= CHUNK_BYTES
         # Pause, because each ack would otherwise trigger another delivery before it is wanted.
-        self.call(self._pause)
-        self._is_paused = True
+        self._is_paused = not is_cut_short
+        if self._is_paused:
+            self.call(self._pause)
         return taken
 
     # These methods run in the I/O thread. Each chunk uses a new AMQP consumer, because
