@@ -50,6 +50,8 @@ class ReaderState(StrEnum):
     STARTING = "starting"
     STANDING_BY = "standing_by"
     """The queue has another consumer, which may be a reader or a worker without the durable inbox."""
+    TAKING_OVER = "taking_over"
+    """RabbitMQ still counts the consumer of a reader that was lost, and may still keep its messages."""
     READING = "reading"
     FAILING = "failing"
     """It cannot use the broker or the database, and tries again."""

@@ -107,6 +107,15 @@ class ConnectionOptions:
     def _rotated(self, steps: int) -> ConnectionOptions:
         return replace(self, addresses=self.addresses[steps:] + self.addresses[:steps])
 
+    def with_heartbeat_up_to(self, seconds: int) -> ConnectionOptions:
+        """Return these options with a heartbeat timeout of at most ``seconds``, whatever a URL says."""
+        addresses = []
+        for address in self.addresses:
+            heartbeat = min(self._for(address).heartbeat, seconds)
+            overrides = {**address.overrides, "heartbeat": heartbeat}
+            addresses.append(replace(address, overrides=overrides))
+        return replace(self, addresses=tuple(addresses))
+
     def for_each_address(self) -> list[ConnectionOptions]:
         """Return one copy of these options for each address, with only that address."""
         return [replace(self, addresses=(address,)) for address in self.addresses]

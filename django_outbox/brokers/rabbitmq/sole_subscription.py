@@ -3,25 +3,49 @@
 RabbitMQ's own means do not fit: a single active consumer needs an argument that an existing queue cannot
 get, and quorum queues ignore ``exclusive``. So the subscription counts the queue's consumers. A consumer
 counts for as long as it may have unacknowledged messages, and those return to the front of the queue.
+
+A quorum queue's count has two flaws. It includes the consumers of a lost node until that node returns. And
+if the queue's leader does not answer within 250 ms, the count is zero for both consumers and messages.
 """
 
 from __future__ import annotations
 
+import re
+import socket
 from collections.abc import Callable
 from math import inf
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from django_outbox.brokers.rabbitmq.connection import CloseReason
-from django_outbox.brokers.rabbitmq.frames import RawDelivery
-from django_outbox.brokers.rabbitmq.options import ConnectionOptions
-from django_outbox.brokers.rabbitmq.subscription import Subscription
+from django_outbox.brokers.rabbitmq.options import Address, ConnectionOptions
+from django_outbox.brokers.rabbitmq.paced_subscription import PacedSubscription
 
 #: The seconds between two counts of the queue's consumers.
 COUNT_INTERVAL: Final = 1.0
+#: RabbitMQ drops a frozen process, and takes its messages back, after two to three times this many seconds.
+_HEARTBEAT: Final = 20
+#: The seconds after which a cluster has noticed a silent node at the latest, with the default ``net_ticktime``.
+_NODE_NOTICED: Final = 75.0
+#: From version 4.3, the default seconds for which a queue then keeps the messages of that node's consumers.
+_MESSAGES_KEPT: Final = 60.0
+
+JOINED: Final = CloseReason("another consumer has begun to read the queue")
 
 
-class SoleSubscription(Subscription):
+class QueueCount(NamedTuple):
+    """What RabbitMQ reports about a queue."""
+
+    messages: int
+    consumers: int
+
+    @property
+    def is_certain(self) -> bool:
+        """Whether the numbers cannot be those of a quorum queue whose leader has not answered."""
+        return bool(self.messages or self.consumers)
+
+
+class SoleSubscription(PacedSubscription):
     """A subscription that waits for ``begin()``, and ends if another consumer joins it."""
 
     def __init__(
@@ -33,26 +57,48 @@ class SoleSubscription(Subscription):
         on_change: Callable[[], object],
     ) -> None:
         """Connect. The I/O thread calls ``on_change`` whenever the owner may have something to do."""
-        self.other_consumers: int | None = None
-        """The latest number of the queue's other consumers, or None before the first count."""
+        self.count: QueueCount | None = None
+        """The latest count before the subscription began to consume, or None before the first count."""
+        self.lost_consumers = 0
+        """How many consumers of lost nodes RabbitMQ counts beside this one."""
+        self.is_consuming = False
+        self.is_alone = False
+        """Whether it is certain that this is the only real consumer, so that its messages may be used."""
+        self._addresses = options.addresses
         self._queue = queue
         self._on_change = on_change
         self._may_begin_until = -inf
-        self._is_consuming = False
         self._timer: Any = None
-        super().__init__(options, [queue], prefetch=prefetch)
+        super().__init__(options.with_heartbeat_up_to(_HEARTBEAT), [queue], prefetch=prefetch)
 
-    def begin(self, deadline: float) -> None:
-        """Start consuming if a new count finds no consumer before this monotonic time.
+    def begin(self, deadline: float, lost_consumers: int) -> None:
+        """Start consuming if a new count finds only the lost consumers before this monotonic time.
 
         The caller must hold a lease until then, so that no other process starts at the same moment.
         """
 
         def count() -> None:
-            self._may_begin_until = deadline
-            self._count()
+            if not self.is_consuming:
+                self._may_begin_until = deadline
+                self.lost_consumers = lost_consumers
+                self._count()
 
         self.call(count)
+
+    def seconds_until_return(self) -> float:
+        """Return how long RabbitMQ may keep the messages of a consumer after it was lost with its node."""
+        version = re.findall(r"\d+", str(self.pika.server_properties.get("version", "")))
+        if [int(part) for part in version[:2]] < [4, 3]:
+            return _NODE_NOTICED
+        # The other nodes notice at once if a node's process has ended, because its host then answers.
+        if any(map(_refuses_connections, self._addresses)):
+            return _NODE_NOTICED
+        return _NODE_NOTICED + _MESSAGES_KEPT
+
+    def most_returns(self) -> int:
+        """Return how often a quorum queue has taken back the held message that it took back most often."""
+        counts = [each.headers.get("x-delivery-count") for each in self.unsettled.copy().values()]
+        return max((count for count in counts if isinstance(count, int)), default=0)
 
     # The methods below run only in the I/O thread.
 
@@ -63,32 +109,59 @@ class SoleSubscription(Subscription):
     def _consume(self, frame: Any) -> None:
         self._count()
 
+    def _consumer_arguments(self) -> dict[str, Any]:
+        # When a lost node returns, RabbitMQ briefly takes its consumers for real ones.
+        return {"x-priority": self.lost_consumers} if self.lost_consumers else {}
+
     def _count(self) -> None:
         if self.is_closed or not self._channel.is_open:
             return
         if self._timer is not None:
             self.loop.remove_timeout(self._timer)
             self._timer = None
-        was_consuming = self._is_consuming
+        was_consuming = self.is_consuming
         self._channel.queue_declare(
             self._queue,
             passive=True,
-            callback=lambda frame: self._on_counted(frame.method.consumer_count - was_consuming),
+            callback=lambda frame: self._on_counted(frame.method, was_consuming=was_consuming),
         )
 
-    def _on_counted(self, others: int) -> None:
-        self.other_consumers = max(others, 0)
-        if self._is_consuming and self.other_consumers:
-            self.cut(CloseReason("another consumer has begun to read the queue"))
-            return
-        may_begin = not self._is_consuming and monotonic() < self._may_begin_until
-        if may_begin and not self.other_consumers:
-            self._is_consuming = True
-            super()._consume(None)
+    def _on_counted(self, answer: Any, *, was_consuming: bool) -> None:
+        count = QueueCount(answer.message_count, answer.consumer_count)
         if self._timer is None:
             self._timer = self.loop.call_later(COUNT_INTERVAL, self._count)
+        if was_consuming:
+            self._check_alone(count)
+        elif not self.is_consuming:
+            self.count = count
+            if monotonic() < self._may_begin_until and count.consumers == self.lost_consumers:
+                self.is_consuming = True
+                self.is_alone = count.is_certain
+                super()._consume(None)
+                self._count()
+            self._on_change()
+
+    def _check_alone(self, count: QueueCount) -> None:
+        others = count.consumers - 1
+        if others > self.lost_consumers:
+            self.cut(JOINED)
+        elif count.consumers:
+            self.lost_consumers = others
+            if not self.is_alone:
+                self.is_alone = True
+                self._on_change()
+
+    def _on_consuming(self, frame: Any) -> None:
+        super()._on_consuming(frame)
         self._on_change()
 
-    def _on_delivery(self, raw: RawDelivery) -> None:
-        super()._on_delivery(raw)
+    def _on_waiting(self) -> None:
         self._on_change()
+
+
+def _refuses_connections(address: Address) -> bool:
+    try:
+        socket.create_connection((address.host, address.port), timeout=1).close()
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False

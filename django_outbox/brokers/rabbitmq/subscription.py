@@ -201,12 +201,11 @@ class Subscription(ClusterConnection):
         elif not is_scheduled:
             self.call(self._flush_soon)
 
-    def flush(self) -> None:
-        """Send the pending acks now, and wait briefly until the broker has read them."""
+    def flush(self) -> bool:
+        """Send the pending acks now, wait briefly, and return whether the broker has read them."""
         is_read = threading.Event()
         self.call(partial(self._flush_and_ask, is_read))
-        if not self.is_closed:
-            is_read.wait(_FLUSH_TIMEOUT)
+        return not self.is_closed and is_read.wait(_FLUSH_TIMEOUT)
 
     def reject(self, tag: int) -> None:
         """Reject a delivery without requeueing it."""
@@ -263,8 +262,15 @@ class Subscription(ClusterConnection):
             self._queues[tag],
             _never_called,
             consumer_tag=tag,
-            callback=lambda _: self._has_begun.set(),
+            arguments=self._consumer_arguments(),
+            callback=self._on_consuming,
         )
+
+    def _consumer_arguments(self) -> dict[str, Any]:
+        return {}
+
+    def _on_consuming(self, frame: Any) -> None:
+        self._has_begun.set()
 
     def _on_delivery(self, raw: RawDelivery) -> None:
         with self._acks:

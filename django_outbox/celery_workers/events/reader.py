@@ -1,17 +1,16 @@
 """The reader of the durable inbox, which moves the events of one queue into the database.
 
-It runs in a worker's main process, as a job of the agenda. It commits first and acknowledges second. While
-the database is down, it keeps what it has received, because a quorum queue counts each return. Every worker
-has a reader, and all but one stand by. See docs/decisions/durable-inbox.md.
+It runs in a worker's main process, as a job of the agenda. It commits first and acknowledges second. Every
+worker has a reader, and all but one stand by. See docs/decisions/durable-inbox.md.
 
-A short lease in the database keeps two readers from subscribing at the same moment. A reader that finds a
-second consumer gives way, because that may be a worker without ``DURABLE_INBOX``, which waits for nobody.
+A reader that cannot store gives the queue up. It subscribes again only after it has written to the database,
+because a quorum queue counts each return. A reader that finds a second consumer gives way, because that may be
+a worker without ``DURABLE_INBOX``, which waits for nobody.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from datetime import timedelta
 from math import inf
 from time import monotonic
 from typing import Any, Final, NamedTuple
@@ -22,24 +21,28 @@ from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work
 from django_outbox.brokers.rabbitmq.dead_letters import dead_letter_id
 from django_outbox.brokers.rabbitmq.retries import Republisher
-from django_outbox.brokers.rabbitmq.sole_subscription import SoleSubscription
+from django_outbox.brokers.rabbitmq.sole_subscription import JOINED, QueueCount, SoleSubscription
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
-from django_outbox.brokers.rabbitmq.topology import configured_connection, topology
+from django_outbox.brokers.rabbitmq.topology import Queue, configured_connection, topology
 from django_outbox.causes import Cause
 from django_outbox.celery_workers.events.arrivals import arrival_of
+from django_outbox.celery_workers.events.reader_lease import UNCLEAR, ReaderLease
 from django_outbox.celery_workers.events.recreation import WatchedQueue
 from django_outbox.celery_workers.passes.waking import Waker
-from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.activity import RELAY_READER, ReaderState
-from django_outbox.databases import main_alias
+from django_outbox.consumers.activity import ReaderState
 from django_outbox.databases.connection_cache import (
     in_background,
     shared_connection,
     tenants_connection,
 )
-from django_outbox.databases.errors import is_transient, is_unfit_value, is_unmigrated
-from django_outbox.databases.outboxes import OutboxTable, all_outboxes, outbox_for_tenant
+from django_outbox.databases.errors import (
+    is_disconnect,
+    is_transient,
+    is_unfit_value,
+    is_unmigrated,
+)
+from django_outbox.databases.outboxes import OutboxTable, outbox_for_tenant
 from django_outbox.deliveries.receiving import Arrival, DurableInbox
 from django_outbox.exceptions import (
     InvalidPayload,
@@ -52,24 +55,22 @@ from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs import class_name, raised_at
 from django_outbox.messages.batches import first_within
 from django_outbox.messages.received import NotStorableYet
-from django_outbox.models import ConsumerProcess
 from django_outbox.observers import untraced
 from django_outbox.tenants import in_served_outbox, tenant_of
 from django_outbox.transports import SourceUnavailable
 from django_outbox.transports.handling import log_dead_letter
 
-#: The most messages that a reader holds, which limits both its memory and its transactions.
+#: The most messages that a reader holds. A quorum queue reorders returned messages if readers differ in this.
 PREFETCH: Final = 200
-#: For this long after a reader was allowed to start, no other one is.
-LEASE: Final = timedelta(seconds=3)
+#: The most seconds for which a failing reader keeps the queue, and those for which it then lets others go first.
+_PATIENCE: Final = 30.0
+_HEAD_START: Final = 6.0
 #: The seconds after which a failed step is repeated.
 _AGAIN: Final = 1.0
 #: The seconds after which a dead letter that RabbitMQ has refused is published again.
 _DEAD_LETTER_AGAIN: Final = 30.0
 #: The seconds for which a worker that stops waits for the reader's transaction.
 _LAST_STEP: Final = 5.0
-#: The transports in the reports of a process that may claim deliveries.
-_CLAIMING: Final = ("database", RELAY_READER)
 _NO_OUTBOX: Final = "its tenant is missing or unknown, and only tenants have an outbox"
 _TOO_LARGE: Final = "it exceeds the database's max_allowed_packet. Raise that limit, and requeue it"
 
@@ -107,6 +108,13 @@ class QueueReader:
         self._track = Track("reader", self)
         self._republisher = Republisher(configured_connection(), topology())
         self._subscription: SoleSubscription | None = None
+        self._lease = ReaderLease(queue, self.plan)
+        self._loss = ""
+        """How this reader has lost the queue, while RabbitMQ may still count its consumer."""
+        self._lost_at = -inf
+        self._failing_since = inf
+        self._outbox: OutboxTable | None = None
+        """The outbox that the running step uses."""
         self._inboxes: dict[OutboxTable, DurableInbox] = {}
         self._unstored: list[_Unstored] = []
         """The received events that have yet to be committed, in the order of their arrival."""
@@ -116,6 +124,7 @@ class QueueReader:
         """The messages that must become dead letters."""
         self._has_reported_unlabelled = False
         self._dead_letters_at = -inf
+        self._dead_letter_problem = ""
         self._not_before = -inf
         self._is_stopped = False
 
@@ -132,7 +141,7 @@ class QueueReader:
         agenda.cancel(self._track)
         agenda.finish(self._track, _LAST_STEP)
         if self._subscription:
-            self._subscription.close()
+            self._leave(self._subscription)
         self._republisher.close()
         self._set_state(ReaderState.STOPPED)
 
@@ -142,13 +151,14 @@ class QueueReader:
         seconds = self._not_before - monotonic()
         if seconds > 0:
             return seconds
-        self.step_since = monotonic()
+        began = self.step_since = monotonic()
+        self._outbox = None
         try:
             with untraced(), in_background():
                 return self._step()
         except Exception as error:  # Whatever it is, the events stay unacknowledged.
             self._not_before = monotonic() + _AGAIN
-            self._set_state(ReaderState.FAILING, _describe(error))
+            self._note_failure(error, began)
             return _AGAIN
         finally:
             self.step_since = None
@@ -159,14 +169,18 @@ class QueueReader:
         if subscription is None:
             self._connect()
         elif subscription.close_reason is not None:
+            reason = subscription.close_reason
             self._forget_subscription()
-            raise SourceUnavailable(f"RabbitMQ: {subscription.close_reason.text}")
-        elif subscription.was_receiving:
+            if reason is JOINED:
+                self._lease.release(subscription)
+            elif subscription.is_alone:
+                self._loss = f"it held the queue, and has lost RabbitMQ: {reason.text}"
+                self._lost_at = monotonic()
+            raise SourceUnavailable(f"RabbitMQ: {reason.text}")
+        elif subscription.was_receiving and subscription.is_alone:
             return self._read(subscription)
-        elif subscription.other_consumers:
-            self._set_state(ReaderState.STANDING_BY)
-        elif subscription.other_consumers == 0:
-            self._ask_for_lease(subscription)
+        elif subscription.count is not None and not subscription.is_consuming:
+            self._stand_by(subscription, subscription.count)
         return None
 
     # Getting the queue.
@@ -187,6 +201,9 @@ class QueueReader:
         if queue.is_ordered:
             return  # Declaring partitions could move aggregates. Only outbox_topology may do that.
         declared = [finding.item for finding in self._watched.declare() if not finding.is_bad]
+        # A queue that differs from the settings may have another type.
+        is_as_planned = Queue(self.queue, planned.arguments_of(queue)) in declared
+        self._lease.may_be_quorum = queue.kind == "quorum" or not is_as_planned
         self.bindings = {
             binding.key: binding in declared for binding in planned.topic_bindings(queue)
         }
@@ -198,30 +215,96 @@ class QueueReader:
         self._unstored.clear()
         self._refused.clear()
         self._suspects = 0
+        self._failing_since = inf
 
-    def _ask_for_lease(self, subscription: SoleSubscription) -> None:
-        """Begin to read, unless another reader is doing so. This also proves that the database is up."""
-        with tenants_connection():
-            outbox = min(all_outboxes(), key=_shared_first)
-        deadline = monotonic() + LEASE.total_seconds()
-        with shared_connection(outbox.database), outbox.served(), in_served_outbox():
-            _refuse_older_workers(outbox.database)
-            has_lease = take_turn(outbox.database, f"reader {self.queue}", LEASE)
-        if has_lease:
-            subscription.begin(deadline)
+    def _stand_by(self, subscription: SoleSubscription, count: QueueCount) -> None:
+        """Begin to read, unless somebody else is doing so. This also proves that the database is up."""
+        try:
+            self._lease.ask(subscription, count)
+        except DatabaseError:
+            self._outbox = self._lease.outbox
+            raise
+        if not count.consumers:
+            return
+        # Only once the lease has lapsed is it clear that no other reader has taken over.
+        is_unclear = self._lease.may_be_quorum and monotonic() < self._lost_at + UNCLEAR
+        if self._lease.is_taking_over or is_unclear:
+            self._set_state(ReaderState.TAKING_OVER, self._loss)
+        else:
+            self._loss = ""
+            self._set_state(ReaderState.STANDING_BY)
+
+    # Leaving the queue.
+
+    def _leave(self, subscription: SoleSubscription) -> None:
+        # If the node does not answer, the consumer may stay behind.
+        if subscription.is_alone and subscription.flush():
+            self._lease.release(subscription)
+        subscription.close()
+
+    def _note_failure(self, error: Exception, began: float) -> None:
+        """Report a failed step, and give the queue up if another worker may do better."""
+        problem = _describe(error, self._outbox)
+        is_new = self.state is not ReaderState.FAILING
+        self._set_state(ReaderState.FAILING, problem)
+        if is_new and self._unstored and self._unstored[0].amqp.redelivered:
+            # Another reader has probably failed too, and a handover must not reset the alert.
+            self.state_since -= _patience()
+        if is_transient(error) and not is_disconnect(error):
+            self._failing_since = inf  # A lock or a full disk stops every worker.
+        elif self._unstored:
+            self._failing_since = min(self._failing_since, began)
+            self._give_up_after(self._failing_since, problem)
+
+    def _check_lease(self) -> None:
+        """Give the queue up while the lease cannot be renewed, before another reader takes this one for lost."""
+        failure = self._lease.failure
+        outbox = self._lease.outbox
+        # If the row is in a tenant's database, the other tenants need not wait for it.
+        if failure and outbox and outbox.tenant is None:
+            since, error = failure
+            self._give_up_after(since, _describe(error, None))
+
+    def _give_up_after(self, failing_since: float, problem: str) -> None:
+        subscription = self._subscription
+        if subscription is None or monotonic() < failing_since + _patience():
+            return
+        # If all workers fail, handing the messages around must not use up their delivery limit.
+        if subscription.most_returns() >= self._watched.queue.delivery_limit / 4:
+            return
+        self._leave(subscription)
+        self._forget_subscription()
+        self._not_before = monotonic() + _HEAD_START
+        self._set_state(ReaderState.FAILING, problem)
+        logger.warning(
+            "This worker leaves the queue %r to another one, because %s.",
+            self.queue,
+            problem,
+            extra={"event": "reader_gave_up", "queue": self.queue, "reason": problem},
+        )
 
     # Reading.
 
     def _read(self, subscription: SoleSubscription) -> float | None:
-        for amqp in subscription.take(PREFETCH, 0):
-            self._decode(amqp)
+        self._lease.keep(subscription)
+        self._loss = ""
+        if not self._has_work():
+            for amqp in subscription.chunk(PREFETCH, 0):
+                self._decode(amqp)
         if self._unstored:
             self._store_first()
-        if self._refused and monotonic() >= self._dead_letters_at:
+        if self._has_dead_letters():
             self._dead_letter_first()
-        self._set_state(ReaderState.READING, self.problem if self._refused else "")
-        has_dead_letters = self._refused and monotonic() >= self._dead_letters_at
-        return 0.0 if self._unstored or has_dead_letters else None
+        self._failing_since = inf
+        self._set_state(ReaderState.READING, self._dead_letter_problem if self._refused else "")
+        self._check_lease()
+        return 0.0 if self._has_work() or subscription.has_waiting else None
+
+    def _has_work(self) -> bool:
+        return bool(self._unstored) or self._has_dead_letters()
+
+    def _has_dead_letters(self) -> bool:
+        return bool(self._refused) and monotonic() >= self._dead_letters_at
 
     def _decode(self, amqp: AmqpDelivery) -> None:
         __traceback_hide__ = True
@@ -253,6 +336,7 @@ class QueueReader:
         if outbox is None:
             self._refuse(batch, _NO_OUTBOX)
             return
+        self._outbox = outbox
         try:
             with shared_connection(outbox.database), outbox.served(), in_served_outbox():
                 is_stored = self._inbox_of(outbox).store([event.arrival for event in batch])
@@ -303,10 +387,11 @@ class QueueReader:
             self._republisher.dead_letter(amqp, reason, cause)
         except SourceUnavailable as error:
             self._dead_letters_at = monotonic() + _DEAD_LETTER_AGAIN
-            self._set_state(ReaderState.READING, f"it holds a dead letter, because {error}")
+            self._dead_letter_problem = f"it holds a dead letter, because {error}"
             self._declare()
             return
         del self._refused[0]
+        self._dead_letter_problem = ""
         log_dead_letter(dead_letter_id(amqp), self.queue, reason)
 
     # Reporting.
@@ -333,7 +418,14 @@ class QueueReader:
         self.state = state
         self.problem = problem
         self._on_state()
-        if problem:
+        if state is ReaderState.TAKING_OVER:
+            logger.warning(
+                "RabbitMQ may still count a lost reader of the queue %r. A worker takes over once"
+                " that reader's messages must be back in the queue.",
+                self.queue,
+                extra={"event": "reader_taking_over", "queue": self.queue},
+            )
+        elif problem:
             logger.warning(
                 "The reader of the queue %r has a problem, and will try again: %s.",
                 self.queue,
@@ -354,34 +446,24 @@ class QueueReader:
             )
 
 
-def _refuse_older_workers(alias: str) -> None:
-    """Wait for the workers of earlier releases, which would pass a received event's ciphertext to its handler."""
-    alive = ConsumerProcess.objects.using(alias).with_is_alive().filter(is_alive=True)
-    for name, reports in alive.order_by("name").values_list("name", "reports"):
-        # Only releases that know received events write the key "reader".
-        if any(
-            report.get("transport") in _CLAIMING and "reader" not in report for report in reports
-        ):
-            raise SourceUnavailable(
-                f"it waits for the worker {name}, whose release would misread stored events. Upgrade"
-                " or stop that worker"
-            )
-
-
-def _shared_first(outbox: OutboxTable) -> tuple[str, bool]:
-    return outbox.tenant or "", outbox.database != main_alias()
-
-
 def _cause_of(error: Exception) -> str:
     return class_name(error.__cause__ or error)
 
 
-def _describe(error: Exception) -> str:
+def _patience() -> float:
+    return min(outbox_settings().alert_lag.total_seconds(), _PATIENCE)
+
+
+def _describe(error: Exception, outbox: OutboxTable | None) -> str:
     """Say what has failed. The text of an error from a database or a library could quote a payload."""
+    database = "the database"
+    if outbox and outbox.tenant:
+        database += f" of the tenant {outbox.tenant!r}"
     if isinstance(error, DatabaseError) and is_unmigrated(error):
-        return "the database lacks a table or a column, so run migrate"
+        return f"{database} lacks a table or a column, so run migrate"
     if isinstance(error, DatabaseError) and is_transient(error):
-        return f"the database is unavailable ({_cause_of(error)})"
+        return f"{database} is unavailable ({_cause_of(error)})"
     if isinstance(error, OutboxError):
         return str(error).rstrip(".")
-    return f"it raised {_cause_of(error)} at {raised_at(error)}"
+    raiser = database if isinstance(error, DatabaseError) else "it"
+    return f"{raiser} raised {_cause_of(error)} at {raised_at(error)}"

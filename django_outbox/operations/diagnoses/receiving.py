@@ -23,6 +23,8 @@ from django_outbox.operations.monitoring.stats import Stats, UnhandledTopic
 
 #: The maximum number of topics that a summary names.
 _TOPICS_NAMED: Final = 3
+#: After this long, a reader that has gone silent no longer explains a consumer of its queue.
+_TAKEN_OVER: Final = timedelta(minutes=3)
 
 
 def queue_not_stored(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -41,7 +43,8 @@ def _of_part(stats: Stats, row: FlowRow, name: str, limits: Limits) -> Diagnosis
     readers = [each for each in row.readers if each.report.queue == name]
     running = [each for each in readers if each.is_running]
     reading = [each for each in running if each.report.reader == ReaderState.READING]
-    failing = [each for each in running if each.report.error]
+    taking_over = [each for each in running if each.report.reader == ReaderState.TAKING_OVER]
+    failing = [each for each in running if each.report.error and each not in taking_over]
     for each in running:
         if each.report.running_for > limits.lag.total_seconds():
             return _hanging(row, each, is_needed=each in reading or not reading)
@@ -54,7 +57,16 @@ def _of_part(stats: Stats, row: FlowRow, name: str, limits: Limits) -> Diagnosis
     is_brief = _unread_for(stats, row, readers) <= limits.lag
     if not row.attached:
         return _unread(stats, row, is_brief=is_brief)
+    silent = [each for each in readers if _is_silent_holder(each)]
+    if (taking_over or silent) and not _direct_workers(stats, row):
+        return _lost(row, taking_over, silent, limits)
     return _standing_by(stats, row, is_brief=is_brief)
+
+
+def _is_silent_holder(reader: ReaderSeen) -> bool:
+    """Return whether the reader's heartbeats have recently ended while it may have had the queue."""
+    may_hold = reader.report.reader in (ReaderState.READING, ReaderState.FAILING)
+    return may_hold and not reader.process.is_alive and reader.age < _TAKEN_OVER
 
 
 def _unread_for(stats: Stats, row: FlowRow, readers: Sequence[ReaderSeen]) -> timedelta:
@@ -133,9 +145,31 @@ def _unread(stats: Stats, row: FlowRow, *, is_brief: bool) -> Diagnosis | None:
     )
 
 
-def _standing_by(stats: Stats, row: FlowRow, *, is_brief: bool) -> Diagnosis | None:
-    """Return the problem of a queue that has a consumer, but no reader that is known to read."""
-    direct = [
+def _lost(
+    row: FlowRow, taking_over: Sequence[ReaderSeen], silent: Sequence[ReaderSeen], limits: Limits
+) -> Diagnosis:
+    """Return the problem of a queue that counts the consumer of a frozen worker or of a lost node."""
+    is_long = max(each.age for each in (*taking_over, *silent)) > limits.lag
+    has_backlog = bool(row.backlog and row.backlog.number)
+    level = Level.ERROR if is_long and has_backlog else Level.WARNING
+    summary = _(
+        "The events of the queue '%s' are not stored, because its reader was lost, and RabbitMQ"
+        " may still keep that reader's messages."
+    )
+    summary %= row.name
+    advice = _(
+        "A running worker takes over by itself in about two minutes, and no events are lost."
+        " Check that a worker is running, and that all nodes of RabbitMQ are up."
+    )
+    details = [fate(each.process) for each in silent]
+    details += [f"{it.process.name}: {it.report.error}." for it in taking_over if it.report.error]
+    return Diagnosis(
+        "reader_standing_by", level, row.name, summary, advice, _processes(), " ".join(details)
+    )
+
+
+def _direct_workers(stats: Stats, row: FlowRow) -> list[str]:
+    return [
         process.name
         for process in stats.consumers
         if process.is_alive
@@ -143,7 +177,11 @@ def _standing_by(stats: Stats, row: FlowRow, *, is_brief: bool) -> Diagnosis | N
             it.queue == row.name and not (it.consumer or it.is_cancelled) for it in process.reports
         )
     ]
-    if direct:
+
+
+def _standing_by(stats: Stats, row: FlowRow, *, is_brief: bool) -> Diagnosis | None:
+    """Return the problem of a queue that has a consumer, but no reader that is known to read."""
+    if direct := _direct_workers(stats, row):
         level = Level.INFO if is_brief else Level.WARNING
         summary = _(
             "The events of the queue '%s' are not stored, because workers without DURABLE_INBOX"
@@ -156,12 +194,12 @@ def _standing_by(stats: Stats, row: FlowRow, *, is_brief: bool) -> Diagnosis | N
     else:
         level = Level.ERROR if row.readers else Level.WARNING
         summary = _(
-            "The events of the queue '%s' are not stored, because another program or a reader that"
-            " hangs consumes it."
+            "The events of the queue '%s' are not stored, because RabbitMQ counts a consumer that"
+            " no worker reports, probably another program."
         )
         advice = _(
-            "Find that consumer with rabbitmqctl list_consumers, and stop it. A running worker"
-            " with DURABLE_INBOX then takes over."
+            "If rabbitmqctl list_consumers shows an active consumer, stop it. Otherwise, start the"
+            " node of RabbitMQ that is down. A running worker with DURABLE_INBOX then takes over."
         )
         details = " ".join(map(fate, row.missing))
     summary %= row.name

@@ -1,6 +1,9 @@
 """Which problem the status reports for the heartbeats of the durable inbox's readers."""
 
+from datetime import timedelta
+
 import pytest
+from django.utils import timezone
 
 from django_outbox.models import ConsumerProcess
 from django_outbox.operations.diagnoses import diagnose
@@ -45,6 +48,9 @@ DIRECT = {"transport": "celery"}
         (1, [reader("standing_by", 0), DIRECT], [("reader_standing_by", "info")]),
         (1, [reader("standing_by"), DIRECT], [("reader_standing_by", "warning")]),
         (1, [reader("standing_by")], [("reader_standing_by", "error")]),
+        (1, [reader("taking_over", 0, error="it held")], [("reader_standing_by", "warning")]),
+        (1, [reader("taking_over"), reader("standing_by")], [("reader_standing_by", "error")]),
+        (1, [reader("taking_over", error="it held"), reader("reading")], []),
     ],
 )
 def test_the_states_of_the_readers_give_at_most_one_problem(
@@ -58,3 +64,22 @@ def test_the_states_of_the_readers_give_at_most_one_problem(
         own = [{"queue": QUEUE, **report}]
         ConsumerProcess.objects.create(name=f"host:{number}", is_connected=True, reports=own)
     assert [(each.code, each.level) for each in problems()] == expected
+
+
+@pytest.mark.parametrize(
+    ("report", "silence"), [(reader("taking_over", error="it held"), 0), (reader("reading"), 60)]
+)
+def test_a_lost_reader_is_named_and_nobody_is_told_to_stop_its_consumer(
+    monkeypatch, report, silence
+):
+    row = FlowRow(kind="queue", name=QUEUE, transport="rabbitmq", backlog=Count(5), attached=1)
+    monkeypatch.setattr(status, "read_brokers", lambda reported: BrokerReadings([row]))
+    seen_at = timezone.now() - timedelta(seconds=silence)
+    ConsumerProcess.objects.create(
+        name="holder:1", is_connected=True, seen_at=seen_at, reports=[{"queue": QUEUE, **report}]
+    )
+    other = [{"queue": QUEUE, **reader("standing_by")}]
+    ConsumerProcess.objects.create(name="other:2", is_connected=True, reports=other)
+    [problem] = [each for each in problems() if each.code == "reader_standing_by"]
+    assert "holder:1" in problem.details
+    assert "stop" not in problem.advice

@@ -1,0 +1,122 @@
+"""A reader that loses its database leaves the queue to a healthy worker, but does not hand it around."""
+
+import json
+from contextlib import contextmanager
+
+import pytest
+from django.db import connection, transaction
+
+from django_outbox.celery_workers.turns import row_of
+from django_outbox.models import OutboxMessage, StoredDeadLetter
+from django_outbox.tenants import TENANT_HEADER
+from tests.support.databases import on_postgresql
+from tests.support.proxy import TcpProxy
+from tests.support.receiving import foreign, receiver
+from tests.support.tenants import OWN_TABLES
+from tests.support.threads import wait_until
+from tests.support.workers import workers
+
+__all__ = ["receiver", "workers"]
+
+pytestmark = on_postgresql
+
+READING = "This worker stores the events"
+CONNECTED = "Connected to RabbitMQ"
+GAVE_UP = "leaves the queue"
+
+
+@pytest.fixture(autouse=True)
+def impatient(receiver):
+    receiver.outbox["ALERT_LAG"] = 1
+
+
+def events(number, **options):
+    return [foreign(aggregate=7, **options) for _ in range(number)]
+
+
+@contextmanager
+def reader_behind_proxy(receiver):
+    address = connection.settings_dict
+    with TcpProxy(address["HOST"], int(address["PORT"] or 5432)) as proxy:
+        worker = receiver.worker(database={"HOST": "127.0.0.1", "PORT": proxy.port})
+        worker.wait_for_line(READING)
+        yield worker, proxy
+
+
+def take_down(proxy):
+    proxy.refuse()
+    proxy.cut()
+
+
+def test_a_reader_without_a_database_leaves_its_events_to_a_healthy_worker(receiver):
+    with reader_behind_proxy(receiver) as (sick, proxy):
+        receiver.worker("--hostname", "healthy").wait_for_line("Another process reads the queue")
+        take_down(proxy)
+        ids = receiver.sender.send(*events(3))
+        assert receiver.handled(3) == ids
+        assert GAVE_UP in sick.text
+
+
+@pytest.mark.parametrize("receiver", ["quorum"], indirect=True)
+def test_an_outage_for_all_workers_returns_the_messages_only_once(receiver):
+    sender = receiver.sender
+    receiver.outbox["TOPOLOGY"]["QUEUES"][sender.queue]["DELIVERY_LIMIT"] = 1
+    with reader_behind_proxy(receiver) as (worker, proxy):
+        take_down(proxy)
+        ids = sender.send(*events(3))
+        worker.wait_for_line(GAVE_UP)
+        connected = worker.text.count(CONNECTED)
+        wait_until(lambda: worker.text.count(CONNECTED) > connected, "it has connected again")
+        assert sender.consumers() == 0
+        proxy.accept()
+        assert receiver.handled(3) == ids
+    assert not StoredDeadLetter.objects.exists()
+
+
+@contextmanager
+def locked_outbox():
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute(f"LOCK TABLE {OutboxMessage._meta.db_table}")
+        yield
+
+
+def interrupt_waiting(function):
+    """Call a function of PostgreSQL for each session that waits for the outbox table."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            f"SELECT {function}(pid) FROM pg_locks WHERE relation = %s::regclass AND NOT granted",
+            [OutboxMessage._meta.db_table],
+        )
+
+
+@pytest.mark.parametrize("receiver", ["quorum"], indirect=True)
+def test_a_reader_keeps_its_queue_and_its_lease_while_the_table_is_locked(receiver):
+    worker = receiver.worker()
+    worker.wait_for_line(READING)
+    lease = row_of("default", f"reader {receiver.sender.queue}").values_list("sent_at")
+    renewals = set()
+
+    def has_renewed():
+        interrupt_waiting("pg_cancel_backend")  # As a statement_timeout does.
+        if "the database is unavailable" in worker.text:
+            renewals.add(lease.all().get())
+        return len(renewals) == 3
+
+    with locked_outbox():
+        ids = receiver.sender.send(*events(3))
+        wait_until(has_renewed, "it has renewed twice", every=0.2)
+    assert receiver.handled(3) == ids
+    assert GAVE_UP not in worker.text
+
+
+def test_the_problem_names_a_tenant_that_has_its_own_outbox(receiver):
+    worker = receiver.worker(CHILD_SETTINGS=json.dumps({"OUTBOX_TENANTS": OWN_TABLES}))
+    worker.wait_for_line(READING)
+
+    def is_named():
+        interrupt_waiting("pg_terminate_backend")
+        return "the database of the tenant 'beta' is unavailable" in worker.text
+
+    with locked_outbox():
+        receiver.sender.send(foreign(headers={TENANT_HEADER: "beta"}))
+        wait_until(is_named, "the reader names the tenant", every=0.2)
