@@ -439,7 +439,7 @@ class Worker:
             self._settle(fetched.item, fetched.disposition, 1)
         elif not fetched.consumers:
             disposition = self._handlers.unhandled(fetched)
-            self._handlers.count(fetched.item, "", disposition)
+            self._handlers.count(fetched.item, "", disposition, fetched.message)
             self._carry_out(fetched, disposition)
         else:
             decisions = self._repeating_in_outage(self._handlers.run_alone, fetched)

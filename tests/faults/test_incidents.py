@@ -283,6 +283,20 @@ def test_a_poison_message_dies_and_only_a_second_one_makes_its_consumer_failing(
     assert stage.row().failed_per_minute > 0
 
 
+@everywhere("rabbitmq")
+def test_an_unwanted_message_is_a_dead_letter_whose_advice_stops_the_next(stage: Stage, rabbitmq):
+    exchange = stage.outbox["TOPOLOGY"]["EXCHANGE"]
+    rabbitmq.channel.queue_bind(stage.served, exchange, "refund.viewed")
+    stage.outbox["CONSUMERS"] = {**RETRIES, "MAX_ATTEMPTS": 3}
+    stage.running()
+    stage.send({}, topic="refund.viewed")
+    wait_until(
+        lambda: ConsumerProcess.objects.get().failed == 3, "every attempt is counted", every=0.1
+    )
+    assert "WITHOUT_CONSUMER" in diagnosed("dead_letters", "error").advice
+    assert "consumer_failing" not in problems()
+
+
 @everywhere(*map(deep, ["database", "rabbitmq", "kafka", "celery on rabbitmq"]))
 def test_a_poison_message_kills_its_worker(stage: Stage):
     stage.outbox["CONSUMERS"] = {"BACKOFF_BASE": 4}
