@@ -30,7 +30,13 @@ _NODE_NOTICED: Final = 75.0
 #: From version 4.3, the default seconds for which a queue then keeps the messages of that node's consumers.
 _MESSAGES_KEPT: Final = 60.0
 
+#: A consumer that leaves within these seconds after this one has joined it was not lost, but has given way.
+_PROBATION: Final = 5.0
+
 JOINED: Final = CloseReason("another consumer has begun to read the queue")
+WAS_NOT_LOST: Final = CloseReason(
+    "a consumer that seemed lost was still running. Check that no copy of this project reads the queue"
+)
 
 
 class QueueCount(NamedTuple):
@@ -68,6 +74,7 @@ class SoleSubscription(PacedSubscription):
         self._queue = queue
         self._on_change = on_change
         self._may_begin_until = -inf
+        self._probation_ends = -inf
         self._timer: Any = None
         super().__init__(options.with_heartbeat_up_to(_HEARTBEAT), [queue], prefetch=prefetch)
 
@@ -136,7 +143,9 @@ class SoleSubscription(PacedSubscription):
             self.count = count
             if monotonic() < self._may_begin_until and count.consumers == self.lost_consumers:
                 self.is_consuming = True
-                self.is_alone = count.is_certain
+                self.is_alone = count.is_certain and not self.lost_consumers
+                if self.lost_consumers:
+                    self._probation_ends = monotonic() + _PROBATION
                 super()._consume(None)
                 self._count()
             self._on_change()
@@ -145,11 +154,22 @@ class SoleSubscription(PacedSubscription):
         others = count.consumers - 1
         if others > self.lost_consumers:
             self.cut(JOINED)
-        elif count.consumers:
-            self.lost_consumers = others
-            if not self.is_alone:
-                self.is_alone = True
-                self._on_change()
+            return
+        if not count.consumers:
+            return
+        has_one_left = others < self.lost_consumers
+        self.lost_consumers = others
+        if self.is_alone:
+            return
+        if has_one_left:
+            self.cut(WAS_NOT_LOST)
+        elif monotonic() >= self._probation_ends:
+            self.is_alone = True
+            self._on_change()
+
+    def _has_room(self) -> bool:
+        # The owner takes nothing until a count has arrived, and that comes after the messages.
+        return not self.is_alone or super()._has_room()
 
     def _on_consuming(self, frame: Any) -> None:
         super()._on_consuming(frame)

@@ -19,9 +19,15 @@ from django.db import Error as DatabaseError
 
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work
+from django_outbox.brokers.rabbitmq.connection import CloseReason
 from django_outbox.brokers.rabbitmq.dead_letters import dead_letter_id
 from django_outbox.brokers.rabbitmq.retries import Republisher
-from django_outbox.brokers.rabbitmq.sole_subscription import JOINED, QueueCount, SoleSubscription
+from django_outbox.brokers.rabbitmq.sole_subscription import (
+    JOINED,
+    WAS_NOT_LOST,
+    QueueCount,
+    SoleSubscription,
+)
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
 from django_outbox.brokers.rabbitmq.topology import Queue, configured_connection, topology
 from django_outbox.causes import Cause
@@ -157,7 +163,7 @@ class QueueReader:
             with untraced(), in_background():
                 return self._step()
         except Exception as error:  # Whatever it is, the events stay unacknowledged.
-            self._not_before = monotonic() + _AGAIN
+            self._not_before = max(self._not_before, monotonic() + _AGAIN)
             self._note_failure(error, began)
             return _AGAIN
         finally:
@@ -169,14 +175,8 @@ class QueueReader:
         if subscription is None:
             self._connect()
         elif subscription.close_reason is not None:
-            reason = subscription.close_reason
-            self._forget_subscription()
-            if reason is JOINED:
-                self._lease.release(subscription)
-            elif subscription.is_alone:
-                self._loss = f"it held the queue, and has lost RabbitMQ: {reason.text}"
-                self._lost_at = monotonic()
-            raise SourceUnavailable(f"RabbitMQ: {reason.text}")
+            self._note_end(subscription, subscription.close_reason)
+            raise SourceUnavailable(f"RabbitMQ: {subscription.close_reason.text}")
         elif subscription.was_receiving and subscription.is_alone:
             return self._read(subscription)
         elif subscription.count is not None and not subscription.is_consuming:
@@ -241,6 +241,18 @@ class QueueReader:
         if subscription.is_alone and subscription.flush():
             self._lease.release(subscription)
         subscription.close()
+
+    def _note_end(self, subscription: SoleSubscription, reason: CloseReason) -> None:
+        self._forget_subscription()
+        if reason is WAS_NOT_LOST:
+            # This happens if the row comes from a copy of another database, whose reader must go first.
+            self._lease.release(subscription)
+            self._not_before = monotonic() + 2 * _HEAD_START
+        elif subscription.is_alone and reason is JOINED:
+            self._lease.release(subscription)
+        elif subscription.is_alone:
+            self._loss = f"it held the queue, and has lost RabbitMQ: {reason.text}"
+            self._lost_at = monotonic()
 
     def _note_failure(self, error: Exception, began: float) -> None:
         """Report a failed step, and give the queue up if another worker may do better."""

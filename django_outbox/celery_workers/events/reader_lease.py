@@ -151,7 +151,7 @@ class ReaderLease:
 
     def release(self, subscription: SoleSubscription) -> None:
         """Record that the subscription leaves no consumer behind, so that another one is not taken for lost."""
-        if subscription is not self._renewed:
+        if not self.may_be_quorum:
             return
         self._renewed = None
         lost = subscription.lost_consumers

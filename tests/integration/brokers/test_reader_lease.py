@@ -13,7 +13,12 @@ import pytest
 
 from django_outbox.brokers.rabbitmq.options import read_connection_options
 from django_outbox.brokers.rabbitmq.paced_subscription import CHUNK_BYTES, PacedSubscription
-from django_outbox.brokers.rabbitmq.sole_subscription import JOINED, QueueCount, SoleSubscription
+from django_outbox.brokers.rabbitmq.sole_subscription import (
+    JOINED,
+    WAS_NOT_LOST,
+    QueueCount,
+    SoleSubscription,
+)
 from django_outbox.celery_workers.events import reader_lease
 from django_outbox.celery_workers.events.reader_lease import ReaderLease
 from django_outbox.celery_workers.turns import row_of
@@ -118,7 +123,7 @@ def test_the_row_follows_a_reader_beside_a_lost_one(lease, subscription, queue, 
     leave_row(queue, LONG_AGO, own=1)
     wait_until(lambda: subscription.count == (0, 1), "it counts the other consumer")
     assert is_granted(lease, subscription, queue, subscription.count)
-    wait_until(lambda: subscription.was_receiving, "it consumes")
+    wait_until(lambda: subscription.is_alone, "it reads")
     for number in range(3):
         rabbitmq.channel.basic_publish("", queue, str(number))
     assert [each.body for each in subscription.chunk(3, 30)] == [b"0", b"1", b"2"]
@@ -132,6 +137,16 @@ def test_the_row_follows_a_reader_beside_a_lost_one(lease, subscription, queue, 
     wait_until(lambda: subscription.close_reason is JOINED, "it gives way")
     lease.release(subscription)
     wait_until(lambda: numbers.all().get() == (0, 0), "the row has no consumer")
+
+
+def test_a_subscription_leaves_if_the_lost_consumer_gives_way(options, subscription, queue):
+    with closing(SoleSubscription(options, queue, prefetch=5, on_change=lambda: None)) as other:
+        other.begin(monotonic() + 60, lost_consumers=0)
+        wait_until(lambda: other.is_alone, "the other one reads")
+        subscription.begin(monotonic() + 60, lost_consumers=1)
+        wait_until(lambda: subscription.is_closed, "it has left")
+    assert subscription.close_reason is WAS_NOT_LOST
+    assert not subscription.is_alone
 
 
 def test_a_subscription_does_not_begin_if_the_count_has_changed(subscription, queue, rabbitmq):
