@@ -84,6 +84,8 @@ from django_outbox.operations.selected.outbox import SelectedMessages
 
 #: The most messages that a confirmation page counts without being asked to count all of them.
 MOST = 100_000
+#: The same for a replay, whose preview asks the inboxes about each message.
+_MOST_REPLAYED = 10_000
 #: Seconds for which a confirmation page searches for messages.
 SECONDS = 1.5
 #: The maximum number of matching messages that one request of a bulk action reads.
@@ -321,7 +323,8 @@ class MessageFlow(Flow[Chosen]):
         last = chosen.last_id(among)
         chosen = replace(chosen, last=last)
         conditions = (reach.takes_now(selection), Q(id__lte=last))
-        found = selection.find(*conditions, among=among, most=MOST, seconds=SECONDS)
+        most = min(MOST, _MOST_REPLAYED) if reach.action is REPLAY else MOST
+        found = selection.find(*conditions, among=among, most=most, seconds=SECONDS)
         matches = found.matches
         # A search that was narrowed to a range of ids may have missed matches outside that range.
         if found.selection is not selection or (found.looked_to or last) < last:

@@ -244,6 +244,21 @@ def test_the_admin_discards_restores_and_replays(shop, browse):
     assert ledger == later == ids(event)
 
 
+def test_a_preview_names_the_consumers_that_then_run(shop):
+    ledger, mail = declare(shop), declare(shop, "mail")
+    ledger.is_failing = True
+    receive(event := foreign())
+    shop.tick()
+    run("outbox_dead_letters", "--discard", "--all", "--reason", "booked by hand")
+    ledger.is_failing = False
+    later = declare(shop, "later")
+    said = run("outbox_replay", "--all", "--dry-run")
+    assert "1 discarded: booked by hand" in said
+    assert "Will run for: later (1), ledger (1).\nAlready handled by: mail (1)." in said
+    replay(shop, "--all")
+    assert ledger == mail == later == ids(event)
+
+
 def test_an_event_can_be_stopped_but_not_cancelled(shop):
     plain = declare(shop, "plain", topics=())
     receive(event := foreign(event_id=TEXT_ID), consumer="plain")

@@ -15,7 +15,6 @@ from time import monotonic
 from typing import Final, NamedTuple
 from uuid import UUID
 
-from django.db import Error as DatabaseError
 from django.db.models import Case, Count, QuerySet, TextChoices, When
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
@@ -318,7 +317,8 @@ def _unchanged(place: Place, status: str) -> Fate:
 
 
 def _remembered(consumer: Consumer, messages: list[Message]) -> set[UUID]:
-    with suppress(DatabaseError):  # A preview must work while an inbox's own database is down.
+    # A preview must work while an inbox is down. Each driver and cache backend has its own errors.
+    with suppress(Exception):
         return remembered(consumer, messages)
     return set()
 

@@ -244,6 +244,17 @@ def test_a_dry_run_combines_the_dead_letters_of_all_consumers(client):
     assert "Stays dead for: warehouse (1)." in run(*line, "--queue", "points")
 
 
+def test_a_sender_names_its_queues_and_tasks(database, outbox_settings):
+    queues = {"audit": ["order.*"], "books": {"order.*": "books.record"}}
+    outbox_settings(CELERY={"APP": "tests.support.celery_shop:no_app", "SEND_TO": queues})
+    make(topic="order.placed")
+    said = run("outbox_requeue", "--all", "--dry-run")
+    assert "Will run for: books.record (1), the consumers behind “audit” (1)" in said
+    make("published", topic="order.placed")
+    said = run("outbox_replay", "--all", "--consumer=audit", "--dry-run")
+    assert "Will run for: the consumers behind “audit” (1)." in said
+
+
 def test_a_tab_of_some_consumers_offers_no_replay_to_all(client):
     publish(1)
     assert "replay_selected" in client.get(LIST).text

@@ -31,7 +31,7 @@ from django_outbox.models import (
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.prune import prune
-from tests.integration.admin.conftest import LIST, browse, hidden
+from tests.integration.admin.conftest import LIST, browse, hidden, make
 from tests.support.databases import on_every_database, on_every_database_and_mongodb
 from tests.support.dead_letters import IN_TABLE, give_up, move, plant, wait_for
 from tests.support.deliveries import SETTINGS, book, booked, consume, send
@@ -209,6 +209,22 @@ def test_the_tab_dead_says_if_it_cannot_show_dead_letters(database, plant, brows
     page = resolve(LIST).func(request).render()
     assert ("this tab leaves out" in page.text) == (database.connection.vendor == "mongodb")
     assert ">1 elsewhere<" in page.text
+
+
+@on_every_database_and_mongodb
+def test_previews_name_the_consumers_behind_a_broker_and_their_discards(plant, broken):
+    make("pending", topic="order.placed", payload={"n": 1}, headers={})
+    assert "Will not run for: ledger (1), mail (1), the consumers behind" in run(
+        "discard", "--all", "--status=pending", "--dry-run"
+    )
+    run("relay", "--once")
+    fail(plant)
+    assert "Will run for: mail (1).\nAlready handled by: ledger (1)." in requeue("--dry-run")
+    run("dead_letters", "--discard", "--all", "--reason", "sent by hand")
+    said = run("replay", "--all", "--dry-run")
+    assert "1 discarded: sent by hand" in said
+    assert "Will run for: mail (1), the consumers behind" in said
+    assert "Already handled by: ledger (1)." in said
 
 
 def test_a_dry_run_counts_a_handled_dead_letter_without_ending_it(plant, broken):
