@@ -59,9 +59,9 @@ LOADS = {
 
 
 @contextmanager
-def empty_database(vendor):
+def empty_database(vendor, name=NAME):
     """Yield the URL of a new database, and drop the database afterwards."""
-    drop = f"DROP DATABASE {NAME}"
+    drop = f"DROP DATABASE {name}"
     if vendor == "postgresql":
         url = urlsplit(POSTGRESQL_URL)
         server = psycopg.connect(POSTGRESQL_URL, autocommit=True)
@@ -73,9 +73,9 @@ def empty_database(vendor):
             host=url.hostname, port=url.port, user=url.username, password=password
         )
     with server, server.cursor() as cursor:
-        cursor.execute(f"CREATE DATABASE {NAME}")
+        cursor.execute(f"CREATE DATABASE {name}")
         try:
-            yield url._replace(path=f"/{NAME}").geturl()
+            yield url._replace(path=f"/{name}").geturl()
         finally:
             cursor.execute(drop)
 

@@ -11,13 +11,19 @@ def machine_ms():
     return 1000 * ticks / os.sysconf("SC_CLK_TCK")
 
 
-def processor_ms():
-    """Return the processor time of this process's parent and all its descendants, including servers."""
+def own_ms(pid):
+    """Return the processor time of one process, with its threads."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return 1000 * sum(map(int, fields[11:13])) / os.sysconf("SC_CLK_TCK")
+
+
+def processor_ms(root=None):
+    """Return the processor time of a process and all its descendants. The default is this one's parent."""
     stats = {}
     for path in Path("/proc").glob("[0-9]*/stat"):
         with suppress(OSError):
             stats[int(path.parent.name)] = path.read_text().rpartition(")")[2].split()
-    own = [os.getppid()]
+    own = [root or os.getppid()]
     for pid in own:
         own += [child for child, fields in stats.items() if int(fields[1]) == pid]
     ticks = sum(int(each) for pid in own for each in stats[pid][11:15])
