@@ -157,6 +157,8 @@ class Claimer:
         """The lanes that had pending deliveries at the last survey."""
         self.next_lanes: list[Lane] = []
         """The lanes from which the next claims can take deliveries without another survey, in order."""
+        self.expected: Lane | None = None
+        """The only lane that can have a due delivery, which the next claim tries without a survey."""
         self._surveyed_at = 0.0
         """The monotonic time at which the database was last asked which consumers have work."""
         self._topic_pauses: tuple[int, ...] = ()
@@ -216,6 +218,12 @@ class Claimer:
         return self._survey_and_claim(names, limit)
 
     def _survey_and_claim(self, names: Collection[str], limit: int) -> Claim | None:
+        expected = self.expected
+        self.expected = None
+        if expected and expected.name in names and not self._is_moving:
+            self.lanes = [expected]
+            if claim := self._claim_first(self._in_fair_order([expected]), limit):
+                return claim
         self.lanes = self.finder.lanes(names)
         due = [lane for lane in self.lanes if lane.due_in <= 0]
         return self._claim_first(self._in_fair_order(due), limit)

@@ -137,6 +137,7 @@ class RouteWorker(ClaimObserver):
         self._finder.begin(share.own, wake_up.hints.unblock_from)
         if share.searches:
             self._finder.forget()
+        self._claimer.expected = None if wake_up.hints.asks_for_relay else self._finder.expected()
         with ExitStack() as stack:
             for alias in self._databases:
                 stack.enter_context(borrowed_connection(alias))

@@ -26,6 +26,10 @@ class NamedLanes:
         self._named: set[int] = set()
         """The destinations to read. All their lanes are read, so that the highest priority comes first."""
         self._must_search = False
+        self._confirmed: set[tuple[LaneKey, str]] = set()
+        """The lanes in which a survey has found deliveries, so that their ids and names belong together."""
+        self._nonempty: set[LaneKey] = set()
+        """The lanes that had deliveries in the last survey."""
         self.finished: deque[tuple[Lane, int | None]] = deque()
         """The arguments of the calls of ``look_again()`` that ``lanes()`` has not dealt with yet."""
 
@@ -33,6 +37,18 @@ class NamedLanes:
         """Begin a pass over these lanes. ``unblock_from`` is as in ``Hints``."""
         self._named = set()
         self.finished.extend((lane, unblock_from) for lane in lanes)
+
+    def expected(self) -> Lane | None:
+        """Return the pass's only lane if it was empty before, so that a survey would find just the new work."""
+        if self._must_search or len(self.finished) != 1:
+            return None
+        [(lane, unblock_from)] = self.finished
+        is_known = (lane.key, lane.name) in self._confirmed and lane.key not in self._nonempty
+        if not is_known or lane.runs_tasks or unblock_from is not None:
+            return None
+        self.rewind([lane])
+        positions = self._positions[lane.destination_id]
+        return positions[lane.key] if len(positions) == 1 else None
 
     def rewind(self, lanes: Iterable[Lane]) -> None:
         """Move the positions back to these lanes' due times. An unknown lane is read from its beginning."""
@@ -60,6 +76,8 @@ class NamedLanes:
         self.finished.clear()
         found = self._search(names) if self._must_search else self._read_named(names)
         self._named = {lane.destination_id for lane in found}
+        self._nonempty = {lane.key for lane in found}
+        self._confirmed.update((lane.key, lane.name) for lane in found)
         return found
 
     def _name(self, lanes: Collection[Lane]) -> None:

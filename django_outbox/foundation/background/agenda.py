@@ -168,7 +168,10 @@ class _Agenda:
         ends, again = monotonic() + _LINGER, None
         with self._lock:
             while not isinstance(track := self._next(), Track):
-                if len(self._spare) > _SPARE or (not self._queues and monotonic() >= ends):
+                # One more stays briefly, or each job that plans another would start a new thread.
+                has_lingered = monotonic() >= ends
+                most = _SPARE if has_lingered else _SPARE + 1
+                if len(self._spare) > most or (has_lingered and not self._queues):
                     return False
                 self._planned.wait(min(track, _LINGER))
             _, _, key = heappop(self._queues[track])

@@ -52,6 +52,27 @@ def test_a_thread_is_woken_only_for_a_job_that_is_due_soon(monkeypatch):
         assert notifiers.count(threading.get_ident()) == expected
 
 
+def test_a_job_that_plans_another_does_not_start_a_thread_each_time():
+    threads = set()
+
+    def second(done):
+        threads.add(threading.current_thread())
+        done.set()
+
+    def first(done):
+        threads.add(threading.current_thread())
+        agenda.plan(lambda: second(done), track=Track("second"))
+        done.wait(PATIENCE)
+
+    agenda.plan(lambda: None, 3600, track=(later := Track("later")))
+    for _ in range(50):
+        agenda.plan(lambda: first(threading.Event()), track=Track("first"))
+        assert agenda.finish(Track("first"), PATIENCE)
+        assert agenda.finish(Track("second"), PATIENCE)
+    agenda.cancel(later)
+    assert len(threads) < 10
+
+
 def test_only_urgent_jobs_start_while_a_fork_waits(slow_job, monkeypatch):
     monkeypatch.setattr("django_outbox.foundation.background.agenda._TURN", PATIENCE)
     renewed, searched = threading.Event(), threading.Event()
