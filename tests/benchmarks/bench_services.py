@@ -16,6 +16,7 @@ import json
 import os
 import subprocess
 import sys
+import warnings
 from contextlib import ExitStack, contextmanager
 from statistics import median
 
@@ -55,6 +56,8 @@ class Service:
     @contextmanager
     def running(self, *arguments):
         command = [sys.executable, "-m", *map(str, arguments)]
+        if arguments[0] == "django":
+            command.append("--verbosity=0")
         with subprocess.Popen(command, env=self._environment, stdout=subprocess.DEVNULL) as process:
             try:
                 yield process
@@ -75,7 +78,8 @@ class Service:
 def delete_queues():
     with pika.BlockingConnection(pika.URLParameters(AMQP_URL)) as connection:
         channel = connection.channel()
-        for end in ("", ".tasks", ".dead", ".retry.1s", ".retry.10s", ".retry.60s", ".retry.300s"):
+        retries = [f".retry.{seconds}s" for seconds in (1, 10, 60, 300)]
+        for end in ("", ".sender", ".receiver", ".dead", *retries):
             channel.queue_delete(QUEUE + end)
             channel.exchange_delete(QUEUE + end)
 
@@ -127,6 +131,7 @@ def main():
     parser.add_argument("--backlog", type=int, default=1000, help="its number of events")
     parser.add_argument("--reuse", action="store_true", help="set CELERY_DB_REUSE_MAX")
     options = parser.parse_args()
+    warnings.filterwarnings("ignore", "BlockingConnection")
     report([{way: run(way, options) for way in WAYS} for _ in range(options.rounds)])
 
 

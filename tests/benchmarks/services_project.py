@@ -14,7 +14,7 @@ from tests.benchmarks.services_settings import RUN
 AGGREGATES = 500
 
 app = Celery("services", broker=RUN.broker, task_ignore_result=True)
-app.conf.task_default_queue = f"{RUN.queue}.tasks"
+app.conf.task_default_queue = f"{RUN.queue}.{RUN.service}"
 if RUN.reuse:
     app.conf.update(CELERY_DB_REUSE_MAX=1_000_000)
 
@@ -26,7 +26,7 @@ def book(event):
 
 
 if RUN.way == "plain":
-    book = app.task(book, name="book", acks_late=True)
+    book = app.task(book, name="book", acks_late=True, queue=f"{RUN.queue}.receiver")
 else:  # The plain project must not even import the package.
     import django_outbox
     from django_outbox.contrib.celery import ConsumerTask, add_periodic_tasks
