@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.database_servers import MariaDBServer, PostgreSQLServer
 from tests.support.rabbitmq import Node
+from tests.support.rabbitmq_cluster import require_cluster
 
 SERVERS = {"postgresql": PostgreSQLServer, "mariadb": MariaDBServer}
 EVERYTHING = {"webhooks": True, "tasks": django.VERSION >= (6, 0), "drop_stale": True}
@@ -25,7 +26,9 @@ def run(folder, server, arguments, **options):
 def run_series(folder, server, arguments, **options):
     """Run the schedules on the same servers, and return their results."""
     SERVERS[server].require()
-    if options["broker"]:
+    if options.get("cluster"):
+        require_cluster()
+    elif options["broker"]:
         Node.require()
     command = [sys.executable, "-m", "tests.faults.seeded", f"--database={server}"]
     command += [*arguments.split(), f"--options={json.dumps(options)}", f"--keep={folder}"]
@@ -176,6 +179,39 @@ def test_two_services_keep_their_guarantees_under_all_faults(tmp_path, server):
     results = run_series(tmp_path, server, "--transport=inbox --schedules=4", broker=True)
 
     assert [each["violations"] for each in results] == [{}] * 4
+
+
+@pytest.mark.deep
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("server", "seed", "outages"),
+    [
+        ("postgresql", 1, "node.follower reader.reject reader.freeze database.down task"),
+        ("mariadb", 2, "node.leader reader.stall database.locked backlog"),
+    ],
+    ids=SERVERS,
+)
+def test_two_services_on_a_cluster_recover_without_an_operator(tmp_path, server, seed, outages):
+    kinds = [f"outage.{each}" for each in outages.split()]
+    only = " ".join([*kinds, "reader celery relay database broker operator"])
+    arguments = f"--transport=inbox --seed={seed} --seconds=8 --patience=180 --only {only}"
+
+    result = run(tmp_path, server, arguments, cluster=True, **QUICK_SERVICES)
+
+    assert result["violations"] == {}
+    assert result["outages"].keys() == set(kinds)
+    assert result["faults"]
+
+
+@pytest.mark.deep
+@pytest.mark.timeout(900)
+def test_the_oracle_notices_a_reader_that_uses_up_the_delivery_limit(tmp_path):
+    arguments = "--transport=inbox --only outage.database.down --seconds=1 --patience=30"
+    options = {"cluster": True, "mutations": ["return_unstored"], **QUICK_SERVICES}
+
+    result = run(tmp_path, "postgresql", arguments, **options)
+
+    assert "dead_letter_unexpected" in result["violations"]
 
 
 @pytest.mark.deep

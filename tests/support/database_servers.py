@@ -33,6 +33,8 @@ class _Server:
     program: str
     #: The signal that ends the server without a clean shutdown.
     crash_signal: int
+    #: The statements that lock a table against reads and writes, until their connection is closed.
+    locking: tuple[str, ...]
 
     def __init__(self, *options):
         self.port, self._options, self._process = free_port(), options, None
@@ -71,6 +73,14 @@ class _Server:
             cursor.execute(statement)
             return list(cursor.fetchall()) if cursor.description else []
 
+    @contextmanager
+    def locked(self, table):
+        """Lock a table for the block, as a migration would."""
+        with closing(self._connect()) as connection, connection.cursor() as cursor:
+            for statement in self.locking:
+                cursor.execute(statement.format(table))
+            yield
+
     def _run(self, command):
         with self.log.open("ab") as log:
             return subprocess.Popen(
@@ -101,6 +111,7 @@ class PostgreSQLServer(_Server):
     """A PostgreSQL server. Its user and its database are both named ``postgres``."""
 
     account, program, crash_signal = "postgres", "postgres", signal.SIGQUIT
+    locking = ("BEGIN", "LOCK TABLE {}")
     _former = None
 
     def url(self, port=None):
@@ -223,6 +234,7 @@ class MariaDBServer(_Server):
     """A MariaDB server. Its user is ``root``, and its database is ``test``."""
 
     account, program, crash_signal = "mysql", "mariadbd", signal.SIGKILL
+    locking = ("LOCK TABLES {} WRITE",)
 
     def url(self, port=None):
         """Return the database's URL, optionally with the port of a proxy."""

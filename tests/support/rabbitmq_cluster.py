@@ -117,12 +117,23 @@ class ClusterNode:
         return done.stdout.strip()
 
 
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[list[ClusterNode]]:
-    """Three running nodes. They have their own port mapper, so they cannot meet other nodes."""
+def require_cluster() -> None:
+    """Skip the running test if RabbitMQ 4 is not installed, or fail it if ``CI`` is set."""
     if not (_PROGRAMS / "rabbitmq-server").exists():
         services.do_without(f"there is no rabbitmq-server in {_PROGRAMS} to start a cluster")
-    base = tmp_path / "cluster"
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[list[ClusterNode]]:
+    """Three running nodes."""
+    require_cluster()
+    with running_cluster(tmp_path / "cluster") as nodes:
+        yield nodes
+
+
+@contextmanager
+def running_cluster(base: Path) -> Iterator[list[ClusterNode]]:
+    """Run three nodes in a new folder. They have their own port mapper, so they cannot meet other nodes."""
     base.mkdir()
     names = [f"{name}@localhost" for name in ("first", "second", "third")]
     (base / ".erlang.cookie").write_text(uuid4().hex)

@@ -13,16 +13,19 @@ from pathlib import Path
 
 from tests.faults.seeded.backlog import Backlog
 from tests.faults.seeded.brokers import RabbitMQ, Redis
+from tests.faults.seeded.cluster import Cluster
 from tests.faults.seeded.deployment import Deployment
 from tests.faults.seeded.endpoints import Endpoints
 from tests.faults.seeded.faults import Injector, plan
 from tests.faults.seeded.options import choose
 from tests.faults.seeded.oracle import Oracle
+from tests.faults.seeded.outages import MAX_PACKET, Outages, plan_outages
 from tests.faults.seeded.queues import Queues
 from tests.faults.seeded.scheduling import Scheduling
 from tests.faults.seeded.two_services import TwoServices
 from tests.faults.seeded.two_workers import TwoWorkers
 from tests.support.database_servers import MariaDBServer, PostgreSQLServer
+from tests.support.rabbitmq_cluster import running_cluster
 
 _SERVERS = {"postgresql": PostgreSQLServer, "mariadb": MariaDBServer}
 
@@ -52,6 +55,7 @@ def run_schedule(options, arguments, folder, databases, node):
         : arguments.most
     ]
     faults = [replace(each, lasts=arguments.lasts or each.lasts) for each in faults]
+    kinds = plan_outages(options, database, arguments.only)
     queues, began = Queues(node.broker) if options.broker else None, time.monotonic()
     backend = Redis(folder) if options.results else None
     with closing(Endpoints()) as endpoints, ExitStack() as cleanup:
@@ -63,8 +67,10 @@ def run_schedule(options, arguments, folder, databases, node):
         else:
             deployment = Deployment(options, folder, database, node, backend, endpoints)
         oracle = Oracle(deployment, queues)
+        outages = Outages(deployment, kinds, arguments.patience)
         if queues:
             queues.delete()
+        outages.prepare()
         deployment.prepare()
         if queues:
             queues.declare_tap()
@@ -72,12 +78,13 @@ def run_schedule(options, arguments, folder, databases, node):
             deployment.start()
             progress = Backlog(deployment, arguments.patience).run() if options.backlog else {}
             deployment.start_traffic()
+            recoveries = outages.run()
             Injector(deployment).run(faults, arguments.seconds)
             deployment.close("producer")
             faults_ended = time.monotonic()
             oracle.wait(arguments.patience)
             catching_up = time.monotonic() - faults_ended
-    oracle.check(faults)
+    oracle.check(faults, len(recoveries))
     if deployment.violations:
         (folder / "database.sql").write_bytes(database.dump())
     return {
@@ -87,6 +94,7 @@ def run_schedule(options, arguments, folder, databases, node):
         **progress,
         "duplicated_messages": deployment.duplicated_messages,
         "held_readers": deployment.held_readers,
+        "outages": recoveries,
         "caught_up_in": round(catching_up, 1),
         "seconds": round(time.monotonic() - began, 1),
         "options": asdict(options),
@@ -124,14 +132,19 @@ def main():
     arguments = parse_arguments()
     seeds = range(arguments.seed, arguments.seed + arguments.schedules)
     schedules = [choose(seed, arguments.transport, arguments.options) for seed in seeds]
+    if schedules[0].cluster and not schedules[0].has_two_services:
+        sys.exit("The option cluster needs --transport inbox.")
     signal.signal(signal.SIGTERM, _exit_cleanly)
     has_failed, node = False, None
     with ExitStack() as cleanup:
         base = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="outbox_faults_")))
         databases = [cleanup.enter_context(_SERVERS[arguments.database]())]
         if schedules[0].has_two_services:
-            databases.append(cleanup.enter_context(_SERVERS[arguments.database]()))
-        if any(options.broker or options.redis for options in schedules):
+            limits = [MAX_PACKET] if arguments.database == "mariadb" else []
+            databases.append(cleanup.enter_context(_SERVERS[arguments.database](*limits)))
+        if schedules[0].cluster:
+            node = Cluster(cleanup.enter_context(running_cluster(base / "cluster")))
+        elif any(options.broker or options.redis for options in schedules):
             node = Redis(base) if schedules[0].redis else RabbitMQ(base)
             cleanup.callback(node.kill)
             node.start()

@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, NamedTuple
 
+from tests.faults.seeded.cluster import NodeProxies
 from tests.faults.seeded.options import POOL_SIZES
 from tests.faults.seeded.processes import Process, Service, writing_to
 from tests.support.database_servers import MariaDBServer
@@ -20,6 +21,10 @@ from tests.support.proxy import TcpProxy
 from tests.support.threads import wait_until
 
 _SHOP = "tests.faults.seeded.shop"
+
+
+def _proxy_to(port):
+    return NodeProxies(port) if isinstance(port, tuple) else TcpProxy("127.0.0.1", port)
 
 
 class Project(NamedTuple):
@@ -162,7 +167,7 @@ class Deployment:
     def _add(self, roles, arguments, usual_codes=(), project=None):
         project = project or self.projects[0]
         name = f"{roles[0]}-{len(self.with_role(roles[0]))}"
-        proxies = {each: TcpProxy("127.0.0.1", port) for each, port in self._ports(project).items()}
+        proxies = {each: _proxy_to(port) for each, port in self._ports(project).items()}
         ports = {server: each.port for server, each in proxies.items()}
         environment = self._environment(project, ports) | {"SHOP_SERVICE": roles[0]}
         if isinstance(project.database, MariaDBServer):

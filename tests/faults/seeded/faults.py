@@ -83,8 +83,7 @@ class Fault:
 def plan(options, seconds, only=(), *, has_standby=False):
     """Return the faults of a schedule. ``only`` limits them to some kinds, or to prefixes of kinds."""
     dice = random.Random(f"faults {options.seed}")
-    prefixes = tuple(f"{each}." for each in only) or ""
-    kinds = [each for each in WEIGHTS if f"{each}.".startswith(prefixes) and _fits(each, options)]
+    kinds = [each for each in selected(WEIGHTS, only) if _fits(each, options)]
     kinds = [each for each in kinds if has_standby or each not in _PROMOTIONS]
     now, faults = 0.5, []
     while kinds and now < seconds:
@@ -95,6 +94,12 @@ def plan(options, seconds, only=(), *, has_standby=False):
         faults.append(Fault(round(now, 2), kind, round(lasts, 2), dice.randrange(12)))
         now += dice.uniform(0.1, 1.6)
     return faults
+
+
+def selected(kinds, only):
+    """Return the kinds that are in ``only``, or have a prefix in it. If it is empty, return all."""
+    prefixes = tuple(f"{each}." for each in only) or ""
+    return [each for each in kinds if f"{each}.".startswith(prefixes)]
 
 
 def _fits(kind, options):
@@ -126,7 +131,7 @@ def _fits(kind, options):
     return all(present.get(part, True) for part in kind.split("."))
 
 
-def _reject(services, server, seconds):
+def reject(services, server, seconds):
     """Make the server unreachable for these services."""
     with ExitStack() as outage:
         for service in services:
@@ -197,7 +202,7 @@ class Injector:
             for service in self._deployment.services:
                 service.proxies["database"].redirect(server.port)
         elif what == "unreachable":
-            _reject(self._deployment.with_role("celery"), "database", fault.lasts)
+            reject(self._deployment.with_role("celery"), "database", fault.lasts)
         else:
             {"crash": server.crash, "disconnect": server.disconnect_clients}[what]()
 
@@ -205,7 +210,7 @@ class Injector:
         node = self._deployment.node
         match what:
             case "unreachable":
-                _reject(self._deployment.services, "broker", fault.lasts)
+                reject(self._deployment.services, "broker", fault.lasts)
             case "duplicate":
                 count = duplicate_messages(node.url(node.port), fault.lasts)
                 self._deployment.duplicated_messages += count
@@ -221,6 +226,8 @@ class Injector:
 
     def _reader(self, what, fault):
         action, moment = what.split(".")
+        if what == "pause.before_commit":  # Its locks are then in its successor's way.
+            moment = "in_transaction"
         with self._deployment.reader_held(moment) as processes:
             for process in processes:
                 if action == "kill":
@@ -232,7 +239,7 @@ class Injector:
         if what == "full":
             self._deployment.backend.refuse_writes(fault.lasts)
         else:  # The producer stays connected, because Celery's own delay() would raise.
-            _reject(self._deployment.with_role("celery"), "backend", fault.lasts)
+            reject(self._deployment.with_role("celery"), "backend", fault.lasts)
 
     def _task(self, what, fault):
         self._deployment.release(has_task=False)

@@ -18,7 +18,9 @@ REMOVED_TASK = "new"
 #: The value of the one personal field. It must appear only in handlers and at endpoints with a grant.
 MARKER = "Marker-402719553861"
 #: The topics that the shop sends to the other service, if there is one.
-SENT_TOPICS = ("order.changed", "order.flagged")
+SENT_TOPICS = ("order.changed", "order.flagged", "charge.due")
+#: The receiver's ``ALERT_LAG`` on a cluster, in seconds.
+ALERT_LAG = 2
 _NOT_WITH_TWO_SERVICES = {
     **dict.fromkeys(["combined", "drop_stale", "tasks", "webhooks", "celery", "unruly"], False),
     **dict.fromkeys(["max_messages", "batch", "processes"]),
@@ -72,6 +74,8 @@ class Options:
     """Whether the queue between two services is a quorum queue."""
     cloud_events: bool = False
     """Whether ``SEND_TO`` has a list of topics, instead of a dict that names a task."""
+    cluster: bool = False
+    """Whether two services use three nodes of RabbitMQ 4, and go through ``outages.py``. No seed chooses this."""
     scheduling: bool = False
     """Whether the scenes in ``scheduling.py`` replace the traffic and the faults. No seed chooses this."""
     pool: str = "prefork"
@@ -165,6 +169,8 @@ def choose(seed, transport, overrides):
         chosen = replace(chosen, **_NOT_WITH_TWO_SERVICES, gevent=dice.random() < 0.3)
         # Four consecutive seeds cover all combinations.
         chosen = replace(chosen, quorum=seed % 2 == 1, cloud_events=seed % 4 in (1, 2))
+    if overrides.get("cluster"):  # Only a CloudEvent can wait for a task that handles its topic.
+        chosen = replace(chosen, quorum=True, cloud_events=True)
     return replace(chosen, **overrides)
 
 

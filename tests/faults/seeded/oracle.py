@@ -47,7 +47,7 @@ class Oracle:
                 return
             time.sleep(0.3)
 
-    def check(self, faults):
+    def check(self, faults, outage_count):
         """Report every violation. All processes must have stopped."""
         self._read()
         self._check_effects()
@@ -57,7 +57,7 @@ class Oracle:
         self._check_outbox()
         self._check_deliveries()
         self._check_task_results()
-        self._check_attempts(len(faults))
+        self._check_attempts(len(faults) + outage_count)
         self._check_plaintext()
         self._check_supervised()
         CallOracle(self._deployment).check(faults)
@@ -127,7 +127,8 @@ class Oracle:
             # A Celery message reaches only the task that it names.
             has_audit = self._options.on_database or self._options.cloud_events
             return ["ledger", "audit"] if has_audit else ["ledger"]
-        main = {"note.made": "notes", "task": "django-tasks", "charge.due": "celery"}
+        charges = "charges" if self._options.cluster else "celery"
+        main = {"note.made": "notes", "task": "django-tasks", "charge.due": charges}
         return [] if event.topic == _UNROUTABLE else [main[event.topic]]
 
     def _blame(self, code, examples):
@@ -144,7 +145,7 @@ class Oracle:
     def _check_order(self):
         """Check the order of each aggregate wherever it is promised."""
         if self._options.transport != "rabbitmq" or self._options.partitions:
-            for consumer in ("ledger", "audit"):
+            for consumer in ("ledger", "audit", "charges"):
                 keys = [key for name, key in self._effects if name == consumer]
                 self._blame("effect_out_of_order", self._overtaken(keys))
         for path, keys in self._deployment.endpoints.accepted.items():

@@ -5,7 +5,7 @@ import signal
 import sys
 import threading
 import time
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from tests.support import forks
@@ -67,10 +67,17 @@ class Process:
                 os.kill(int(children[-1]), signal.SIGKILL)
 
     def pause(self, seconds):
-        """Freeze the process and its children, like a virtual machine that is suspended."""
         if not self._ended.is_set():
-            groups = signal_groups(self._child.pid, signal.SIGSTOP)
-            time.sleep(seconds)
+            with self.frozen():
+                time.sleep(seconds)
+
+    @contextmanager
+    def frozen(self):
+        """Freeze the process and its children, like a virtual machine that is suspended."""
+        groups = signal_groups(self._child.pid, signal.SIGSTOP)
+        try:
+            yield
+        finally:
             for group in groups:  # Their supervisor may have been killed meanwhile.
                 with suppress(ProcessLookupError):
                     os.killpg(group, signal.SIGCONT)

@@ -36,7 +36,7 @@ class TwoServices(Deployment):
 
     @contextmanager
     def reader_held(self, moment):
-        """Hold the reader at the moment ``before_commit`` or ``after_commit`` of its next transaction.
+        """Hold the reader ``in_transaction``, ``before_commit`` or ``after_commit`` when it next stores events.
 
         Yield a list with its process, which is empty if another fault has ended that one meanwhile.
         See ``shop/receiver/holding.py`` for the other side.

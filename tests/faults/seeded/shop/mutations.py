@@ -5,6 +5,8 @@ Each function patches the package in every process of a schedule that names it i
 
 import itertools
 
+from django.db import DatabaseError
+
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
 from django_outbox.celery_workers.events.reader import QueueReader
 from django_outbox.databases import database_for
@@ -41,6 +43,22 @@ def ack_before_commit():
 
     QueueReader._decode = ack_and_decode
     AmqpDelivery.ack = lambda self: None
+
+
+def return_unstored():
+    """Give the events back to RabbitMQ whenever they cannot be stored, which counts as a delivery."""
+    store = QueueReader._store_first
+
+    def store_or_return(self):
+        try:
+            store(self)
+        except DatabaseError:
+            subscription = self._subscription
+            self._unstored.clear()
+            subscription.call(lambda: subscription._channel.basic_nack(0, multiple=True))
+            raise
+
+    QueueReader._store_first = store_or_return
 
 
 def no_inbox():

@@ -31,8 +31,10 @@ TOPICS = {
     "order.changed": 75,
     "order.flagged": 25,
     "void.changed": 0.5,
-    "charge.due": 30 * (SHOP.celery or SHOP.woken),
+    "charge.due": 30 * (SHOP.celery or SHOP.woken or SHOP.cluster),
 }
+#: The most seconds between two transactions of a thread. The outages of a cluster take minutes.
+LONGEST_PAUSE = 5 if SHOP.cluster else 1.4
 
 
 class Rollback(Exception):
@@ -59,7 +61,11 @@ def next_event(order, dice):
 
 def change(orders, dice):
     """Give each order a new version, and enqueue the events that announce it."""
-    events = [next_event(order, dice) for order in orders]
+    announce([next_event(order, dice) for order in orders])
+
+
+def announce(events):
+    """Enqueue the events, and record them for the oracle."""
     if len(events) > 3:
         rows = enqueue_many(events)
     else:
@@ -135,7 +141,7 @@ def produce(seed):
                 transact(dice)
         except (DatabaseError, InterfaceError):
             connection.close()
-        time.sleep(dice.uniform(0, 1.4))
+        time.sleep(dice.uniform(0, LONGEST_PAUSE))
 
 
 if __name__ == "__main__":

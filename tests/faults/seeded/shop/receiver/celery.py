@@ -12,7 +12,10 @@ app.conf.worker_hijack_root_logger = False
 # Workers with one host name would compete for the exclusive queue of remote control.
 app.conf.worker_enable_remote_control = False
 app.conf.broker_connection_retry_on_startup = True
-app.conf.broker_heartbeat = 4
 app.conf.imports = [f"{__package__}.tasks"]
+if settings.SHOP.cluster:
+    app.conf.task_default_queue_type = "quorum"
+else:  # With quorum queues, a worker that reconnects tries a dead node for longer than this.
+    app.conf.broker_heartbeat = 4
 add_periodic_tasks(app)
 connection_created.connect(watch)

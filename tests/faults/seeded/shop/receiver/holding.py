@@ -1,7 +1,10 @@
 """Hold the reader just before or after its commit, so that the runner can kill or freeze it there.
 
 The runner asks with the file ``hold-MOMENT``. The reader renames it to ``held-PID``, and waits until the
-runner deletes it. This uses only Django's instrumentation of queries.
+runner deletes it.
+
+On PostgreSQL, one round trip stores and commits new events. The reader opens a transaction only if an event
+is a duplicate, so the moment ``in_transaction`` sends it that way.
 """
 
 import os
@@ -19,11 +22,34 @@ def watch(connection, **kwargs):
 
 
 def _hold_after_insert(execute, sql, params, many, context):
+    if any(isinstance(each, str) and '"kind": "received"' in each for each in params or ()):
+        return _hold_around_round_trip(partial(execute, sql, params, many, context))
     result = execute(sql, params, many, context)
     if sql.startswith("INSERT") and "outboxmessage" in sql and "received" in params:
+        _hold("in_transaction")
         _hold("before_commit")
         context["connection"].on_commit(partial(_hold, "after_commit"))
     return result
+
+
+def _hold_around_round_trip(execute):
+    _hold("before_commit")
+    result = execute()
+    _hold("after_commit")
+    return result
+
+
+def allow_transactions():
+    """Let the reader skip the single round trip while the runner waits for a transaction."""
+    from django_outbox.deliveries.receiving import DurableInbox  # It needs the models.
+
+    write_new = DurableInbox._write_new
+
+    def write_unless_awaited(*arguments):
+        is_awaited = (settings.FOLDER / "hold-in_transaction").exists()
+        return None if is_awaited else write_new(*arguments)
+
+    DurableInbox._write_new = write_unless_awaited
 
 
 def _hold(moment):

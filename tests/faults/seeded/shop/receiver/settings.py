@@ -1,4 +1,4 @@
-from tests.faults.seeded.options import SENT_TOPICS
+from tests.faults.seeded.options import ALERT_LAG, SENT_TOPICS
 from tests.faults.seeded.shop.settings import *  # noqa: F403 - only the differences follow
 from tests.faults.seeded.shop.settings import CONNECTION, FOLDER, OUTBOX, OUTBOX_ENCRYPTION, SHOP
 
@@ -12,6 +12,10 @@ OUTBOX["CELERY"] = {
 }
 _queue = {"TYPE": "quorum" if SHOP.quorum else "classic", "RETRY_DELAYS": [1]}
 OUTBOX["TOPOLOGY"] = {**CONNECTION, "QUEUES": {"ledger": _queue}}
+if SHOP.cluster:
+    OUTBOX["ALERT_LAG"] = ALERT_LAG
+    # The nodes share the time for connecting, and a missed heartbeat would count as a delivery.
+    OUTBOX["TOPOLOGY"] |= {"STACK_TIMEOUT": 8, "HEARTBEAT": 5}
 OUTBOX_ENCRYPTION["TOPIC_KEYS"] = {
     topic: {
         "BACKEND": "django_outbox.encryption.providers.FileKeys",

@@ -8,4 +8,6 @@ from django_outbox.contrib.celery import add_periodic_tasks
 app = Celery("sender", broker=settings.BROKER)
 app.conf.task_default_queue = "sender-tasks"
 app.conf.broker_heartbeat = 4
+if settings.SHOP.cluster:
+    app.conf.task_default_queue_type = "quorum"
 add_periodic_tasks(app)

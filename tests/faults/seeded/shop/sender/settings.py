@@ -6,7 +6,8 @@ del OUTBOX["PUBLISHERS"], OUTBOX["ROUTES"]
 OUTBOX["LEASE"] = 22
 if SHOP.retention:
     OUTBOX["RETENTION"] = {"published": max(SHOP.retention, OUTBOX["LEASE"])}
+_patterns = ["order.*", "charge.*"] if SHOP.cluster else ["order.*"]
 OUTBOX["CELERY"] = {
     "APP": f"{__package__}.celery:app",
-    "SEND_TO": {"ledger": ["order.*"] if SHOP.cloud_events else {"order.*": "ledger"}},
+    "SEND_TO": {"ledger": _patterns if SHOP.cloud_events else {"order.*": "ledger"}},
 }
