@@ -28,7 +28,7 @@ def test_a_failing_message_is_two_clicks_away_and_is_retried(script, sit_down, o
         page.get_by_role("link", name=str(failed.message_id)).click()
 
         rates[2] = 1.0
-        state = page.locator('[data-receiver="consumer ledger"] .outbox-state')
+        state = page.locator(".outbox-now .outbox-state")
         expect(state).to_have_text("retrying")
         page.get_by_role("button", name="Retry now for ledger…").click()
         page.get_by_role("button", name="Retry now", exact=True).click()

@@ -55,7 +55,9 @@ def test_a_dry_run_says_how_many_and_of_what_and_changes_nothing(database, name)
     assert "3 messages" in said
     assert "topic invoice.*" in said
     status = "published" if name == "outbox_replay" else "dead"
-    assert [line.split() for line in said.splitlines()[1:]] == [
+    *groups, consumers = said.splitlines()[1:]
+    assert consumers.endswith(" run for: the publisher “default” (3).")
+    assert [line.split() for line in groups] == [
         ["2", status, "invoice.issued", "nack", "17"],
         ["1", status, "invoice.paid", "nack", "17"],
     ]
