@@ -87,6 +87,7 @@ def interrupt_waiting(function):
             f"SELECT {function}(pid) FROM pg_locks WHERE relation = %s::regclass AND NOT granted",
             [OutboxMessage._meta.db_table],
         )
+        return cursor.fetchall()
 
 
 @pytest.mark.parametrize("receiver", ["quorum"], indirect=True)
@@ -109,14 +110,22 @@ def test_a_reader_keeps_its_queue_and_its_lease_while_the_table_is_locked(receiv
     assert GAVE_UP not in worker.text
 
 
-def test_the_problem_names_a_tenant_that_has_its_own_outbox(receiver):
+def test_a_reader_names_a_failing_tenant_and_returns_only_once_it_can_store(receiver):
     worker = receiver.worker(CHILD_SETTINGS=json.dumps({"OUTBOX_TENANTS": OWN_TABLES}))
     worker.wait_for_line(READING)
 
-    def is_named():
-        interrupt_waiting("pg_terminate_backend")
-        return "the database of the tenant 'beta' is unavailable" in worker.text
+    attempts = []
+
+    def has_kept_failing():
+        has_left = GAVE_UP in worker.text
+        sessions = interrupt_waiting("pg_terminate_backend")
+        if has_left and sessions:
+            attempts.append(receiver.sender.consumers())
+        return len(attempts) == 4
 
     with locked_outbox():
-        receiver.sender.send(foreign(headers={TENANT_HEADER: "beta"}))
-        wait_until(is_named, "the reader names the tenant", every=0.2)
+        receiver.sender.send(*events(2, headers={TENANT_HEADER: "beta"}))
+        wait_until(has_kept_failing, "it has tried again after leaving", every=0.2)
+    assert attempts == [0] * 4
+    assert "the database of the tenant 'beta' is unavailable" in worker.text
+    wait_until(lambda: OutboxMessage.objects.count() == 2, "both are stored")

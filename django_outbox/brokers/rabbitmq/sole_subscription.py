@@ -2,7 +2,7 @@
 
 RabbitMQ's own means do not fit: a single active consumer needs an argument that an existing queue cannot
 get, and quorum queues ignore ``exclusive``. So the subscription counts the queue's consumers. A consumer
-counts for as long as it may have unacknowledged messages, and those return to the front of the queue.
+counts for as long as it may have unacknowledged messages, and those are delivered before all new ones.
 
 A quorum queue's count has two flaws. It includes the consumers of a lost node until that node returns. And
 if the queue's leader does not answer within 250 ms, the count is zero for both consumers and messages.
@@ -32,6 +32,10 @@ _MESSAGES_KEPT: Final = 60.0
 
 #: A consumer that leaves within these seconds after this one has joined it was not lost, but has given way.
 _PROBATION: Final = 5.0
+
+#: If so many counts in a row are zero, the queue has lost its leader, or this node has lost the cluster.
+_LEADERLESS: Final = 3
+_CUT_OFF: Final = 20
 
 JOINED: Final = CloseReason("another consumer has begun to read the queue")
 WAS_NOT_LOST: Final = CloseReason(
@@ -75,6 +79,8 @@ class SoleSubscription(PacedSubscription):
         self._on_change = on_change
         self._may_begin_until = -inf
         self._probation_ends = -inf
+        self._zeros = 0
+        self._has_leader_since = monotonic()
         self._timer: Any = None
         super().__init__(options.with_heartbeat_up_to(_HEARTBEAT), [queue], prefetch=prefetch)
 
@@ -94,17 +100,23 @@ class SoleSubscription(PacedSubscription):
 
     def seconds_until_return(self) -> float:
         """Return how long RabbitMQ may keep the messages of a consumer after it was lost with its node."""
-        version = re.findall(r"\d+", str(self.pika.server_properties.get("version", "")))
-        if [int(part) for part in version[:2]] < [4, 3]:
-            return _NODE_NOTICED
         # The other nodes notice at once if a node's process has ended, because its host then answers.
-        if any(map(_refuses_connections, self._addresses)):
+        if not self._keeps_messages() or any(map(_refuses_connections, self._addresses)):
             return _NODE_NOTICED
         return _NODE_NOTICED + _MESSAGES_KEPT
 
+    def has_new_leader(self) -> bool:
+        """Return whether the queue may still keep such messages, because each leader counts their time again."""
+        return self._keeps_messages() and monotonic() < self._has_leader_since + _MESSAGES_KEPT
+
+    def _keeps_messages(self) -> bool:
+        version = re.findall(r"\d+", str(self.pika.server_properties.get("version", "")))
+        return [int(part) for part in version[:2]] >= [4, 3]
+
     def most_returns(self) -> int:
         """Return how often a quorum queue has taken back the held message that it took back most often."""
-        counts = [each.headers.get("x-delivery-count") for each in self.unsettled.copy().values()]
+        held = self.unsettled.copy().values()
+        counts = [each.headers.get("x-delivery-count") for each in held if each.redelivered]
         return max((count for count in counts if isinstance(count, int)), default=0)
 
     # The methods below run only in the I/O thread.
@@ -137,6 +149,9 @@ class SoleSubscription(PacedSubscription):
         count = QueueCount(answer.message_count, answer.consumer_count)
         if self._timer is None:
             self._timer = self.loop.call_later(COUNT_INTERVAL, self._count)
+        self._zeros = 0 if count.is_certain else self._zeros + 1
+        if self._zeros >= _LEADERLESS:
+            self._has_leader_since = monotonic()
         if was_consuming:
             self._check_alone(count)
         elif not self.is_consuming:
@@ -156,6 +171,8 @@ class SoleSubscription(PacedSubscription):
             self.cut(JOINED)
             return
         if not count.consumers:
+            if self.is_alone and self._zeros >= _CUT_OFF:
+                self.cut(CloseReason("the queue has no leader that this node can reach"))
             return
         has_one_left = others < self.lost_consumers
         self.lost_consumers = others

@@ -1,95 +1,64 @@
 """The reader of the durable inbox, which moves the events of one queue into the database.
 
-It runs in a worker's main process, as a job of the agenda. It commits first and acknowledges second. Every
-worker has a reader, and all but one stand by. See docs/decisions/durable-inbox.md.
+It runs in a worker's main process, as a job of the agenda. Every worker has a reader, and all but one stand by.
+This module decides when a reader has the queue, and intake.py stores. See docs/decisions/durable-inbox.md.
 
-A reader that cannot store gives the queue up. It subscribes again only after it has written to the database,
-because a quorum queue counts each return. A reader that finds a second consumer gives way, because that may be
-a worker without ``DURABLE_INBOX``, which waits for nobody.
+A reader that cannot store gives the queue up. It subscribes again only after it has stored an event, because a
+quorum queue counts each return. A reader that finds a second consumer gives way, because that may be a worker
+without ``DURABLE_INBOX``, which waits for nobody.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from math import inf
 from time import monotonic
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from django.db import Error as DatabaseError
 
 from django_outbox.brokers.celery.log import logger
-from django_outbox.brokers.celery.wakeups.jobs import Job, Work
 from django_outbox.brokers.rabbitmq.connection import CloseReason
-from django_outbox.brokers.rabbitmq.dead_letters import dead_letter_id
-from django_outbox.brokers.rabbitmq.retries import Republisher
 from django_outbox.brokers.rabbitmq.sole_subscription import (
     JOINED,
     WAS_NOT_LOST,
     QueueCount,
     SoleSubscription,
 )
-from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
 from django_outbox.brokers.rabbitmq.topology import Queue, configured_connection, topology
-from django_outbox.causes import Cause
-from django_outbox.celery_workers.events.arrivals import arrival_of
+from django_outbox.celery_workers.events.intake import Intake, cause_of
 from django_outbox.celery_workers.events.reader_lease import UNCLEAR, ReaderLease
 from django_outbox.celery_workers.events.recreation import WatchedQueue
-from django_outbox.celery_workers.passes.waking import Waker
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import ReaderState
 from django_outbox.databases.connection_cache import (
     in_background,
-    shared_connection,
-    tenants_connection,
 )
 from django_outbox.databases.errors import (
     is_disconnect,
     is_transient,
-    is_unfit_value,
     is_unmigrated,
 )
-from django_outbox.databases.outboxes import OutboxTable, outbox_for_tenant
-from django_outbox.deliveries.receiving import Arrival, DurableInbox
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.exceptions import (
-    InvalidPayload,
-    InvalidReceivedPayload,
-    MalformedMessage,
-    MessageTooLarge,
     OutboxError,
 )
 from django_outbox.foundation.background.agenda import Track, agenda
-from django_outbox.foundation.logs import class_name, raised_at
-from django_outbox.messages.batches import first_within
-from django_outbox.messages.received import NotStorableYet
+from django_outbox.foundation.logs import raised_at
 from django_outbox.observers import untraced
-from django_outbox.tenants import in_served_outbox, tenant_of
 from django_outbox.transports import SourceUnavailable
-from django_outbox.transports.handling import log_dead_letter
 
 #: The most messages that a reader holds. A quorum queue reorders returned messages if readers differ in this.
 PREFETCH: Final = 200
-#: The most seconds for which a failing reader keeps the queue, and those for which it then lets others go first.
+#: The most seconds for which a failing reader keeps the queue.
 _PATIENCE: Final = 30.0
-_HEAD_START: Final = 6.0
+#: The seconds for which a reader that has driven out a running one lets that one go first.
+_HEAD_START: Final = 12.0
 #: The seconds after which a failed step is repeated.
 _AGAIN: Final = 1.0
-#: The seconds after which a dead letter that RabbitMQ has refused is published again.
-_DEAD_LETTER_AGAIN: Final = 30.0
 #: The seconds for which a worker that stops waits for the reader's transaction.
 _LAST_STEP: Final = 5.0
-_NO_OUTBOX: Final = "its tenant is missing or unknown, and only tenants have an outbox"
-_TOO_LARGE: Final = "it exceeds the database's max_allowed_packet. Raise that limit, and requeue it"
-
-
-class _Unstored(NamedTuple):
-    amqp: AmqpDelivery
-    arrival: Arrival
-
-
-class _Refused(NamedTuple):
-    amqp: AmqpDelivery
-    reason: str
-    cause: str = Cause.MALFORMED
 
 
 class QueueReader:
@@ -109,10 +78,9 @@ class QueueReader:
         self.bindings: dict[str, bool] = {}
         """The topic patterns that the reader has tried to bind, and whether it could."""
         self._watched = WatchedQueue(topology(), topology().work_queue(queue))
-        self._tasks = tasks
         self._on_state = on_state
         self._track = Track("reader", self)
-        self._republisher = Republisher(configured_connection(), topology())
+        self._intake = Intake(queue, tasks, self._declare)
         self._subscription: SoleSubscription | None = None
         self._lease = ReaderLease(queue, self.plan)
         self._loss = ""
@@ -120,17 +88,7 @@ class QueueReader:
         self._lost_at = -inf
         self._failing_since = inf
         self._outbox: OutboxTable | None = None
-        """The outbox that the running step uses."""
-        self._inboxes: dict[OutboxTable, DurableInbox] = {}
-        self._unstored: list[_Unstored] = []
-        """The received events that have yet to be committed, in the order of their arrival."""
-        self._suspects = 0
-        """How many events are stored one at a time, because the database has refused one of them."""
-        self._refused: list[_Refused] = []
-        """The messages that must become dead letters."""
-        self._has_reported_unlabelled = False
-        self._dead_letters_at = -inf
-        self._dead_letter_problem = ""
+        """The outbox in which the running step has failed."""
         self._not_before = -inf
         self._is_stopped = False
 
@@ -148,7 +106,7 @@ class QueueReader:
         agenda.finish(self._track, _LAST_STEP)
         if self._subscription:
             self._leave(self._subscription)
-        self._republisher.close()
+        self._intake.close()
         self._set_state(ReaderState.STOPPED)
 
     def _run(self) -> float | None:
@@ -209,21 +167,17 @@ class QueueReader:
         }
 
     def _forget_subscription(self) -> None:
-        """Drop the messages of a closed subscription. RabbitMQ delivers them again."""
         self._subscription = None
-        self._inboxes.clear()  # The next reader may leave events waiting.
-        self._unstored.clear()
-        self._refused.clear()
-        self._suspects = 0
+        self._intake.forget()
         self._failing_since = inf
 
     def _stand_by(self, subscription: SoleSubscription, count: QueueCount) -> None:
         """Begin to read, unless somebody else is doing so. This also proves that the database is up."""
-        try:
+        with self._naming_outbox_of(self._intake):
+            # If the queue is empty, somebody has stored or removed the event.
+            self._intake.prove_health(is_needed=count.is_certain)
+        with self._naming_outbox_of(self._lease):
             self._lease.ask(subscription, count)
-        except DatabaseError:
-            self._outbox = self._lease.outbox
-            raise
         if not count.consumers:
             return
         # Only once the lease has lapsed is it clear that no other reader has taken over.
@@ -247,7 +201,7 @@ class QueueReader:
         if reason is WAS_NOT_LOST:
             # This happens if the row comes from a copy of another database, whose reader must go first.
             self._lease.release(subscription)
-            self._not_before = monotonic() + 2 * _HEAD_START
+            self._not_before = monotonic() + _HEAD_START
         elif subscription.is_alone and reason is JOINED:
             self._lease.release(subscription)
         elif subscription.is_alone:
@@ -257,14 +211,10 @@ class QueueReader:
     def _note_failure(self, error: Exception, began: float) -> None:
         """Report a failed step, and give the queue up if another worker may do better."""
         problem = _describe(error, self._outbox)
-        is_new = self.state is not ReaderState.FAILING
         self._set_state(ReaderState.FAILING, problem)
-        if is_new and self._unstored and self._unstored[0].amqp.redelivered:
-            # Another reader has probably failed too, and a handover must not reset the alert.
-            self.state_since -= _patience()
         if is_transient(error) and not is_disconnect(error):
             self._failing_since = inf  # A lock or a full disk stops every worker.
-        elif self._unstored:
+        elif self._intake.has_unstored:
             self._failing_since = min(self._failing_since, began)
             self._give_up_after(self._failing_since, problem)
 
@@ -286,7 +236,6 @@ class QueueReader:
             return
         self._leave(subscription)
         self._forget_subscription()
-        self._not_before = monotonic() + _HEAD_START
         self._set_state(ReaderState.FAILING, problem)
         logger.warning(
             "This worker leaves the queue %r to another one, because %s.",
@@ -300,127 +249,25 @@ class QueueReader:
     def _read(self, subscription: SoleSubscription) -> float | None:
         self._lease.keep(subscription)
         self._loss = ""
-        if not self._has_work():
+        if not self._intake.has_work:
             for amqp in subscription.chunk(PREFETCH, 0):
-                self._decode(amqp)
-        if self._unstored:
-            self._store_first()
-        if self._has_dead_letters():
-            self._dead_letter_first()
+                self._intake.add(amqp)
+        with self._naming_outbox_of(self._intake):
+            self._intake.work()
         self._failing_since = inf
-        self._set_state(ReaderState.READING, self._dead_letter_problem if self._refused else "")
+        self._set_state(ReaderState.READING, self._intake.dead_letter_problem)
         self._check_lease()
-        return 0.0 if self._has_work() or subscription.has_waiting else None
-
-    def _has_work(self) -> bool:
-        return bool(self._unstored) or self._has_dead_letters()
-
-    def _has_dead_letters(self) -> bool:
-        return bool(self._refused) and monotonic() >= self._dead_letters_at
-
-    def _decode(self, amqp: AmqpDelivery) -> None:
-        __traceback_hide__ = True
-        try:
-            arrival = arrival_of(amqp, self._tasks)
-        except InvalidReceivedPayload as error:
-            self._refused.append(_Refused(amqp, str(error), Cause.INVALID))
-        except NotStorableYet as error:  # The advice for a malformed message is to discard it.
-            self._refused.append(_Refused(amqp, str(error), cause=""))
-        except MalformedMessage as error:
-            self._refused.append(_Refused(amqp, str(error)))
-        except Exception as error:  # The message must not block its queue.
-            self._refused.append(_Refused(amqp, f"reading it raised {class_name(error)}"))
-        else:
-            if arrival is None:
-                amqp.ack()
-            else:
-                self._unstored.append(_Unstored(amqp, arrival))
-                if arrival.former:
-                    self._report_unlabelled(arrival.message.topic)
-
-    def _store_first(self) -> None:
-        """Commit and acknowledge the first events of one tenant."""
-        __traceback_hide__ = True
-        tenant = tenant_of(self._unstored[0].arrival.message)
-        batch = self._batch_of(tenant)
-        with tenants_connection():
-            outbox = outbox_for_tenant(tenant)
-        if outbox is None:
-            self._refuse(batch, _NO_OUTBOX)
-            return
-        self._outbox = outbox
-        try:
-            with shared_connection(outbox.database), outbox.served(), in_served_outbox():
-                is_stored = self._inbox_of(outbox).store([event.arrival for event in batch])
-        except (DatabaseError, InvalidPayload, MessageTooLarge) as error:
-            if isinstance(error, DatabaseError) and not is_unfit_value(error):
-                raise
-            if len(batch) > 1:
-                self._suspects = len(self._unstored)
-            elif isinstance(error, MessageTooLarge):
-                self._refuse(batch, _TOO_LARGE, cause="")
-            else:
-                self._refuse(batch, f"the database cannot store it ({_cause_of(error)})")
-            return
-        if is_stored:
-            self._remove(batch)
-            for event in batch:
-                event.amqp.ack()
-
-    def _batch_of(self, tenant: str | None) -> list[_Unstored]:
-        if self._suspects:
-            return self._unstored[:1]
-        own = [event for event in self._unstored if tenant_of(event.arrival.message) == tenant]
-        sizes = enumerate(len(event.arrival.message.body) for event in own)
-        return own[: len(first_within(sizes, outbox_settings().batch_bytes))]
-
-    def _inbox_of(self, outbox: OutboxTable) -> DurableInbox:
-        if outbox not in self._inboxes:
-            waker = Waker(Job(Work.RELAY, *outbox))
-            waker.store_consumers()
-            self._inboxes[outbox] = DurableInbox(outbox.database, waker.wake_unpaused)
-        return self._inboxes[outbox]
-
-    def _remove(self, batch: Sequence[_Unstored]) -> None:
-        tags = {event.amqp.tag for event in batch}
-        self._unstored = [event for event in self._unstored if event.amqp.tag not in tags]
-        self._suspects = max(self._suspects - len(batch), 0)
-
-    def _refuse(
-        self, batch: Sequence[_Unstored], reason: str, cause: str = Cause.MALFORMED
-    ) -> None:
-        self._remove(batch)
-        self._refused += [_Refused(event.amqp, reason, cause) for event in batch]
-
-    def _dead_letter_first(self) -> None:
-        """Move one refused message to the dead-letter queue. If that fails, hold it and read on."""
-        amqp, reason, cause = self._refused[0]
-        try:
-            self._republisher.dead_letter(amqp, reason, cause)
-        except SourceUnavailable as error:
-            self._dead_letters_at = monotonic() + _DEAD_LETTER_AGAIN
-            self._dead_letter_problem = f"it holds a dead letter, because {error}"
-            self._declare()
-            return
-        del self._refused[0]
-        self._dead_letter_problem = ""
-        log_dead_letter(dead_letter_id(amqp), self.queue, reason)
+        return 0.0 if self._intake.has_work or subscription.has_waiting else None
 
     # Reporting.
 
-    def _report_unlabelled(self, topic: str) -> None:
-        if self._has_reported_unlabelled:
-            return
-        self._has_reported_unlabelled = True
-        logger.warning(
-            "The queue %r has whole CloudEvents, such as %r, that are not labelled"
-            " application/cloudevents+json. Their message.payload is the event's data, and no longer"
-            " the envelope, so change any handler that unwraps them. Ask the sender to set that"
-            " content type.",
-            self.queue,
-            topic,
-            extra={"event": "events_unlabelled", "queue": self.queue, "topic": topic},
-        )
+    @contextmanager
+    def _naming_outbox_of(self, user: Intake | ReaderLease) -> Iterator[None]:
+        try:
+            yield
+        except DatabaseError:
+            self._outbox = user.outbox
+            raise
 
     def _set_state(self, state: ReaderState, problem: str = "") -> None:
         if (state, problem) == (self.state, self.problem):
@@ -458,10 +305,6 @@ class QueueReader:
             )
 
 
-def _cause_of(error: Exception) -> str:
-    return class_name(error.__cause__ or error)
-
-
 def _patience() -> float:
     return min(outbox_settings().alert_lag.total_seconds(), _PATIENCE)
 
@@ -474,8 +317,8 @@ def _describe(error: Exception, outbox: OutboxTable | None) -> str:
     if isinstance(error, DatabaseError) and is_unmigrated(error):
         return f"{database} lacks a table or a column, so run migrate"
     if isinstance(error, DatabaseError) and is_transient(error):
-        return f"{database} is unavailable ({_cause_of(error)})"
+        return f"{database} is unavailable ({cause_of(error)})"
     if isinstance(error, OutboxError):
         return str(error).rstrip(".")
     raiser = database if isinstance(error, DatabaseError) else "it"
-    return f"{raiser} raised {_cause_of(error)} at {raised_at(error)}"
+    return f"{raiser} raised {cause_of(error)} at {raised_at(error)}"

@@ -17,9 +17,10 @@ from time import monotonic
 from typing import Any, Final
 
 from django_outbox.brokers.rabbitmq.sole_subscription import QueueCount, SoleSubscription
-from django_outbox.celery_workers.turns import row_of, take_turn
+from django_outbox.celery_workers.turns import row_of
 from django_outbox.consumers.activity import RELAY_READER, ReaderState
-from django_outbox.databases import main_alias
+from django_outbox.context import fitted
+from django_outbox.databases import database_for, main_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connection_cache import (
     in_background,
@@ -28,7 +29,7 @@ from django_outbox.databases.connection_cache import (
 )
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes
 from django_outbox.foundation.background.agenda import Track, agenda
-from django_outbox.models import ConsumerProcess
+from django_outbox.models import ConsumerProcess, WakeUpCount
 from django_outbox.observers import untraced
 from django_outbox.tenants import in_served_outbox
 from django_outbox.transports import SourceUnavailable
@@ -90,13 +91,15 @@ class ReaderLease:
             if silence is None:
                 return
             if count.consumers:
-                if self._row_older_than(alias, silence).exists():
+                is_silent = self._row_older_than(alias, silence).exists()
+                if is_silent and not subscription.has_new_leader():
                     self._looks = looks + 1
                 if self._looks < _LOOKS:
                     return
             _refuse_older_workers(alias)
+            self._create_row(alias)
             deadline = monotonic() + LEASE.total_seconds()
-            if take_turn(alias, self._name, silence):
+            if self._row_older_than(alias, silence).update(sent_at=DatabaseNow()):
                 subscription.begin(deadline, lost_consumers=count.consumers)
 
     def _silence_needed(
@@ -113,6 +116,11 @@ class ReaderLease:
         if count.consumers <= returned:
             return LAPSE
         return timedelta(seconds=subscription.seconds_until_return())
+
+    def _create_row(self, alias: str) -> None:
+        if not row_of(alias, self._name).exists():
+            lapsed = WakeUpCount(job=fitted(self._name, 255), sent_at=DatabaseNow() - LAPSE)
+            database_for(alias).insert_missing([lapsed])
 
     def _row_older_than(self, alias: str, age: timedelta) -> Any:
         return row_of(alias, self._name).filter(sent_at__lte=DatabaseNow() - age)
@@ -169,7 +177,7 @@ class ReaderLease:
         with untraced(), in_background(), _using(self.outbox) as alias:
             row = row_of(alias, self._name)
             if not row.update(**values):  # It is missing after a restore.
-                take_turn(alias, self._name, LEASE)
+                self._create_row(alias)
                 row.update(**values)
 
 

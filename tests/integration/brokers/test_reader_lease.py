@@ -7,8 +7,10 @@ The seeded runner crashes real nodes.
 from contextlib import closing
 from datetime import timedelta
 from time import monotonic
+from types import SimpleNamespace
 from uuid import uuid4
 
+import pika
 import pytest
 
 from django_outbox.brokers.rabbitmq.options import read_connection_options
@@ -50,6 +52,9 @@ def options(rabbitmq):
 @pytest.fixture
 def subscription(options, queue):
     with closing(SoleSubscription(options, queue, prefetch=5, on_change=lambda: None)) as made:
+        wait_until(lambda: made.count, "it has connected")
+        # From version 4.3, a reader must have watched the queue for a minute.
+        made.pika.server_properties["version"] = "4.2.5"
         yield made
 
 
@@ -89,13 +94,46 @@ def is_granted(lease, subscription, queue, count, looks=3):
 def test_a_reader_takes_over_only_from_lost_readers(
     lease, subscription, queue, consumers, age, own, returned, expected
 ):
-    wait_until(lambda: subscription.count, "it has connected")
     leave_row(queue, age, own, returned)
     assert is_granted(lease, subscription, queue, QueueCount(3, consumers)) is expected
 
 
+def test_a_reader_waits_again_for_a_queue_that_keeps_messages_and_has_a_new_leader(
+    lease, subscription, queue
+):
+    subscription.pika.server_properties["version"] = "4.3.0"
+    leave_row(queue, LONG_AGO, own=1, returned=1)
+    assert not is_granted(lease, subscription, queue, QueueCount(3, 1))
+
+
+def test_the_first_two_readers_of_a_queue_do_not_both_begin(lease, subscription, queue):
+    assert is_granted(lease, subscription, queue, QueueCount(0, 0), looks=1)
+    assert not is_granted(lease, subscription, queue, QueueCount(0, 0), looks=1)
+
+
+def test_a_reader_leaves_a_node_that_cannot_reach_the_leader(subscription):
+    subscription.begin(monotonic() + 60, lost_consumers=0)
+    wait_until(lambda: subscription.is_alone, "it reads")
+    nothing = SimpleNamespace(message_count=0, consumer_count=0)
+
+    def answer_without_leader():
+        for _ in range(20):
+            subscription._on_counted(nothing, was_consuming=True)
+
+    subscription.call(answer_without_leader)
+    wait_until(lambda: subscription.is_closed, "it has left")
+    assert "no leader" in subscription.close_reason.text
+
+
+def test_a_senders_delivery_count_is_not_a_return(subscription, queue, rabbitmq):
+    properties = pika.BasicProperties(headers={"x-delivery-count": 20})
+    rabbitmq.channel.basic_publish("", queue, b"", properties)
+    subscription.begin(monotonic() + 60, lost_consumers=0)
+    assert subscription.chunk(1, 30)
+    assert subscription.most_returns() == 0
+
+
 def test_one_look_after_an_outage_is_not_enough(lease, subscription, queue):
-    wait_until(lambda: subscription.count, "it has connected")
     leave_row(queue, LONG_AGO, own=1)
     assert not is_granted(lease, subscription, queue, QueueCount(3, 1), looks=1)
     assert lease.is_taking_over
@@ -157,7 +195,6 @@ def test_a_subscription_does_not_begin_if_the_count_has_changed(subscription, qu
 
 
 def test_rabbitmq_drops_a_frozen_reader_soon_whatever_the_url_says(subscription):
-    wait_until(lambda: subscription.count, "it has connected")
     assert subscription.pika.params.heartbeat == 20
 
 

@@ -8,7 +8,7 @@ import itertools
 from django.db import DatabaseError
 
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
-from django_outbox.celery_workers.events.reader import QueueReader
+from django_outbox.celery_workers.events.intake import Intake
 from django_outbox.databases import database_for
 from django_outbox.deliveries import fan_out
 from django_outbox.deliveries.source import DatabaseSource
@@ -35,30 +35,30 @@ def settle_before_handler():
 def ack_before_commit():
     """Acknowledge an event when it arrives, so that it is lost if the reader dies before its commit."""
     ack = AmqpDelivery.ack
-    decode = QueueReader._decode
+    decode = Intake.add
 
     def ack_and_decode(self, delivery):
         ack(delivery)
         decode(self, delivery)
 
-    QueueReader._decode = ack_and_decode
+    Intake.add = ack_and_decode
     AmqpDelivery.ack = lambda self: None
 
 
 def return_unstored():
     """Give the events back to RabbitMQ whenever they cannot be stored, which counts as a delivery."""
-    store = QueueReader._store_first
+    store = Intake._store_first
 
     def store_or_return(self):
         try:
             store(self)
         except DatabaseError:
-            subscription = self._subscription
+            subscription = self._unstored[0].amqp.subscription
             self._unstored.clear()
             subscription.call(lambda: subscription._channel.basic_nack(0, multiple=True))
             raise
 
-    QueueReader._store_first = store_or_return
+    Intake._store_first = store_or_return
 
 
 def no_inbox():
