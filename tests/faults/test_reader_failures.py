@@ -2,12 +2,15 @@
 
 import json
 from contextlib import contextmanager
+from datetime import timedelta
 
 import pytest
+from django.core.management import call_command
 from django.db import connection, transaction
 
 from django_outbox.celery_workers.turns import row_of
-from django_outbox.models import OutboxMessage, StoredDeadLetter
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.models import OutboxMessage, StoredDeadLetter, WakeUpCount
 from django_outbox.tenants import TENANT_HEADER
 from tests.support.databases import on_postgresql
 from tests.support.proxy import TcpProxy
@@ -71,6 +74,24 @@ def test_an_outage_for_all_workers_returns_the_messages_only_once(receiver):
         proxy.accept()
         assert receiver.handled(3) == ids
     assert not StoredDeadLetter.objects.exists()
+
+
+@pytest.mark.parametrize("receiver", ["quorum"], indirect=True)
+def test_a_reader_joins_a_lost_consumer_and_reports_its_late_messages(receiver):
+    sender = receiver.sender
+    call_command("outbox_topology")
+    lost = sender.broker.channel.connection.channel()
+    lost.basic_qos(prefetch_count=1)
+    lost.basic_consume(sender.queue, lambda *_: None)
+    held, later = sender.send(*events(2))
+    long_ago = DatabaseNow() - timedelta(hours=1)
+    WakeUpCount.objects.create(job=f"reader {sender.queue}", sent=1, sent_at=long_ago)
+    worker = receiver.worker()
+    wait_until(OutboxMessage.objects.exists, "it has taken over", every=0.3, patience=180)
+    assert "out of order" not in worker.text
+    lost.close()
+    assert receiver.handled(2) == [later, held]
+    assert "out of order" in worker.text
 
 
 @contextmanager

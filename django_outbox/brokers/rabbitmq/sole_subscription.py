@@ -33,9 +33,9 @@ _MESSAGES_KEPT: Final = 60.0
 #: A consumer that leaves within these seconds after this one has joined it was not lost, but has given way.
 _PROBATION: Final = 5.0
 
-#: If so many counts in a row are zero, the queue has lost its leader, or this node has lost the cluster.
-_LEADERLESS: Final = 3
-_CUT_OFF: Final = 20
+#: After these seconds without a certain count, the queue has lost its leader, or this node its cluster.
+_LEADERLESS: Final = 4.0
+_CUT_OFF: Final = 20.0
 
 JOINED: Final = CloseReason("another consumer has begun to read the queue")
 WAS_NOT_LOST: Final = CloseReason(
@@ -79,7 +79,7 @@ class SoleSubscription(PacedSubscription):
         self._on_change = on_change
         self._may_begin_until = -inf
         self._probation_ends = -inf
-        self._zeros = 0
+        self._certain_at = monotonic()
         self._has_leader_since = monotonic()
         self._timer: Any = None
         super().__init__(options.with_heartbeat_up_to(_HEARTBEAT), [queue], prefetch=prefetch)
@@ -149,9 +149,10 @@ class SoleSubscription(PacedSubscription):
         count = QueueCount(answer.message_count, answer.consumer_count)
         if self._timer is None:
             self._timer = self.loop.call_later(COUNT_INTERVAL, self._count)
-        self._zeros = 0 if count.is_certain else self._zeros + 1
-        if self._zeros >= _LEADERLESS:
+        if monotonic() > self._certain_at + _LEADERLESS:
             self._has_leader_since = monotonic()
+        if count.is_certain:
+            self._certain_at = monotonic()
         if was_consuming:
             self._check_alone(count)
         elif not self.is_consuming:
@@ -171,7 +172,7 @@ class SoleSubscription(PacedSubscription):
             self.cut(JOINED)
             return
         if not count.consumers:
-            if self.is_alone and self._zeros >= _CUT_OFF:
+            if self.is_alone and monotonic() > self._certain_at + _CUT_OFF:
                 self.cut(CloseReason("the queue has no leader that this node can reach"))
             return
         has_one_left = others < self.lost_consumers

@@ -87,6 +87,8 @@ class Intake:
         """The messages that must become dead letters."""
         self._left_behind: Arrival | None = None
         """The first event that was not stored when its subscription ended."""
+        self._has_had_new = False
+        """Whether a message has arrived for the first time since the last one that was returned."""
         self._has_reported_unlabelled = False
         self._dead_letters_at = -inf
 
@@ -113,6 +115,7 @@ class Intake:
         self._unstored.clear()
         self._refused.clear()
         self._suspects = 0
+        self._has_had_new = False
         self.dead_letter_problem = ""
 
     def prove_health(self, *, is_needed: bool) -> None:
@@ -137,6 +140,9 @@ class Intake:
     def add(self, amqp: AmqpDelivery) -> None:
         """Decode a message, and hold it until ``work()`` has dealt with it."""
         __traceback_hide__ = True
+        if amqp.redelivered and self._has_had_new:
+            self._report_overtaken()
+        self._has_had_new = not amqp.redelivered
         try:
             arrival = arrival_of(amqp, self._tasks)
         except InvalidReceivedPayload as error:
@@ -226,6 +232,14 @@ class Intake:
         del self._refused[0]
         self.dead_letter_problem = ""
         log_dead_letter(dead_letter_id(amqp), self.queue, reason)
+
+    def _report_overtaken(self) -> None:
+        logger.error(
+            "RabbitMQ has returned a lost consumer's messages to the queue %r after later ones were"
+            " stored. Those events are handled too, but may be out of order.",
+            self.queue,
+            extra={"event": "events_overtaken", "queue": self.queue},
+        )
 
     def _report_unlabelled(self, topic: str) -> None:
         if self._has_reported_unlabelled:

@@ -117,8 +117,8 @@ def test_a_reader_leaves_a_node_that_cannot_reach_the_leader(subscription):
     nothing = SimpleNamespace(message_count=0, consumer_count=0)
 
     def answer_without_leader():
-        for _ in range(20):
-            subscription._on_counted(nothing, was_consuming=True)
+        subscription._certain_at -= 60
+        subscription._on_counted(nothing, was_consuming=True)
 
     subscription.call(answer_without_leader)
     wait_until(lambda: subscription.is_closed, "it has left")
