@@ -122,11 +122,13 @@ class OutboxMessageAdmin(MessagesAdmin):
 
         return detail_page(self, request, object_id, extra_context or {})
 
-    def get_actions(self, request: HttpRequest, *args: Any, **kwargs: Any) -> dict[str, Any]:
+    def get_actions(self, request: HttpRequest, action_location: Any = None) -> dict[str, Any]:
         """Return the actions. A replay concerns all consumers, so a tab that lists only some has none."""
         from django_outbox.admin.lists import selection_in
 
-        actions = super().get_actions(request, *args, **kwargs)
+        # Django 6.1 has added the second parameter, and looks for its name.
+        location = {} if action_location is None else {"action_location": action_location}
+        actions = super().get_actions(request, **location)
         listed = selection_in(request.GET.urlencode())
         if listed and listed.outcome and listed.outcome.in_outbox:
             actions.pop("replay_selected", None)
