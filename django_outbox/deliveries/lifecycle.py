@@ -425,7 +425,7 @@ class Lifecycle(DeliveryTable):
 
     def _insert(self, rows: Sequence[NewDelivery]) -> None:
         def insert() -> None:
-            with self._transaction() as cursor:
+            with self.timed_transaction() as cursor:
                 known = self.lock_destinations(cursor, {row.destination_id for row in rows})
                 insertable = [row for row in rows if row.destination_id in known]
                 for chunk in chunks(insertable):
@@ -542,7 +542,7 @@ class Lifecycle(DeliveryTable):
 
     def _unblock(self, first_ids: Mapping[int, int]) -> tuple[list[int], bool]:
         """Return the ids that one transaction has made pending, and whether another is needed."""
-        with self._transaction() as cursor:
+        with self.timed_transaction() as cursor:
             self.lock_destinations(cursor, first_ids)
             flagged: list[tuple[int, int, Any, str]] = []
             for destination_id, first_id in first_ids.items():

@@ -30,7 +30,8 @@ def deploy():
     store_consumers()
 
 
-def repeat_beside_a_frozen_attempt(work):
+def repeat_beside_a_frozen_attempt(work, then=None):
+    """Freeze ``work`` once it has created a delivery, and repeat it. With ``then``, freeze it at any commit."""
     is_frozen, thaws = Event(), Event()
     before = Delivery.objects.filter(destination__name="ledger").count()
 
@@ -39,7 +40,7 @@ def repeat_beside_a_frozen_attempt(work):
         commit = own.commit
 
         def late_commit():
-            if Delivery.objects.filter(destination__name="ledger").count() > before:
+            if then or Delivery.objects.filter(destination__name="ledger").count() > before:
                 is_frozen.set()
                 wait_for(thaws, "the successor has finished")
             commit()
@@ -50,7 +51,7 @@ def repeat_beside_a_frozen_attempt(work):
     frozen = Worker(freeze_before_the_commit)
     wait_for(is_frozen, "the reader is frozen")
     try:
-        work()
+        (then or work)()
     finally:
         thaws.set()
     with pytest.raises(DatabaseError):
@@ -72,6 +73,18 @@ def test_a_successor_finishes_a_frozen_handover():
     deploy()
     repeat_beside_a_frozen_attempt(lambda: DurableInbox("default").release_waiting())
     assert Delivery.objects.get().destination.name == "ledger"
+
+
+@on_mysql
+def test_a_frozen_worker_that_unblocks_deliveries_does_not_stop_the_reader():
+    deploy()
+    receive(foreign(aggregate=7))
+    first_ids = {Delivery.objects.get().destination_id: 0}
+    repeat_beside_a_frozen_attempt(
+        lambda: vendors.store_for("default").unblock(first_ids),
+        then=lambda: receive(foreign(aggregate=8)),
+    )
+    assert Delivery.objects.count() == 2
 
 
 @on_mysql
