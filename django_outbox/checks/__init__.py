@@ -88,6 +88,7 @@ _FOR_DEPLOYMENT: Final = (
     "brokers.celery.events.checks.check_own_tasks",
     "brokers.celery.events.checks.check_brokers",
     "durable.checks.check_relay_queue",
+    "checks.durable_inbox.check_cluster",
     "checks.arguments.check_encryption",
     "django_tasks.checks.check_encryption",
     "mail.checks.check_encryption",

@@ -11,6 +11,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from django.core.checks import CheckMessage, Error
+from django.core.checks import Warning as CheckWarning
 from django.db import Error as DatabaseError
 from django.db import connections
 
@@ -60,6 +61,39 @@ def check_queues(**kwargs: Any) -> Iterator[CheckMessage]:
     if celery.durable_inbox and (planned := valid_topology()):
         yield from _routes_into(app)
         yield from _publishers_into(planned)
+
+
+def check_cluster(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Warn if the stored queue would survive the loss of a node, but Celery's workers would not."""
+    stored = outbox_settings().celery.stored_queues
+    app = _project_app()
+    if not (stored and app and _is_on_rabbitmq(app)):
+        return
+    from django_outbox.brokers.rabbitmq.checks import valid_topology
+    from django_outbox.brokers.rabbitmq.topology import configured_connection
+
+    planned = valid_topology()
+    if not (planned and any(planned.work_queue(name).kind == "quorum" for name in stored)):
+        return
+    with suppress(ImproperlyConfiguredOutbox):  # Another check reports it.
+        if len(configured_connection().addresses) > 1:
+            yield from _lost_with_a_node(app)
+
+
+def _lost_with_a_node(app: Any) -> Iterator[CheckWarning]:
+    from django_outbox.brokers.celery.events.queues import configured_queues, quorum_queues
+
+    default = app.conf.task_default_queue
+    if default not in quorum_queues(configured_queues(app).values()):
+        yield workers_stop_with_node(
+            f"their queue {default!r} is not a quorum queue",
+            'Set task_default_queue_type to "quorum", and give task_default_queue a new name.',
+        )
+    if app.conf.worker_enable_remote_control and app.conf.get("control_queue_exclusive"):
+        yield workers_stop_with_node(
+            "that node keeps their exclusive control queues",
+            "Set worker_enable_remote_control to False, or restart each worker under a new name.",
+        )
 
 
 def check_databases(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -234,6 +268,15 @@ def published_to_stored_queue(alias: str, queue: str) -> Error:
         " services need the events too, name both publishers in the route, and remove these topics"
         " from the queue's bindings.",
         id="django_outbox.E365",
+    )
+
+
+def workers_stop_with_node(reason: str, hint: str) -> CheckWarning:
+    return CheckWarning(
+        f"Celery's workers can exit when a node of RabbitMQ crashes, because {reason}. Received events"
+        " then wait.",
+        hint=hint,
+        id="django_outbox.W370",
     )
 
 

@@ -37,6 +37,7 @@ from django_outbox.databases.connection_cache import (
 )
 from django_outbox.databases.errors import (
     is_disconnect,
+    is_lock_timeout,
     is_transient,
     is_unmigrated,
 )
@@ -316,6 +317,8 @@ def _describe(error: Exception, outbox: OutboxTable | None) -> str:
         database += f" of the tenant {outbox.tenant!r}"
     if isinstance(error, DatabaseError) and is_unmigrated(error):
         return f"{database} lacks a table or a column, so run migrate"
+    if is_lock_timeout(error):
+        return f"a table or a row in {database} is locked"
     if isinstance(error, DatabaseError) and is_transient(error):
         return f"{database} is unavailable ({cause_of(error)})"
     if isinstance(error, OutboxError):

@@ -24,7 +24,7 @@ from django_outbox.operations.monitoring.stats import Stats, UnhandledTopic
 #: The maximum number of topics that a summary names.
 _TOPICS_NAMED: Final = 3
 #: After this long, a reader that has gone silent no longer explains a consumer of its queue.
-_TAKEN_OVER: Final = timedelta(minutes=3)
+_TAKEN_OVER: Final = timedelta(seconds=75)
 
 
 def queue_not_stored(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -53,7 +53,7 @@ def _of_part(stats: Stats, row: FlowRow, name: str, limits: Limits) -> Diagnosis
         return _failing(row, first, limits, is_read=bool(reading))
     # The broker knows of a killed reader before its heartbeats are missed.
     if reading and row.attached:
-        return None
+        return _beside_lost(row, reading[0]) if row.attached > 1 else None
     is_brief = _unread_for(stats, row, readers) <= limits.lag
     if not row.attached:
         return _unread(stats, row, is_brief=is_brief)
@@ -165,6 +165,18 @@ def _lost(
     details += [f"{it.process.name}: {it.report.error}." for it in taking_over if it.report.error]
     return Diagnosis(
         "reader_standing_by", level, row.name, summary, advice, _processes(), " ".join(details)
+    )
+
+
+def _beside_lost(row: FlowRow, reader: ReaderSeen) -> Diagnosis:
+    summary = _("RabbitMQ counts another consumer of the queue '%s' beside its reader.") % row.name
+    advice = _(
+        "That is harmless while a node of RabbitMQ is down. If all nodes are up, it is another"
+        " program, which may take or delay events. Find it with rabbitmqctl list_consumers."
+    )
+    details = reader.process.name
+    return Diagnosis(
+        "reader_standing_by", Level.INFO, row.name, summary, advice, _processes(), details
     )
 
 

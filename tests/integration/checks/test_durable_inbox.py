@@ -223,3 +223,19 @@ def test_drain_has_no_task_to_run_if_there_are_only_lists(database, configure, o
     with transaction.atomic():
         enqueue("parcel.sent", {})
     assert [each.topic for each in outbox.drain(celery_tasks=True)] == ["parcel.sent"]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "kind", "conf", "warnings"),
+    [
+        (2, "quorum", {}, 2),
+        (2, "quorum", {"task_default_queue_type": "quorum"}, 1),
+        (2, "quorum", {"worker_enable_remote_control": False}, 1),
+        (2, "classic", {}, 0),
+        (1, "quorum", {}, 0),
+    ],
+)
+def test_a_cluster_needs_workers_that_survive_a_node(configure, app, nodes, kind, conf, warnings):
+    app.conf.update(broker_url=";".join([BROKER] * nodes), control_queue_exclusive=True, **conf)
+    configure(STORING, TOPOLOGY={"QUEUES": {"parcels": {"TYPE": kind}}})
+    assert ids(durable_inbox.check_cluster()) == ["django_outbox.W370"] * warnings

@@ -39,6 +39,7 @@ DIRECT = {"transport": "celery"}
     ("attached", "reports", "expected"),
     [
         (1, [reader("reading"), reader("standing_by")], []),
+        (2, [reader("reading")], [("reader_standing_by", "info")]),
         (1, [reader("stopped", 0), reader("standing_by")], []),
         (0, [reader("stopped", 0)], [("no_consumer", "info")]),
         (0, [reader("stopped")], [("no_consumer", "error")]),
