@@ -11,6 +11,7 @@ import shlex
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from datetime import datetime
 from functools import partial
 from typing import Any
 from uuid import UUID
@@ -23,7 +24,7 @@ from django.utils.translation import gettext as _
 
 from django_outbox.admin.audit import audit_rows, audit_selection
 from django_outbox.admin.base import MessagesAdmin
-from django_outbox.admin.choosing import NAMED, Choice, row_id
+from django_outbox.admin.choosing import NAMED, Choice, row_id, shown_at_in
 from django_outbox.admin.confirming import (
     ACTIONS,
     AdminAction,
@@ -38,7 +39,7 @@ from django_outbox.admin.lists import query_string, selection_in
 from django_outbox.admin.rows import aggregate_of
 from django_outbox.databases import database_for
 from django_outbox.databases.bounded import has_none
-from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.databases.rows import chunks
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.messages.routing import fitting_topic
@@ -63,7 +64,7 @@ from django_outbox.operations.messages.changes import (
 )
 from django_outbox.operations.messages.deliveries import applies_to
 from django_outbox.operations.messages.failed import failures_among
-from django_outbox.operations.messages.forgotten import ageing_warning, is_ageing
+from django_outbox.operations.messages.forgotten import Include, ageing_warning, is_ageing
 from django_outbox.operations.messages.outcomes import (
     MessageOutcome,
     dead_letters,
@@ -80,6 +81,7 @@ from django_outbox.operations.monitoring.tallies import TASK
 from django_outbox.operations.selected.audience import Audience
 from django_outbox.operations.selected.base import Consent
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
+from django_outbox.operations.selected.meanwhile import discarded_since, missed_messages
 from django_outbox.operations.selected.outbox import SelectedMessages
 
 #: The most messages that a confirmation page counts without being asked to count all of them.
@@ -105,6 +107,8 @@ class Chosen(Choice):
 
     Each is written as ``MESSAGE-DESTINATION`` with primary keys, because a replay can change its own id.
     """
+    shown_at: str = ""
+    """When the confirmation page began to count."""
 
     @classmethod
     def read(cls, form: QueryDict) -> Chosen:
@@ -116,11 +120,12 @@ class Chosen(Choice):
         for each in spared or ():
             for number in each.split("-", 1):
                 row_id(number)
-        is_whole_list = selection is not None
-        return cls.posted(form, is_whole_list=is_whole_list, selection=selection, spared=spared)
+        own = {"selection": selection, "spared": spared, "shown_at": shown_at_in(form)}
+        return cls.posted(form, is_whole_list=selection is not None, **own)
 
     def fields(self) -> Iterator[tuple[str, str]]:
         yield from Choice.fields(self)
+        yield "shown_at", self.shown_at
         if self.selection is not None:
             yield "filters", query_string(self.selection)
         if self.spared is not None:
@@ -268,6 +273,7 @@ class MessageFlow(Flow[Chosen]):
         has asked to count all of them.
         """
         among = self.admin.get_queryset(self.request)
+        chosen = replace(chosen, shown_at=read_clock(among.db).isoformat())
         reach = self._reach(action, chosen)
         if chosen.selection is None:
             seen = self._count_ticked(reach, chosen, among, audience)
@@ -343,6 +349,7 @@ class MessageFlow(Flow[Chosen]):
         plan = replace(chosen, last=chosen.last_id(among)).plan()
         plan |= {"action": action.slug, "from_task": _task_of_origin(request)}
         plan["counted"] = chosen.counted
+        plan["shown_at"] = chosen.shown_at
         if chosen.spared is not None:
             plan["spared"] = chosen.spared
         if selection := chosen.selection:
@@ -361,6 +368,14 @@ class MessageFlow(Flow[Chosen]):
 
     def work(self, step: Step) -> bool:
         """Change the next chunks of messages, and return whether the action is complete."""
+        if not self._change_next(step):
+            return False
+        if self.name == DISCARD.name and (shown_at := _shown_at(step.plan)):
+            missed = missed_messages(shown_at, step.plan["counted"], _spared_in(step.plan))
+            self.warn_of(step, missed)
+        return True
+
+    def _change_next(self, step: Step) -> bool:
         among = self.admin.get_queryset(self.request)
         action = self.action_in(step.plan).action
         if step.plan["after"] >= step.plan["last"]:
@@ -411,6 +426,13 @@ class MessageFlow(Flow[Chosen]):
             self.record(step, done + skipped, after=after)
 
         chunk = among.filter(pk__in=ids)
+        if kept := _with_newer_discard(reach, step.plan, ids):
+            is_replay = reach.action is REPLAY
+            skipped += Changed(discarded=len(kept)) if is_replay else Changed(others=len(kept))
+            chunk = chunk.exclude(pk__in=kept)
+            if not chunk.exists():
+                record(Changed())
+                return
         if not reach.has_deliveries:
             apply(chunk, record=record)
             return
@@ -452,6 +474,18 @@ def _spared_in(plan: dict[str, Any]) -> frozenset[str] | None:
     return frozenset(plan["spared"]) if "spared" in plan else None
 
 
+def _shown_at(plan: dict[str, Any]) -> datetime | None:
+    return datetime.fromisoformat(plan["shown_at"]) if plan.get("shown_at") else None
+
+
+def _with_newer_discard(reach: _Reach, plan: dict[str, Any], ids: list[int]) -> list[int]:
+    """Return those of the messages for which the action would undo a discard that its preview lacked."""
+    may_undo = reach.action is REPLAY or (reach.action is RESTORE and reach.spared is None)
+    if may_undo and (shown_at := _shown_at(plan)):
+        return discarded_since(shown_at, every_message().filter(id__in=ids))
+    return []
+
+
 def _of_discard(selection: Selection, task: str, note: str) -> list[tuple[str, str]]:
     return [("filters", query_string(selection, error=note, undo=1)), ("from_task", task)]
 
@@ -482,6 +516,9 @@ def _counted(
     seen = Confirmation(chosen, preview.counts, preview.by_topic(), audience)
     if action is REPLAY:
         seen.warnings += _replay_warnings(matches, preview.counts)
+        if preview.counts.forgotten:
+            further = _discards_with_forgotten(matches) - audience.discards
+            seen.context["forgotten_discards"] = further.most_common(NAMED)
     elif action is not DISCARD:
         with database_for(among.db).reading_many():
             forgotten = set(deliveries.forgotten().values_list("message_id", flat=True))
@@ -490,6 +527,15 @@ def _counted(
             seen.by_topic -= untouched
             seen.add_deliveries(messages, deliveries)
     return seen
+
+
+def _discards_with_forgotten(matches: Sequence[Match]) -> Counter[str]:
+    """Count the discards that a replay undoes if the operator includes the forgotten messages."""
+    found = Counter[str]()
+    for ids in chunks([each.id for each in matches]):
+        search = MessageSearch(every_message().filter(id__in=ids))
+        found += SelectedMessages(REPLAY, search, Consent(Include.ALL)).reasons()
+    return found
 
 
 def _replay_warnings(matches: Sequence[Match], counts: Changed) -> Iterator[str]:

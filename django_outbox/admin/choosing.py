@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from datetime import datetime
 from typing import Any, Final, Self
 
 from django import forms
@@ -16,6 +17,9 @@ from django.core.exceptions import BadRequest
 from django.db.models import Max, QuerySet
 from django.http import QueryDict
 from django.utils.translation import gettext_lazy
+
+from django_outbox.databases import outbox_alias
+from django_outbox.databases.clock import as_utc, read_clock
 
 #: The maximum number of rows that can be selected with checkboxes.
 CHOSEN: Final = 1_000
@@ -97,6 +101,16 @@ def chosen_ids(form: QueryDict) -> tuple[int, ...]:
     if not 0 < len(ids) <= CHOSEN:
         raise BadRequest(f"Select between 1 and {CHOSEN} rows.")
     return ids
+
+
+def shown_at_in(form: QueryDict) -> str:
+    """Return when the confirmation page was shown, or the current time. Raise ``BadRequest`` if invalid."""
+    try:
+        shown = form.get("shown_at")
+        at = as_utc(datetime.fromisoformat(shown)) if shown else read_clock(outbox_alias())
+    except (ValueError, OverflowError):
+        raise BadRequest("The time at which the page was shown is not valid.") from None
+    return at.isoformat()
 
 
 def row_id(text: object) -> int:

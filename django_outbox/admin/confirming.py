@@ -24,7 +24,7 @@ from django_outbox.admin.bulk import BulkAction
 from django_outbox.admin.choosing import NAMED, ReasonForm
 from django_outbox.databases import database_for
 from django_outbox.deliveries.recovery.rules import Rule, ruled
-from django_outbox.models import AuditEntry, Delivery, OutboxMessageQuerySet
+from django_outbox.models import AuditEntry, AuditOutcome, Delivery, OutboxMessageQuerySet
 from django_outbox.operations.bulk import Step
 from django_outbox.operations.messages.changes import (
     DISCARD,
@@ -354,6 +354,12 @@ class Flow(BulkAction, Generic[_C]):
         counts = {name: step.plan.get(name, 0) + getattr(done, name) for name in _COUNTS}
         step.record(done.changed, done.skipped + done.others, **counts, **position)
 
+    def warn_of(self, step: Step, missed: Audience) -> None:
+        """Tell the operator and the audit log for which consumers a discard came too late."""
+        if lines := [f"{fate.label}: {names}." for fate, names in missed.lines()]:
+            warning = _("Contrary to the preview, the discard came too late for some consumers.")
+            step.record(note=" ".join([warning, *lines]))
+
     def report(self, entry: AuditEntry) -> str:
         """Return a text that tells the user how many messages were changed and skipped."""
         plan = entry.plan or {}
@@ -387,6 +393,12 @@ class Flow(BulkAction, Generic[_C]):
                 others,
             )
             parts.append(text % others)
+        is_complete = entry.outcome in (AuditOutcome.DONE, AuditOutcome.PARTIAL)
+        # Only the plan of a ``Choice`` has "last", and the preview's number as its "total".
+        if is_complete and self.name == DISCARD.name and "last" in plan:
+            gone = plan.get("total", 0) - entry.count - entry.skipped
+            if gone > 0:
+                parts.append(gone_text(gone))
         return " ".join(parts)
 
 
@@ -402,6 +414,11 @@ def consent_in(plan: Mapping[str, Any]) -> Consent:
 def parts_of(selection: Selection) -> list[tuple[object, object]]:
     """Return the filters for ``Confirmation.parts``."""
     return [(label, value) for _name, label, value in selection.parts()]
+
+
+def gone_text(number: int) -> str:
+    """Return the number of chosen messages that a discard has not found any more."""
+    return _("Chosen messages that had left the list, and may have run: %d.") % number
 
 
 def _answers_in(form: QueryDict) -> dict[str, bool]:

@@ -18,7 +18,7 @@ from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from django_outbox.admin.audit import audit_selection
 from django_outbox.admin.base import MessagesAdmin
-from django_outbox.admin.choosing import NAMED, REMEMBERED, Choice, row_id
+from django_outbox.admin.choosing import NAMED, REMEMBERED, Choice, row_id, shown_at_in
 from django_outbox.admin.confirming import (
     ACTIONS,
     AdminAction,
@@ -34,7 +34,7 @@ from django_outbox.admin.lists import query_parameters
 from django_outbox.admin.rows import aggregate_of
 from django_outbox.admin.steps import KINDS
 from django_outbox.databases import database_for, outbox_alias
-from django_outbox.databases.clock import as_parameter, as_utc, read_clock
+from django_outbox.databases.clock import as_parameter
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.foundation.logs.names import shown_name
 from django_outbox.models import AuditEntry, Delivery
@@ -48,6 +48,7 @@ from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.selected.audience import Audience
 from django_outbox.operations.selected.base import Consent
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
+from django_outbox.operations.selected.meanwhile import missed_deliveries
 
 _ACTIONS: Final = {
     "requeue": replace(
@@ -101,11 +102,6 @@ class Chosen(Choice):
         is_valid = kind in KINDS and name.isprintable() and state in OFFERED_ON[action]
         if not is_valid or not has_deliveries(outbox_alias()):
             raise BadRequest("This action is not available for these messages.")
-        try:
-            shown = form.get("shown_at")
-            at = as_utc(datetime.fromisoformat(shown)) if shown else read_clock(outbox_alias())
-        except (ValueError, OverflowError):
-            raise BadRequest("The time at which the page was shown is not valid.") from None
         fault = form.get("fault", "")
         if fault and not (fault.isascii() and fault.isalnum()):
             raise BadRequest("The group of failures is not valid.")
@@ -114,7 +110,7 @@ class Chosen(Choice):
             "name": name,
             "state": state,
             "fault": fault,
-            "shown_at": at.isoformat(),
+            "shown_at": shown_at_in(form),
             "filters": filters_in(form),
         }
         chosen = cls.posted(form, is_whole_list="everything" in form, **own)
@@ -259,6 +255,9 @@ class DeliveryFlow(Flow[Chosen]):
             selected.change(ids, step.plan["reason"], record)
             if len(chunk) == CHUNK and not step.seconds_left:
                 return False
+        if action is DISCARD:
+            shown_at = datetime.fromisoformat(chosen.shown_at)
+            self.warn_of(step, missed_deliveries(shown_at, chosen.counted))
         return True
 
     def _rows(self, chosen: Chosen) -> QuerySet[Delivery]:

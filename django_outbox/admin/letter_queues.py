@@ -38,6 +38,7 @@ from django_outbox.admin.confirming import (
     Flow,
     Start,
     consent_in,
+    gone_text,
     parts_of,
 )
 from django_outbox.admin.deliveries import events_of
@@ -195,6 +196,8 @@ class LetterFlow(Flow[Chosen]):
                 "Only the first %d dead letters were read. Use outbox_dead_letters for the rest."
             )
             problem = f"{problem} {text % visit.seen}".strip()
+        elif not goes_on and done < named and self.action_in(plan).is_dangerous:
+            problem = f"{problem} {gone_text(named - done)}".strip()
         counts = Changed(changed, handled=visit.handled)
         if visit.last or not goes_on:
             counts += Changed(forgotten=visit.forgotten, refused=visit.refused.total())

@@ -167,6 +167,7 @@ class ActionCommand(OutboxCommand):
                 self.say([f"The dry run has not read {unread}. The action itself reads them all."])
                 total += Changed(refused=preview.unread)
         self.say(f"{fate.label}: {names}." for fate, names in self.audience.lines())
+        self.say(self.audience.remarks())
         if total.problems:
             raise CommandError(lines(total.problems))
         return total

@@ -91,12 +91,14 @@ class Bill(models.Model):
     number = models.IntegerField()
 """
 WORK = """
+import re
+
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import User
 from django.test import Client
 from django_mongodb_backend import transaction
 from django_outbox import enqueue
-from django_outbox.models import OutboxMessage
+from django_outbox.models import AuditEntry, OutboxMessage
 from django_outbox.relay.loop import Relay
 from shop.models import Bill
 
@@ -117,6 +119,19 @@ client.post(messages + "act/requeue/", form)
 assert LogEntry.objects.count() == 1
 assert Relay().drain().published == 1
 assert sorted(bill.number for bill in Bill.objects.all()) == [1, 2]
+
+with transaction.atomic():
+    late = enqueue("invoice.issued", {"number": 3})
+form = {"_selected_action": [late.pk]}
+page = client.post(messages + "act/discard/", form).content.decode()
+shown = dict(re.findall('type="hidden" name="(.*?)" value="(.*?)"', page))
+Relay().drain()
+shown |= {"confirmed": "1", "reason": "fraud"}
+client.post(messages + "act/discard/", shown)
+assert "came too late" in (details := AuditEntry.objects.latest("started_at").details), details
+del shown["key"]
+client.post(messages + "act/replay/", shown)
+assert OutboxMessage.objects.get(pk=late.pk).status == "pending"
 """
 
 

@@ -15,7 +15,7 @@ from time import monotonic
 from typing import Final, NamedTuple
 from uuid import UUID
 
-from django.db.models import Case, Count, QuerySet, TextChoices, When
+from django.db.models import Case, CharField, Count, QuerySet, TextChoices, Value, When
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
@@ -29,6 +29,7 @@ from django_outbox.deliveries.destinations import (
     has_deliveries,
     stored_consumers,
 )
+from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.recovery.marks import note_for, note_in
 from django_outbox.deliveries.recovery.rules import Verb, may
 from django_outbox.deliveries.recovery.stages import NEVER_ATTEMPTED
@@ -42,6 +43,7 @@ from django_outbox.models import (
     OutboxMessage,
     OutboxMessageQuerySet,
 )
+from django_outbox.models.paused import PauseWatch
 from django_outbox.operations.audit import entries
 from django_outbox.operations.audit_trail import changes_of
 from django_outbox.operations.messages.forgotten import (
@@ -62,6 +64,12 @@ from django_outbox.operations.receivers import (
 INSPECTED = 10_000
 #: The most names in one line.
 _NAMES: Final = 30
+#: The status of a delivery, or ``started`` while its handler runs.
+_STATUS: Final = Case(
+    When(State.STARTED.condition, then=Value(State.STARTED.value)),
+    default="status",
+    output_field=CharField(),
+)
 
 
 class Fate(TextChoices):
@@ -69,6 +77,7 @@ class Fate(TextChoices):
 
     DROPPED = "dropped", _("Will not run for")
     RUNS = "runs", _("Will run for")
+    RUNNING = "running", _("Is running now for")
     STILL_RUNS = "still_runs", _("Still runs for")
     MAY_RUN = "may_run", _("Not checked for every message, so it may run for")
     HANDLED = "handled", _("Already handled by")
@@ -132,6 +141,20 @@ class Audience:
             if names:
                 yield fate, ", ".join(names)
 
+    def remarks(self) -> Iterator[str]:
+        """Yield what a reader could otherwise misunderstand in ``lines()``."""
+        counted = [name for (_fate, name), number in self.fates.items() if number]
+        if len(counted) > len(set(counted)):
+            yield gettext("Where a consumer is in several lines, they count different messages.")
+        runs = {name for fate, name in self.fates if fate is Fate.RUNS}
+        if runs and (paused := runs & PauseWatch().current().consumers):
+            yield gettext("Paused, so nothing runs until resumed: %s.") % ", ".join(sorted(paused))
+
+    @property
+    def has_running(self) -> bool:
+        """Whether a handler is running one of the messages."""
+        return any(fate is Fate.RUNNING for fate, _name in self.fates)
+
     @property
     def has_others(self) -> bool:
         """Whether a message may still run for a consumer that the action leaves alone."""
@@ -154,10 +177,7 @@ class Audience:
                 break
             own = list(changed.filter(message_id__in=ids).values_list("id", flat=True))
             others = Delivery.objects.using(changed.db).filter(message_id__in=ids)
-            counted = Counter(others.exclude(id__in=own).values_list(*columns, "status"))
-            for (kind, name, topic, status), number in counted.items():
-                place = Place(kind, name)
-                self.fates[_unchanged(place, status), self._name(place, topic)] += number
+            self.add_unchanged(others.exclude(id__in=own))
             self._with_deliveries.update(ids)
         if not is_complete:
             named = {(Place(kind, name), topic) for kind, name, topic, _number in groups}
@@ -165,6 +185,26 @@ class Audience:
                 for place in self._places(topic):
                     if (place, topic) not in named:
                         self.fates[Fate.MAY_RUN, self._name(place, topic)] += 0
+
+    def add_unchanged(self, rows: QuerySet[Delivery]) -> None:
+        """Add deliveries that the action leaves alone."""
+        found = rows.values_list("destination__kind", "destination__name", "topic", _STATUS)
+        for (kind, name, topic, status), number in Counter(found).items():
+            place = Place(kind, name)
+            self.fates[_unchanged(place, status), self._name(place, topic)] += number
+
+    def add_sent(self, rows: OutboxMessageQuerySet) -> None:
+        """Add the places that one chunk of messages reaches without a delivery, such as a broker."""
+        topics = dict(rows.values_list("message_id", "topic"))
+        stored = _deliveries_of(list(topics), Verb.DISCARD)
+        for message_id, topic in topics.items():
+            own = stored[message_id]
+            # A publisher's delivery speaks for the consumers behind it.
+            has_publisher = any(place.kind == DestinationKind.PUBLISHER for place in own)
+            for place in self._places(topic):
+                is_covered = has_publisher and place.kind == DestinationKind.CONSUMER
+                if place not in own and not is_covered:
+                    self.fates[Fate.SENT, self._name(place, topic)] += 1
 
     def add_unpublished(
         self, verb: Verb, rows: OutboxMessageQuerySet, topics: Mapping[str, int]
@@ -311,6 +351,8 @@ def _unchanged(place: Place, status: str) -> Fate:
     """Return the fate of a delivery that the action leaves alone."""
     if status == DeliveryStatus.DONE:
         return Fate.HANDLED if place.kind == DestinationKind.CONSUMER else Fate.SENT
+    if status == State.STARTED:
+        return Fate.RUNNING
     if status == DeliveryStatus.DEAD:
         return Fate.STAYS_DEAD
     return Fate.STAYS_DISCARDED if status == DeliveryStatus.DISCARDED else Fate.STILL_RUNS

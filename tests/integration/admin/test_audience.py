@@ -8,13 +8,19 @@ from django.utils import timezone
 
 from django_outbox import enqueue
 from django_outbox.admin import actions, choosing, confirming
-from django_outbox.consumers.inbox import remember
-from django_outbox.consumers.registry import consumer_named
 from django_outbox.models import Delivery, OutboxMessage
-from django_outbox.operations.messages.forgotten import without_bodies
 from django_outbox.operations.selected import audience
 from django_outbox.relay.loop import Relay
-from tests.integration.admin.conftest import LIST, hidden, in_flight, make, to_the_end
+from tests.integration.admin.conftest import LIST, in_flight, make
+from tests.integration.admin.previews import (
+    confirm,
+    handle,
+    matching,
+    retry_later,
+    statuses,
+    ticked,
+    told,
+)
 from tests.support.databases import on_every_database
 from tests.support.stored_calls import run
 from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed, end, publish, to
@@ -27,46 +33,6 @@ def client(database, outbox_settings, browse):
     outbox_settings(PUBLISHERS=PUBLISHERS)
     with deployed(consumer("points"), consumer("warehouse")):
         yield browse("view", "requeue", "discard", "replay")
-
-
-def retry_later(rows, error="ConnectionError"):
-    later = timezone.now() + timedelta(hours=1)
-    values = {"status": "pending", "attempts": 1, "last_error": error, "last_cause": "raised"}
-    Delivery.objects.filter(id__in=[each.id for each in rows]).update(**values, available_at=later)
-
-
-def handle(name):
-    end(to(name), "done")
-    remember(
-        consumer_named(name), [it for it, _time in without_bodies(OutboxMessage.objects.all())]
-    )
-
-
-def ticked(client, action, query, *messages):
-    form = {"action": f"{action}_selected", "_selected_action": [each.pk for each in messages]}
-    return client.post(LIST + query, form)
-
-
-def matching(client, action, query):
-    return client.post(f"{LIST}act/{action}/", {"filters": query})
-
-
-def told(page):
-    return {fate.value: names for fate, names in page.context["preview"].audience.lines()}
-
-
-def confirm(client, page):
-    """Send the page's last form, and return the report."""
-    page.text = page.text[page.text.rindex("<form") :]
-    url = page.context.get("url") or page.request["PATH_INFO"]
-    answer = to_the_end(client, client.post(url, hidden(page) | {"reason": "OPS-1"}, follow=True))
-    if "progress" in answer.context:
-        return answer.context["progress"]["text"]
-    return " ".join(map(str, answer.context["messages"]))
-
-
-def statuses(name):
-    return list(to(name).values_list("status", flat=True))
 
 
 def rows_in(client, query):

@@ -101,6 +101,16 @@ def test_one_is_requeued_and_the_rest_discarded_each_with_a_reason_in_the_log(
     ]
 
 
+def test_a_discard_warns_of_a_letter_that_was_requeued_after_its_preview(browse, plant, letters):
+    confirmed = {"confirmed": "1", "reason": "OPS-118"}
+    client = browse("view", "requeue", "discard")
+    asked = client.post(PAGE, {"_selected_action": letters, "action": "discard"})
+    client.post(PAGE, {"_selected_action": letters[0], "action": "requeue"} | confirmed)
+    told = client.post(PAGE, hidden(asked) | confirmed, follow=True).text
+    assert "1 message discarded." in told
+    assert "had left the list, and may have run: 1." in told
+
+
 def test_each_action_needs_its_permission_and_looking_its_own(browse, plant, letters):
     assert browse("requeue").get(PAGE).status_code == 403
     data = {"_selected_action": letters[0], "action": "discard", "reason": "x"}
