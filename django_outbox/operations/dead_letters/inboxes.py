@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import cache, cached_property
-from typing import TYPE_CHECKING
+from typing import Protocol
 from uuid import UUID
 
 from django.db import Error as DatabaseError
@@ -45,8 +45,15 @@ from django_outbox.operations.receivers import (
 from django_outbox.tenants import tenant_of
 from django_outbox.transports.dead_letters import DeadLetter
 
-if TYPE_CHECKING:
-    from django_outbox.operations.dead_letters.actions import Group
+
+class _Failure(Protocol):
+    """A dead letter, or a group of them."""
+
+    @property
+    def topic(self) -> str: ...
+
+    @property
+    def reason(self) -> str: ...
 
 
 def message_in(letter: DeadLetter) -> Message:
@@ -108,7 +115,7 @@ class Inboxes:
                 if (message.id, consumer.name) in forced:
                     remember(consumer, [message])
 
-    def likely_consumers(self, row: StoredDeadLetter | DeadLetter | Group) -> tuple[Consumer, ...]:
+    def likely_consumers(self, row: _Failure) -> tuple[Consumer, ...]:
         """Return the consumers that a requeue would probably reach, without reading the content."""
         # Only the content names the task for certain, but letter_of() repeats it in one of these.
         names = (row.reason.partition(": ")[0], row.topic)
