@@ -104,7 +104,8 @@ def test_every_page_opens_and_messages_can_be_requeued(server, sit_down, everyth
         make(Status.PUBLISHED)
     somebody.visit(f"{LIST}?state=published")
     page.locator("#action-toggle").check()
-    expect(page.get_by_text("Select all")).to_have_count(0)
+    # Unfold labels the checkbox for this page "Select all rows". The link for all pages has a number.
+    expect(page.get_by_text(re.compile(r"Select all \d"))).to_have_count(0)
     page.locator("#action-toggle").uncheck()  # the action bar of Unfold covers the page links
     page.locator('a[href*="p=2"]').last.click()
     expect(page.locator('input[name="_selected_action"]')).to_have_count(2)
