@@ -96,5 +96,11 @@ class Cause(StrEnum):
 
 #: The causes which mean that one queue or partition accepts nothing. They count no attempt.
 STALL_CAUSES = (Cause.PARTITION_DOWN, Cause.NACKED, Cause.UNCONFIRMED)
-#: The causes which mean that something that a handler needs is down. They count no attempt.
-OUTAGE_CAUSES = (Cause.SERVICE_DOWN, Cause.OUTAGE, Cause.KEYS_UNREACHABLE)
+#: The causes which mean that something that a handler or publisher needs is down. They count no attempt.
+OUTAGE_CAUSES = (
+    *STALL_CAUSES,
+    Cause.MAIL_ACCOUNT,
+    Cause.SERVICE_DOWN,
+    Cause.OUTAGE,
+    Cause.KEYS_UNREACHABLE,
+)

@@ -36,7 +36,7 @@ from django_outbox.operations.messages.outcomes import (
 )
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState, state_of
-from django_outbox.operations.messages.story import Progress
+from django_outbox.operations.messages.story import Progress, reason_of
 from django_outbox.operations.messages.task_names import queue_in_topic, task_of
 from django_outbox.operations.monitoring.waits import due_since
 
@@ -187,8 +187,9 @@ def _errors(
     found = []
     for each in own:
         its_state = summary_of_delivery(each, outcome_of(each)).state
-        if each.last_error and its_state not in _SUCCEEDED and its_state == state:
-            found.append((each.destination.name, each.last_error))
+        reason = reason_of(each, is_retrying=its_state is MessageOutcome.RETRYING)
+        if reason and its_state not in _SUCCEEDED and its_state == state:
+            found.append((each.destination.name, reason))
     found += [(each.name, each.error) for each in failed if each.progress == state]
     if found or (own and state not in _SUCCEEDED):
         return [error if task_of(message.topic) else f"{name}: {error}" for name, error in found]

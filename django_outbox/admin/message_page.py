@@ -40,6 +40,8 @@ from django_outbox.operations.advice import advice_for
 from django_outbox.operations.audit import Actor, audited, user_name
 from django_outbox.operations.audit import entries as audit_entries
 from django_outbox.operations.audit_trail import ATTEMPTED, FORCED, changes_of
+from django_outbox.operations.diagnoses.one_message import outages_of
+from django_outbox.operations.diagnoses.receiving import advice_for_unhandled
 from django_outbox.operations.messages.causation import cause_of, caused_by
 from django_outbox.operations.messages.changes import RESTORE
 from django_outbox.operations.messages.outcomes import MessageOutcome
@@ -189,9 +191,7 @@ def _present_state(message: OutboxMessage, clock: datetime) -> Iterator[Timeline
             detail = _("in %(time)s") % {"time": in_words(due - clock)}
             yield TimelineEntry(due, _("Next attempt"), detail)
         case MessageState.READY | MessageState.RETRYING:
-            detail = _("for %(time)s, waiting for the next available relay") % {
-                "time": in_words(clock - due)
-            }
+            detail = _("for %(time)s") % {"time": in_words(clock - due)}
             yield TimelineEntry(due, _("Due"), detail)
         case MessageState.PUBLISHED | MessageState.DEAD:
             pass
@@ -341,6 +341,11 @@ def _message_page(
     event_id = as_received(message).canonical_event_id
     chain = Selection(correlation_id=message.correlation_id or event_id)
     top, meaning = _headline(message, story)
+    outages = outages_of(message, story, among.db)
+    if outages and shown_state(message) in ("ready", "retrying"):
+        meaning = _("Waits for an outage to end.")
+    is_unhandled = any(each.progress is Progress.UNHANDLED for each in story.receivers)
+    of_topic = Selection(outcome=MessageOutcome.WAITING, topics=(topic,))
     states = {each.receiver.progress for each in told["causes"]}
     can_see_call = has_arguments(topic) and may_reveal_arguments(admin, request)
     is_hidden = is_personal or told["has_traceback"] or can_see_call
@@ -359,6 +364,9 @@ def _message_page(
         "state": state,
         "badge": top,
         "meaning": meaning,
+        "outages": outages,
+        "unhandled_advice": advice_for_unhandled([topic]) if is_unhandled else "",
+        "waiting_link": admin.list_address(query_string(of_topic)),
         "timeline": timeline(message, entries_of(message), story.receivers),
         # In other states the error is in the past, so advice about it would be misleading.
         "explanation": advice_for(message.last_cause) if acts_as in _FAILED else "",

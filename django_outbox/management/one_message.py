@@ -19,6 +19,7 @@ from django_outbox.foundation.logs.times import with_zone
 from django_outbox.management.arguments import full_ids
 from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage
+from django_outbox.operations.diagnoses.one_message import outages_of
 from django_outbox.operations.messages.pasted import unwrapped
 from django_outbox.operations.messages.received_ids import with_event_id
 from django_outbox.operations.messages.selection import Selection, every_message
@@ -96,6 +97,7 @@ def _as_json(row: OutboxMessage, alias: str) -> dict[str, Any]:
         "created_at": _time(row.created_at),
         "outbox_state": str(Progress.RECEIVED if row.kind == Kind.RECEIVED else state_of(row)),
         "error": row.last_error,
+        "outages": [f"{it.summary} {it.details}".strip() for it in outages_of(row, story, alias)],
         "receivers": [_receiver_as_json(each) for each in story.receivers],
         "has_more_receivers": story.is_cut,
         "dead_letters": [{"queue": queue, "state": it.status} for queue, it in story.dead_letters],
@@ -127,6 +129,7 @@ def state_lines(message: dict[str, Any]) -> Iterator[str]:
     place = f" in {message['database']}" if outbox_settings().databases else ""
     yield f"  outbox{place}: {_label(message['outbox_state'])}"
     yield from (f"    {line}" for line in message["error"].splitlines())
+    yield from (f"  {outage}" for outage in message["outages"])
     for each in message["receivers"]:
         details = [_label(each["state"])]
         if each["attempts"]:

@@ -1,7 +1,9 @@
 """What the status and the admin say about the events that the durable inbox has stored."""
 
 import json
+import re
 from datetime import timedelta
+from html import unescape
 from io import StringIO
 from uuid import NAMESPACE_URL, uuid4, uuid5
 
@@ -181,3 +183,21 @@ def test_a_search_lists_all_messages_that_share_an_id(shop, browse):
     found = search(browse("view"), own.message_id).context["cl"].result_list
     assert set(found) == set(OutboxMessage.objects.all())
     assert len(found) == 2
+
+
+def test_the_advice_for_an_unhandled_event_can_be_followed_literally(shop, browse, settings):
+    declare(shop)
+    settings.OUTBOX = {"CELERY": {"APP": PATH, **STORING}}
+    receive(foreign(topic="refund.issued"))
+    client = browse("view", "discard")
+    page = unescape(client.get(f"{LIST}{OutboxMessage.objects.get().pk}/change/").text)
+    [address] = re.findall(r'href="([^"]+)">View the waiting events', page)
+    assert client.get(address).context["cl"].result_count == 1
+    [line] = re.findall(r"the line (.+) and restart", page)
+    assert line in problems()["events_unhandled", QUEUE].advice
+    changed = {"OUTBOX": dict(settings.OUTBOX)}
+    exec(line, changed)
+    settings.OUTBOX = changed["OUTBOX"]
+    receive(foreign(topic="refund.issued"), foreign(topic="order.placed"))
+    topics = Delivery.objects.order_by("id").values_list("topic", flat=True)
+    assert list(topics) == ["refund.issued", "order.placed"]

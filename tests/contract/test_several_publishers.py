@@ -8,13 +8,18 @@ import pytest
 from django.db import transaction
 
 from django_outbox import enqueue
+from django_outbox.causes import Cause
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries import lanes
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_consumers
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.models import Delivery, OutboxMessage
+from django_outbox.models import Delivery, OutboxMessage, RelayProcess
 from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.diagnoses.one_message import outages_of
+from django_outbox.operations.messages.outcomes import MessageOutcome
+from django_outbox.operations.messages.states import with_state
+from django_outbox.operations.messages.story import story_of
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 from django_outbox.publishers.registry import publisher_for
@@ -327,3 +332,16 @@ def test_a_message_is_not_confirmed_if_any_publisher_fails(outbox_settings, rout
     Relay().drain()
     row.refresh_from_db()
     assert (row.status, direct.confirmed) == ("published", [1])
+
+
+def test_a_delivery_that_waits_for_its_broker_is_retrying_and_names_the_outage(brokers):
+    brokers[0].answers = {1: {"outcome": Outcome.POSTPONED, "cause": Cause.PARTITION_DOWN}}
+    put(1)
+    Relay().drain()
+    messages = OutboxMessage.objects.all()
+    assert MessageOutcome.RETRYING.messages(messages).exists()
+    assert not MessageOutcome.SCHEDULED.messages(messages).exists()
+    RelayProcess.objects.create(name="host:1", breakers={"a": {}, "b": {}})
+    row = with_state(messages).get()
+    outages = outages_of(row, story_of(row, messages.db), messages.db)
+    assert [each.subject for each in outages] == ["a"]

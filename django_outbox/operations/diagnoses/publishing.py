@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -26,7 +26,7 @@ from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.backlog import broker_name
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import PUBLISHER
-from django_outbox.operations.monitoring.stats import Stats
+from django_outbox.operations.monitoring.stats import RelaySeen, Stats
 from django_outbox.parts import uses_celery
 from django_outbox.publishers.base import InProcessPublisher
 
@@ -139,28 +139,30 @@ def last_seen(name: str, time: str) -> str:
 def broker_down(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report each broker for which a relay has opened its circuit breaker."""
     for alias in stats.broker_down:
-        seen = [r for r in stats.relays_alive if alias in r.open_breakers]
-        reason = next((r.open_breakers[alias] for r in seen if r.open_breakers[alias]), "")
-        since = min((r.open_since[alias] for r in seen if alias in r.open_since), default=None)
-        if since is not None:
-            reason = _("Since %(time)s: %(reason)s") % {"time": with_zone(since), "reason": reason}
-        summary, check = _without_broker(alias) or (
-            _("The broker of '%s' is not accepting messages."),
-            _("Check the broker, its resource alarms and your credentials."),
-        )
-        advice = _(
-            "You do not need to requeue anything: no attempts are counted, and the relays resume"
-            " automatically."
-        )
-        yield Diagnosis(
-            "broker_down",
-            Level.ERROR,
-            alias,
-            summary % alias,
-            f"{check} {advice}",
-            _relays(),
-            reason,
-        )
+        if outage := outage_of_publisher(alias, stats.relays):
+            yield outage
+
+
+def outage_of_publisher(alias: str, relays: Sequence[RelaySeen]) -> Diagnosis | None:
+    """Return the problem ``broker_down`` of a publisher, or None if no running relay reports it."""
+    seen = [r for r in relays if r.is_alive and alias in r.open_breakers]
+    if not seen:
+        return None
+    reason = next((r.open_breakers[alias] for r in seen if r.open_breakers[alias]), "")
+    since = min((r.open_since[alias] for r in seen if alias in r.open_since), default=None)
+    if since is not None:
+        reason = _("Since %(time)s: %(reason)s") % {"time": with_zone(since), "reason": reason}
+    summary, check = _without_broker(alias) or (
+        _("The broker of '%s' is not accepting messages."),
+        _("Check the broker, its resource alarms and your credentials."),
+    )
+    advice = _(
+        "You do not need to requeue anything: no attempts are counted, and the relays resume"
+        " automatically."
+    )
+    return Diagnosis(
+        "broker_down", Level.ERROR, alias, summary % alias, f"{check} {advice}", _relays(), reason
+    )
 
 
 def has_broker(alias: str) -> bool:

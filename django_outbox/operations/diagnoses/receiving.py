@@ -10,8 +10,9 @@ from typing import Final
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_outbox.conf import celery_app_path
+from django_outbox.conf import DATABASE_PUBLISHER, celery_app_path, outbox_settings
 from django_outbox.consumers.activity import ReaderState
+from django_outbox.deliveries.destinations import database_publishers
 from django_outbox.foundation.logs.times import in_words
 from django_outbox.operations.diagnoses.absence import fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
@@ -240,8 +241,7 @@ def events_unhandled(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 " the events, take the task out of the sender's SEND_TO, or deploy one with that name"
                 " that does nothing. Otherwise more will arrive. To discard those that wait, run"
                 " manage.py outbox_discard --consumer %(option)s --status pending --all."
-            )
-            option = each.name
+            ) % {"name": each.name, "option": shlex.quote(each.name)}
             query = {"name": each.name}
             button = Button(_("View the events"), view="consumer", args=(CONSUMER,), query=query)
         else:
@@ -250,27 +250,47 @@ def events_unhandled(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 "%(number)s events from the queue '%(name)s' have waited for up to %(time)s, because no consumer handles them.",
                 waiting.count.number,
             )
-            advice = _(
-                "Add the topic to a task's topics and deploy it, and the events are then handled. If nobody"
-                " needs them, that task can do nothing. To stop the next events without a task, take the"
-                " topic out of this queue's SEND_TO in the sender or remove its binding, or set"
-                " WITHOUT_CONSUMER to 'confirm' for the database publisher of the topic's route here."
-                " A discard removes only those that wait: manage.py outbox_discard --consumer"
-                " %(option)s --status pending --topic TOPIC."
-            )
-            option = f"{each.kind}:{each.name}"
             names = tuple(it.topic for it in topics)
+            discard = _(
+                "A discard removes only the events that wait: manage.py outbox_discard --consumer"
+                " %s --status pending --topic TOPIC."
+            ) % shlex.quote(f"{each.kind}:{each.name}")
+            advice = f"{advice_for_unhandled(names)} {discard}"
             selection = Selection(outcome=MessageOutcome.WAITING, topics=names)
             button = Button(_("View the events"), selection=selection)
         time = in_words(waiting.oldest or timedelta(0))
         summary %= {"name": each.name, "number": waiting.count, "time": time}
-        advice %= {"name": each.name, "option": shlex.quote(option)}
         if topics:
             summary += " " + _named(topics)
         details = "; ".join(map(_described, topics)) if len(topics) > 1 else ""
         yield Diagnosis(
             "events_unhandled", Level.WARNING, each.name, summary, advice, button, details
         )
+
+
+def advice_for_unhandled(topics: Sequence[str]) -> str:
+    """Return how to handle the received events of these topics, and how to stop the next ones."""
+    advice = _(
+        "Add the topic to a task's topics and deploy it, and the events are then handled. If nobody"
+        " needs them, that task can do nothing. To stop the next events without a task, take the"
+        " topic out of this queue's SEND_TO in the sender, or remove its binding."
+    )
+    routes = filter(None, map(outbox_settings().routes.route_for, topics))
+    aliases = {alias for route in routes for alias in route.publishers}
+    # A receiver often has no PUBLISHERS, and its publisher "default" is then implied.
+    entry = f'{{"BACKEND": "{DATABASE_PUBLISHER}", "WITHOUT_CONSUMER": "confirm"}}'
+    lines = [
+        f'OUTBOX.setdefault("PUBLISHERS", {{}})["{alias}"] = {entry}'
+        for alias in database_publishers()
+        if alias in aliases
+    ]
+    if not lines:
+        return advice
+    setting = _(
+        "Or end this service's settings with the line %s and restart its workers. Then no new event"
+        " on that publisher's routes waits for a consumer, and that includes your own events."
+    ) % "; ".join(lines)
+    return f"{advice} {setting}"
 
 
 def _named(topics: Sequence[UnhandledTopic]) -> str:

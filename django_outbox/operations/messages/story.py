@@ -16,7 +16,7 @@ from django.db import Error as DatabaseError
 from django.db.models import Case, TextChoices, When
 from django.utils.translation import gettext_lazy as _
 
-from django_outbox.causes import Cause
+from django_outbox.causes import OUTAGE_CAUSES, Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import MAIL_BACKEND, NO_CONSUMER, failures_of
 from django_outbox.consumers.inbox import InboxCache, inbox_alias, inbox_for, inbox_name
@@ -244,12 +244,19 @@ def _of_delivery(delivery: Any) -> Receiver:
         at=delivery.finished_at or delivery.last_attempted_at,
         due_at=due,
         attempts=delivery.attempts,
-        reason=delivery.last_error,
+        reason=reason_of(delivery, is_retrying=delivery.state == State.RETRYING),
         cause=delivery.last_cause,
         destination=destination.pk,
         delivery=delivery,
         running_time=running_time(delivery) if destination.kind == "consumer" else None,
     )
+
+
+def reason_of(delivery: Delivery, *, is_retrying: bool) -> str:
+    """Return a delivery's last error. One that an outage has held back before its first attempt has none."""
+    if is_retrying and not delivery.last_error and delivery.last_cause in OUTAGE_CAUSES:
+        return str(_("waits for an outage to end"))
+    return delivery.last_error
 
 
 def running_time(delivery: Delivery) -> timedelta | None:

@@ -685,7 +685,7 @@ def stats_of_backlog(alias: str, *, with_estimates: bool) -> Stats:
     oldest_due = None if oldest_due_at is None else max(taken_at - oldest_due_at, timedelta(0))
     may_be_stuck = counts["blocked"].number and (counts["retrying"].number or counts["dead"].number)
     blocking = blocking_the_oldest(messages) if may_be_stuck else None
-    relays = _relays(alias)
+    relays = relays_seen(alias)
     misses_ticks = outbox_settings().celery.app and not any(each.is_alive for each in relays)
     return Stats(
         taken_at=taken_at,
@@ -803,7 +803,8 @@ def _open_calls(alias: str, now: datetime) -> OpenCalls:
     )
 
 
-def _relays(alias: str) -> tuple[RelaySeen, ...]:
+def relays_seen(alias: str) -> tuple[RelaySeen, ...]:
+    """Return what the relays of this database have last reported."""
     relays = RelayProcess.objects.using(alias)
     known = relays.with_is_alive().order_by("-seen_at", "name")[:_RELAYS]
     return _by_process(

@@ -1,18 +1,28 @@
-"""The dashboard while a consumer waits for a service."""
+"""The admin and ``outbox_stats --id`` while a service, a broker or a mail server is down."""
 
+import re
 from datetime import timedelta
+from io import StringIO
 
 import pytest
+from django.core.management import call_command
+from django.utils import timezone
 
 from django_outbox.consumers import consumer, outages
 from django_outbox.consumers.registry import isolated_registry
-from django_outbox.models import AuditEntry, Delivery, Outage, OutboxMessage
+from django_outbox.models import AuditEntry, Delivery, Outage, OutboxMessage, RelayProcess, Status
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
-from tests.integration.admin.conftest import LIST
+from tests.integration.admin.conftest import LIST, hours, make
 from tests.support.deliveries import SETTINGS, consume, send
 
 pytestmark = pytest.mark.slow
+
+
+def printed(message):
+    out = StringIO()
+    call_command("outbox_stats", "--id", str(message.message_id), stdout=out)
+    return out.getvalue()
 
 
 def test_try_now_makes_one_probe_and_needs_the_permission(browse, outbox_settings, monkeypatch):
@@ -72,3 +82,21 @@ def test_events_that_wait_for_a_service_are_retrying_and_say_why(
         untried = Delivery.objects.filter(started_at=None).first()
         message = OutboxMessage.objects.get(message_id=untried.message_id)
         assert "seems to be down" in client.get(f"{LIST}{message.pk}/change/").text
+        assert "waits for an outage to end" in printed(message)
+        assert "ledger: waits for an outage to end" in client.get(LIST, {"state": "retrying"}).text
+
+
+def test_a_message_names_the_outage_of_its_broker_before_it_offers_a_discard(browse):
+    waiting = make(Status.PENDING)
+    unaffected = [make(Status.PENDING, available_at=timezone.now() + hours(1)), make(Status.DEAD)]
+    RelayProcess.objects.create(name="host:1", breakers={"default": {"reason": "it is <gone>"}})
+    client = browse("view", "discard")
+    page = client.get(f"{LIST}{waiting.pk}/change/").text
+    assert "is not accepting messages" in page
+    assert "it is &lt;gone&gt;" in page
+    assert re.findall(r'class="button[^>]*>([^<]+)', page) == ["Open the dashboard", "Discard…"]
+    assert "is not accepting messages. it is <gone>" in printed(waiting)
+    for message in unaffected:
+        assert "is not accepting" not in client.get(f"{LIST}{message.pk}/change/").text
+    RelayProcess.objects.update(stopped_at=timezone.now())
+    assert "is not accepting" not in printed(waiting)
