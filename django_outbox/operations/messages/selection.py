@@ -29,7 +29,7 @@ from django_outbox.operations.messages.outcomes import (
     worst_first,
 )
 from django_outbox.operations.messages.search import IndexRows, Match, MessageSearch, rows_of_time
-from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.messages.states import WAITS_FOR_OUTAGE, MessageState
 from django_outbox.operations.messages.task_names import (
     calls_task,
     destinations_of_tasks,
@@ -164,7 +164,7 @@ class Selection:
             or self.correlation_id
             or self.source
             or self.event_id
-            or self.state in (MessageState.BLOCKED, MessageState.OTHER_KIND)
+            or self.state in (MessageState.BLOCKED, MessageState.OTHER_KIND, MessageState.RETRYING)
             or self.after
             or self.before
         )
@@ -465,26 +465,22 @@ class Selection:
             for name in names:
                 settled = settled.filter(**{name: getattr(self, name)}).exclude(**{name: ""})
             sources = [IndexRows(settled)] if statuses - {Status.PENDING} else []
-            return [*sources, self._pending(messages)] if Status.PENDING in statuses else sources
+            return sources + self._pending(messages) if Status.PENDING in statuses else sources
         if self.index_tags:
             from django_outbox.operations.personal_data.index_tags import stored_tags
 
             return [IndexRows(messages.filter(index_tag__in=stored_tags(self.index_tags)))]
         if Status.PUBLISHED in statuses:
             return []
-        # A postponed message may have no attempts. It is then among those that are not due yet.
-        # The ranges must not overlap, or a search would find a message twice.
-        not_due = messages.pending().filter(attempts=0, available_at__gt=DatabaseNow())
-        later = IndexRows(not_due, MessageState.READY.index_order, is_by_id=False)
-        return [later] * (is_tried and Status.PENDING in statuses) + [
-            self._pending(messages, is_tried=is_tried)
-            if status is Status.PENDING
-            # ``published_at IS NULL`` is redundant, but lets the index return the rows in id order.
-            else IndexRows(
-                messages.filter(status=status, published_at=None), MessageState.DEAD.index_order
-            )
-            for status in sorted(statuses)
-        ]
+        sources = []
+        for status in sorted(statuses):
+            if status is Status.PENDING:
+                sources += self._pending(messages, is_tried=is_tried)
+            else:
+                # ``published_at IS NULL`` is redundant, but lets the index return the rows in id order.
+                ended = messages.filter(status=status, published_at=None)
+                sources.append(IndexRows(ended, MessageState.DEAD.index_order))
+        return sources
 
     def _candidates(self, messages: OutboxMessageQuerySet) -> list[QuerySet[Any, Any]]:
         """Return queries for the primary keys of the messages that may have the outcome."""
@@ -493,12 +489,14 @@ class Selection:
         first, *others = self.outcome.in_outbox
         is_mixed = others or self.outcome is MessageOutcome.PAUSED  # Some may not be parked yet.
         own = Selection(statuses=frozenset({first.status}), state=None if is_mixed else first)
-        [unpublished] = own.sources(messages)
         # Not a join: the planner misjudges the number of deliveries, and may read them for each message.
         pk = OutboxMessage.objects.filter(message_id=OuterRef("message_id")).values("pk")[:1]
         of_task = calls_task(self.task) if self.task else Q()
         found = [
-            unpublished.rows.order_by(*unpublished.order).values_list("pk", flat=True),
+            *(
+                it.rows.order_by(*it.order).values_list("pk", flat=True)
+                for it in own.sources(messages)
+            ),
             deliveries.using(messages.db).filter(of_task).values_list(Subquery(pk), flat=True),
         ]
         if self.outcome is MessageOutcome.DEAD:
@@ -507,18 +505,29 @@ class Selection:
             found.append(letters.values_list(Subquery(of_letter), flat=True))
         return found
 
-    def _pending(self, messages: OutboxMessageQuerySet, *, is_tried: bool = False) -> IndexRows:
+    def _pending(
+        self, messages: OutboxMessageQuerySet, *, is_tried: bool = False
+    ) -> list[IndexRows]:
         pending, state = messages.pending(), self.state
-        if is_tried or state in (MessageState.RETRYING, MessageState.IN_FLIGHT):
-            tried = pending.filter(attempts__gt=0)
-            return IndexRows(tried, MessageState.RETRYING.index_order, is_by_id=False)
+        tried = IndexRows(
+            pending.filter(attempts__gt=0), MessageState.RETRYING.index_order, is_by_id=False
+        )
+        if is_tried or state is MessageState.RETRYING:
+            # A postponed message may have no attempts. It is then among those that are not due yet.
+            # The ranges must not overlap, or a search would find a message twice.
+            not_due = pending.filter(attempts=0, available_at__gt=DatabaseNow())
+            if not is_tried:
+                not_due = not_due.filter(WAITS_FOR_OUTAGE)
+            return [IndexRows(not_due, MessageState.READY.index_order, is_by_id=False), tried]
+        if state is MessageState.IN_FLIGHT:
+            return [tried]
         if state is MessageState.READY:
             pending = pending.filter(available_at__lte=DatabaseNow())
         elif state is MessageState.PAUSED:
             pending = pending.paused()
         elif state is MessageState.SCHEDULED:
             pending = pending.filter(available_at__gt=DatabaseNow())
-        return IndexRows(pending, MessageState.READY.index_order, is_by_id=False)
+        return [IndexRows(pending, MessageState.READY.index_order, is_by_id=False)]
 
 
 def _json_value(value: object) -> object:

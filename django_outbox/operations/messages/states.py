@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import cast
 
 from django.db import connections
@@ -10,12 +11,21 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import pgettext_lazy
 
+from django_outbox.causes import OUTAGE_CAUSES
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.parking import is_parked_time
 from django_outbox.models import IsBlocked, OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.monitoring import figures
+
+#: A relay postpones a message for less than this during an outage. No index has the cause, so the limit
+#: keeps queries from reading every scheduled message.
+_SOON = timedelta(minutes=15)
+#: A filter for the messages of ``scheduled()`` that wait for an outage to end. They count as retrying.
+WAITS_FOR_OUTAGE = Q(
+    last_cause__in=[each.value for each in OUTAGE_CAUSES], available_at__lte=DatabaseNow() + _SOON
+)
 
 
 class MessageState(TextChoices):
@@ -59,6 +69,10 @@ class MessageState(TextChoices):
     def messages(self, messages: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
         """Filter ``messages`` to those that are in this state."""
         found = cast("OutboxMessageQuerySet", getattr(messages, self.value)())
+        if self is MessageState.SCHEDULED:
+            return found.exclude(WAITS_FOR_OUTAGE)
+        if self is MessageState.RETRYING:
+            return found | messages.scheduled().filter(WAITS_FOR_OUTAGE)
         # ``published_at IS NULL`` is redundant, but lets the index return the rows in id order.
         is_set_aside = self in (MessageState.DEAD, MessageState.DISCARDED)
         return found.filter(published_at=None) if is_set_aside else found
@@ -78,6 +92,11 @@ _MEANINGS: dict[MessageState, Promise] = {
     MessageState.PUBLISHED: _("Handed over for delivery."),
     MessageState.DISCARDED: _("Discarded or expired. It will not be sent."),
 }
+
+
+def waiting_for_outage(messages: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
+    """Return the retrying messages that have no attempt. They need another index than the others."""
+    return messages.scheduled().filter(WAITS_FOR_OUTAGE).order_by("available_at")
 
 
 def with_state(messages: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
@@ -101,14 +120,17 @@ def state_of(message: OutboxMessage) -> MessageState:
         return MessageState.BLOCKED
     if message.attempts:
         return MessageState.RETRYING
-    return MessageState.SCHEDULED if message.available_at > clock else MessageState.READY
+    if message.available_at <= clock:
+        return MessageState.READY
+    is_held = message.last_cause in OUTAGE_CAUSES and message.available_at <= clock + _SOON
+    return MessageState.RETRYING if is_held else MessageState.SCHEDULED
 
 
 def is_postponed(message: OutboxMessage) -> bool:
     """Return whether a relay has tried a message and postponed it without counting the attempt.
 
-    The state of such a message is ``SCHEDULED``, like that of a message enqueued with a delay,
-    because the index that counts and filters use cannot tell the two apart.
+    Unless it waits for an outage, its state is ``SCHEDULED``, like that of a message enqueued with a
+    delay, because the index that counts and filters use cannot tell the two apart.
     """
     return state_of(message) is MessageState.SCHEDULED and bool(message.leased_by)
 

@@ -42,7 +42,11 @@ from django_outbox.models import (
 )
 from django_outbox.models.paused import of_topics, stored_pauses
 from django_outbox.models.processes import relay_label
-from django_outbox.operations.messages.states import MessageState, blocking_the_oldest
+from django_outbox.operations.messages.states import (
+    MessageState,
+    blocking_the_oldest,
+    waiting_for_outage,
+)
 from django_outbox.operations.monitoring.figures import (
     COUNTED,
     Count,
@@ -67,7 +71,8 @@ def count_messages(
 ) -> tuple[datetime, datetime | None, dict[str, Count]]:
     """Return the database's current time, the oldest due time and the message counts by state.
 
-    The oldest due time is None if no message is due.
+    The oldest due time is None if no message is due. The messages of ``waiting_for_outage()`` are
+    counted as ``outage``, and not yet as ``retrying``.
 
     Pass ``has_pauses=True`` if a topic is paused. The queries for other states then skip the paused
     messages, of which there may be many.
@@ -75,10 +80,11 @@ def count_messages(
     # Order each query by its index. With a LIMIT but no ordering, the database might start scanning
     # in a part of the table that has no matching rows.
     states: dict[str, _Query] = {
-        state.value: state.messages(messages).order_by(*state.index_order)
+        state.value: _indexed(messages, state)
         for state in MessageState
         if state not in (MessageState.BLOCKED, MessageState.OTHER_KIND)
     }
+    states["outage"] = waiting_for_outage(messages)
     waiting = messages.pending().order_by("available_at", "id")
     if has_pauses:
         before = Q(available_at__lt=as_parameter(PARKED_FROM, connections[messages.db]))
@@ -192,23 +198,29 @@ class FailureGroup:
 def failure_groups(
     messages: OutboxMessageQuerySet,
     states: Sequence[MessageState] = (MessageState.DEAD, MessageState.RETRYING),
+    *,
+    has_held: bool,
 ) -> tuple[FailureGroup, ...]:
     """Group the messages in these states by state, topic and error, and return the largest groups.
 
     At most ``GROUPS`` are returned, with the largest first.
     """
-    groups = [group for state in states for group in _groups(messages, state)]
+    groups = [group for state in states for group in _groups(_indexed(messages, state), state)]
+    if has_held:
+        groups += _groups(waiting_for_outage(messages), MessageState.RETRYING)
     groups.sort(key=lambda group: -group.count)
     return tuple(groups[:GROUPS])
 
 
+def _indexed(messages: OutboxMessageQuerySet, state: MessageState) -> OutboxMessageQuerySet:
+    """Return the messages in this state that its index has, which omits ``waiting_for_outage()``."""
+    rows = messages.retrying() if state is MessageState.RETRYING else state.messages(messages)
+    return rows.order_by(*state.index_order)
+
+
 def _groups(messages: OutboxMessageQuerySet, state: MessageState) -> Iterator[FailureGroup]:
     connection = connections[messages.db]
-    rows = (
-        state.messages(messages)
-        .order_by(*state.index_order)
-        .annotate(head=Left("last_error", HEAD))
-    )
+    rows = messages.annotate(head=Left("last_error", HEAD))
     groups = database_for(messages.db).grouped(
         rows.values("head", "topic", "last_cause", "created_at")[:GROUPED],
         by=("head", "topic", "last_cause"),
@@ -512,6 +524,8 @@ class Stats:
     """The consumers and tasks that are at their limit."""
     outages: tuple[OutageSeen, ...] = field(default=(), kw_only=True)
     """The consumers and tasks that wait for a service."""
+    has_held: bool = field(default=False, kw_only=True)
+    """Whether a relay has postponed a message for an outage, and the message has no attempt."""
     renames: tuple[Rename, ...] = field(default=(), kw_only=True)
     """The stored consumers that were probably renamed."""
     connector: str | None = field(default=None, kw_only=True)
@@ -667,7 +681,7 @@ def collect_stats(
         stats,
         published_per_minute=per_minute,
         latency=latency,
-        failures=failure_groups(messages),
+        failures=failure_groups(messages, has_held=stats.has_held),
         calls=_open_calls(alias, stats.taken_at) if with_calls else _NO_CALLS,
     )
 
@@ -680,6 +694,8 @@ def stats_of_backlog(alias: str, *, with_estimates: bool) -> Stats:
     taken_at, oldest_due_at, counts = count_messages(
         messages, has_pauses=not topics.is_nothing, with_estimates=with_estimates
     )
+    tried, held = counts["retrying"], counts.pop("outage")
+    counts["retrying"] = Count(tried.number + held.number, tried.is_estimate or held.is_estimate)
     if oldest_due_at is not None and not topics.is_nothing:
         oldest_due_at = _count_as_paused(messages, topics, counts)
     oldest_due = None if oldest_due_at is None else max(taken_at - oldest_due_at, timedelta(0))
@@ -696,6 +712,7 @@ def stats_of_backlog(alias: str, *, with_estimates: bool) -> Stats:
         relays=relays,
         consumers=consumer_processes(alias) if misses_ticks else (),
         pauses=pauses,
+        has_held=held.number > 0,
     )
 
 

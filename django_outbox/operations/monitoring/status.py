@@ -85,7 +85,9 @@ def status_of_destinations(*, with_brokers: bool) -> Stats:
     """
     alias = outbox_alias()
     stats = stats_of_backlog(alias, with_estimates=False)
-    retrying = failure_groups(OutboxMessage.objects.using(alias), [MessageState.RETRYING])
+    retrying = failure_groups(
+        OutboxMessage.objects.using(alias), [MessageState.RETRYING], has_held=stats.has_held
+    )
     return _with_destinations(replace(stats, failures=retrying), alias, with_brokers=with_brokers)
 
 

@@ -18,6 +18,7 @@ from django_outbox.databases.parking import is_parked
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.messages.routing import DJANGO_TASKS, TASK_CONSUMERS, Kind, TopicSelection
 from django_outbox.models import OutboxMessage
+from django_outbox.operations.messages.states import WAITS_FOR_OUTAGE
 from django_outbox.operations.messages.task_names import is_call, runner_of, task_of
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import Stats
@@ -54,6 +55,7 @@ def _cohorts(
         state=Case(
             When(is_due, then=Value(State.DUE.value)),
             When(is_parked(), then=Value(State.PAUSED.value)),
+            When(WAITS_FOR_OUTAGE, then=Value(State.RETRYING.value)),
             default=Value(State.POSTPONED.value),
         ),
         queue=Case(

@@ -8,12 +8,16 @@ import pytest
 from django.core.management import call_command
 from django.utils import timezone
 
+from django_outbox.causes import Cause
 from django_outbox.consumers import consumer, outages
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.models import AuditEntry, Delivery, Outage, OutboxMessage, RelayProcess, Status
 from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.status import collect_status
 from tests.integration.admin.conftest import LIST, hours, make
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.deliveries import SETTINGS, consume, send
 
 pytestmark = pytest.mark.slow
@@ -100,3 +104,20 @@ def test_a_message_names_the_outage_of_its_broker_before_it_offers_a_discard(bro
         assert "is not accepting" not in client.get(f"{LIST}{message.pk}/change/").text
     RelayProcess.objects.update(stopped_at=timezone.now())
     assert "is not accepting" not in printed(waiting)
+
+
+@on_every_database_and_mongodb
+def test_a_message_that_the_relay_has_postponed_for_an_outage_is_retrying(database):
+    soon = timezone.now() + timedelta(minutes=5)
+    held = make(
+        Status.PENDING, available_at=soon, last_cause=Cause.MAIL_ACCOUNT, last_error="quota"
+    )
+    delayed = make(Status.PENDING, available_at=soon)
+    stats = collect_status()
+    assert stats.counts["retrying"].number == 1
+    assert stats.counts["scheduled"].number == 1
+    assert [each.error for each in stats.failures] == ["quota"]
+    for state, message in {"retrying": held, "scheduled": delayed}.items():
+        batches = Selection(state=MessageState(state)).search().batches()
+        assert [match.id for batch in batches for match in batch.matches] == [message.pk]
+        assert f"outbox: {state}" in printed(message)
