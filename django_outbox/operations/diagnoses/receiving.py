@@ -93,8 +93,8 @@ def _failing(row: FlowRow, reader: ReaderSeen, limits: Limits, *, is_read: bool)
     level = Level.ERROR if reader.age > limits.lag and not is_read else Level.WARNING
     summary = _("A reader cannot store the events of the queue '%s'.")
     advice = _(
-        "Fix the error that the worker logs as reader_failing. It then continues by itself."
-        " No events are lost."
+        "Fix the error that the worker reports. It then continues by itself, and a healthy worker"
+        " takes over meanwhile if it can. No events are lost."
     )
     if reader.report.reader == ReaderState.READING:
         summary = _("The reader of the queue '%s' cannot move a message to its dead letters.")
@@ -211,7 +211,8 @@ def _standing_by(stats: Stats, row: FlowRow, *, is_brief: bool) -> Diagnosis | N
             " no worker reports, probably another program."
         )
         advice = _(
-            "If rabbitmqctl list_consumers shows an active consumer, stop it. Otherwise, start the"
+            "If rabbitmqctl list_consumers shows an active consumer, such as a staging copy, stop"
+            " it. It may have taken events, so then replay them in the sender. Otherwise, start the"
             " node of RabbitMQ that is down. A running worker with DURABLE_INBOX then takes over."
         )
         details = " ".join(map(fate, row.missing))
