@@ -81,7 +81,11 @@ from django_outbox.operations.monitoring.tallies import TASK
 from django_outbox.operations.selected.audience import Audience
 from django_outbox.operations.selected.base import Consent
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
-from django_outbox.operations.selected.meanwhile import discarded_since, missed_messages
+from django_outbox.operations.selected.meanwhile import (
+    discarded_since,
+    is_newer_discard,
+    missed_messages,
+)
 from django_outbox.operations.selected.outbox import SelectedMessages
 
 #: The most messages that a confirmation page counts without being asked to count all of them.
@@ -442,7 +446,10 @@ class MessageFlow(Flow[Chosen]):
         rows = self.admin.get_queryset(self.request).filter(pk__in=matching)
         replays = set(_replays(rows).values_list("message_id", flat=True))
         first = apply(rows, record=lambda done: step.record(done.changed))
-        deliveries = SelectedDeliveries(reach.action, reach.deliveries(rows), consent)
+        reached = reach.deliveries(rows)
+        if reach.action is RESTORE and (shown_at := _shown_at(step.plan)):
+            reached = reached.exclude(is_newer_discard(shown_at, reached.db))
+        deliveries = SelectedDeliveries(reach.action, reached, consent)
         message_ids = dict(deliveries.changeable().values_list("id", "message_id"))
         forgotten = len(set(deliveries.forgotten().values_list("message_id", flat=True)))
 
@@ -480,10 +487,13 @@ def _shown_at(plan: dict[str, Any]) -> datetime | None:
 
 def _with_newer_discard(reach: _Reach, plan: dict[str, Any], ids: list[int]) -> list[int]:
     """Return those of the messages for which the action would undo a discard that its preview lacked."""
-    may_undo = reach.action is REPLAY or (reach.action is RESTORE and reach.spared is None)
-    if may_undo and (shown_at := _shown_at(plan)):
-        return discarded_since(shown_at, every_message().filter(id__in=ids))
-    return []
+    shown_at = _shown_at(plan)
+    if shown_at is None or reach.action not in (REPLAY, RESTORE):
+        return []
+    rows = every_message().filter(id__in=ids)
+    if reach.action is RESTORE and reach.spared is not None:
+        rows = rows.filter(RESTORE.takes)  # The deliveries of the others are left out one by one.
+    return discarded_since(shown_at, rows)
 
 
 def _of_discard(selection: Selection, task: str, note: str) -> list[tuple[str, str]]:

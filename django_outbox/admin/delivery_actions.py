@@ -48,7 +48,7 @@ from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.selected.audience import Audience
 from django_outbox.operations.selected.base import Consent
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
-from django_outbox.operations.selected.meanwhile import missed_deliveries
+from django_outbox.operations.selected.meanwhile import is_newer_discard, missed_deliveries
 
 _ACTIONS: Final = {
     "requeue": replace(
@@ -243,6 +243,9 @@ class DeliveryFlow(Flow[Chosen]):
             everywhere = DeliveryList(chosen.kind, chosen.name, "").rows()
             rows = chosen.narrowed(visible(self.admin, self.request, everywhere))
         rows = rows.exclude(consent.leaves_out(action.verb))
+        shown_at = datetime.fromisoformat(chosen.shown_at)
+        if chosen.state == "discarded":
+            rows = rows.exclude(is_newer_discard(shown_at, rows.db))
         stored = Delivery.objects.using(rows.db)
         selected = SelectedDeliveries(action, stored, consent)
         while chunk := list(self._rest(rows, step.plan).values_list("id", flat=True)[:CHUNK]):
@@ -256,7 +259,6 @@ class DeliveryFlow(Flow[Chosen]):
             if len(chunk) == CHUNK and not step.seconds_left:
                 return False
         if action is DISCARD:
-            shown_at = datetime.fromisoformat(chosen.shown_at)
             self.warn_of(step, missed_deliveries(shown_at, chosen.counted))
         return True
 

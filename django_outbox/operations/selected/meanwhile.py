@@ -39,9 +39,15 @@ def discarded_since(shown_at: datetime, rows: OutboxMessageQuerySet) -> list[int
         found.update(discards.values_list("message_id", flat=True))
     if has_deliveries(rows.db):
         own = Delivery.objects.using(rows.db).filter(message_id__in=list(keys))
-        ended = own.filter(status=DeliveryStatus.DISCARDED, finished_at__gt=at)
+        ended = own.filter(is_newer_discard(shown_at, rows.db))
         found.update(ended.values_list("message_id", flat=True))
     return [keys[each] for each in found]
+
+
+def is_newer_discard(shown_at: datetime, using: str) -> Q:
+    """Return a filter for the deliveries that have been discarded since this time."""
+    at = as_parameter(shown_at, connections[using])
+    return Q(status=DeliveryStatus.DISCARDED, finished_at__gt=at)
 
 
 def missed_messages(

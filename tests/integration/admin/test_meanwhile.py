@@ -140,6 +140,24 @@ def test_a_replay_keeps_the_newer_discard_of_a_dead_letter_on_a_broker(database,
     assert OutboxMessage.objects.get(status="published") == kept
 
 
+@pytest.mark.parametrize("where", ["ticked", "all", "consumer"])
+def test_a_restore_keeps_a_discard_that_was_repeated_since(client, where):
+    again, once = publish(1, 2)
+    run("outbox_discard", "--all", "--status=pending", "--consumer=warehouse")
+    if where == "ticked":
+        page = ticked(client, "restore", "?state=discarded", again, once)
+    elif where == "all":
+        page = matching(client, "restore", "?state=discarded")
+    else:
+        form = {"kind": "consumer", "name": "warehouse", "state": "discarded", "everything": "1"}
+        page = client.post(f"{LIST}deliveries/requeue/", form)
+    only = (f"--id={again.message_id}", "--consumer=warehouse")
+    run("outbox_requeue", *only, "--status=discarded")
+    run("outbox_discard", *only, "--status=pending")
+    confirm(client, page)
+    assert statuses("warehouse") == ["discarded", "pending"]
+
+
 def test_a_restore_of_very_many_keeps_a_newer_discard(client, monkeypatch):
     monkeypatch.setattr(choosing, "REMEMBERED", 0)
     old, new = publish(1, 2)
