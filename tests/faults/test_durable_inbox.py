@@ -67,6 +67,8 @@ def test_events_take_effect_once_and_in_order_and_bad_ones_hold_up_nothing(recei
 @on_mysql
 def test_an_event_above_max_allowed_packet_holds_up_neither_events_nor_dead_letters(receiver):
     [(limit,)] = execute("SELECT @@max_allowed_packet")
+    if limit > 16 * 1024 * 1024:
+        pytest.skip("RabbitMQ 4 accepts no message that is large enough for this server")
     receiver.outbox["MAX_MESSAGE_BYTES"] = limit
     call_command("outbox_topology")
     good = events(4)
