@@ -85,7 +85,8 @@ def note_outcomes(messages: Iterable[OutboxMessage], listed: Selection | None = 
     rows: list[Any] = list(messages)
     paused = read_pauses(outbox_alias()) if rows and has_outcomes() else Paused()
     published = [each.message_id for each in rows if each.status == Status.PUBLISHED]
-    deliveries, held = _deliveries(listed, published, paused), held_in_outbox(paused)
+    deliveries = _deliveries(listed, published, paused)
+    held = held_in_outbox(paused)
     on_brokers, queue_of = failures_among(rows), cache(queue_of_destination)
     calls = _durable_calls([each.pk for each in rows if each.kind == Kind.DURABLE_TASK])
     for message in rows:

@@ -326,7 +326,8 @@ def _message_page(
     is_final = (
         state is MessageState.DISCARDED and not among.filter(RESTORE.takes, pk=message.pk).exists()
     )
-    topic, payload = message.topic, without_arguments(message)
+    topic = message.topic
+    payload = without_arguments(message)
     is_personal = has_personal(topic, payload)
     holds_others = state.status in (Status.PENDING, Status.DEAD)
     with bound_to_outbox():  # A cloned message must not show what the original tenant has stored.

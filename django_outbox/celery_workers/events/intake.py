@@ -183,7 +183,8 @@ class Intake:
         __traceback_hide__ = True
         self.outbox = None
         with tenants_connection():
-            outbox = self.outbox = outbox_for_tenant(tenant_of(arrivals[0].message))
+            outbox = outbox_for_tenant(tenant_of(arrivals[0].message))
+        self.outbox = outbox
         if outbox is None:
             raise _Unstorable(_NO_OUTBOX)
         try:

@@ -116,7 +116,8 @@ class QueueReader:
         seconds = self._not_before - monotonic()
         if seconds > 0:
             return seconds
-        began = self.step_since = monotonic()
+        began = monotonic()
+        self.step_since = began
         self._outbox = None
         try:
             with untraced(), in_background():

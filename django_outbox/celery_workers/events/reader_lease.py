@@ -40,7 +40,7 @@ LEASE: Final = timedelta(seconds=3)
 RENEWAL: Final = 5.0
 #: A row that has not been renewed for this long has no reader.
 LAPSE: Final = timedelta(seconds=15)
-#: The seconds within which a reader that stands by has seen that.
+#: The seconds within which a reader that stands by notices a row that has lapsed.
 UNCLEAR: Final = LAPSE.total_seconds() + 2 * RENEWAL
 #: So many looks in a row must allow a takeover, so that a reader can first renew the row after an outage.
 _LOOKS: Final = 3

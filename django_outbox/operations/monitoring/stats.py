@@ -694,7 +694,8 @@ def stats_of_backlog(alias: str, *, with_estimates: bool) -> Stats:
     taken_at, oldest_due_at, counts = count_messages(
         messages, has_pauses=not topics.is_nothing, with_estimates=with_estimates
     )
-    tried, held = counts["retrying"], counts.pop("outage")
+    tried = counts["retrying"]
+    held = counts.pop("outage")
     counts["retrying"] = Count(tried.number + held.number, tried.is_estimate or held.is_estimate)
     if oldest_due_at is not None and not topics.is_nothing:
         oldest_due_at = _count_as_paused(messages, topics, counts)

@@ -116,7 +116,8 @@ def still_arriving(kind: str, name: str, processes: Sequence[ConsumerSeen]) -> s
 
 def _queues_of(kind: str, name: str, processes: Sequence[ConsumerSeen]) -> set[str]:
     """Return the brokers' queues whose workers may get such events, and do not apply the pause."""
-    received, consumers = set(outbox_settings().celery.receive_from), all_consumers()
+    received = set(outbox_settings().celery.receive_from)
+    consumers = all_consumers()
     if kind == PauseKind.CONSUMER and any(it.task_name for it in consumers if it.name == name):
         return received
     if kind != PauseKind.TOPIC or runner_of(name):

@@ -227,7 +227,8 @@ class Audience:
         rows = rows.exclude(message_id__in=skipped.unhandled)
         if not self._has_time():
             for topic in set(rows.values_list("topic", flat=True)):
-                for place in resend.places if resend else self._places(topic):
+                places = resend.places if resend else self._places(topic)
+                for place in places:
                     self.fates[Fate.MAY_RUN, self._name(place, topic)] += 0
             rows = ever_discarded(rows)
         messages = [message for message, _time in without_bodies(rows)]
