@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from datetime import timedelta
+from functools import partial
 from io import StringIO
 from uuid import NAMESPACE_URL, uuid4, uuid5
 
@@ -30,12 +31,15 @@ from django_outbox.operations.messages.changes import REPLAY, Changed
 from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.monitoring.retention import unpruned_for
 from tests.support.databases import on_every_database, on_every_database_and_mongodb, on_postgresql
-from tests.support.deliveries import SETTINGS, book, booked, consume, send
+from tests.support.deliveries import SETTINGS, book, booked, consume, send, states
 from tests.support.stored import stored
 
 pytestmark = pytest.mark.slow
 
 LONG = timedelta(days=20)
+WITHOUT_DELIVERIES = {
+    "PUBLISHERS": {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}}
+}
 
 
 @pytest.fixture(autouse=True)
@@ -112,6 +116,42 @@ def test_a_forgotten_event_goes_only_to_consumers_that_failed_or_are_new(failed_
     assert booked() == [1, 1]
 
 
+def test_a_forgotten_event_stays_discarded_for_a_consumer_that_never_tried_it(database, settings):
+    settings.OUTBOX = SETTINGS
+    for name in ("ledger", "mail"):
+        consumer("order.placed", name=name)(partial(book, account=name))
+    consume()
+    send(1)
+    call_command("outbox_relay", "--once", stdout=StringIO())
+    call_command(
+        "outbox_discard",
+        "--consumer",
+        "mail",
+        "--all",
+        "--status",
+        "pending",
+        "--reason",
+        "unwanted",
+        stdout=StringIO(),
+    )
+    consume()
+    age()
+    ProcessedMessage.objects.all().delete()
+
+    assert "Skipped 1 message" in replay()
+    assert states("mail") == [("discarded", 0)]
+    assert booked("mail") == []
+
+
+def test_a_forgotten_event_renews_no_delivery_if_its_route_no_longer_uses_deliveries(
+    failed_order, settings
+):
+    ProcessedMessage.objects.all().delete()
+    settings.OUTBOX = WITHOUT_DELIVERIES
+    assert REPLAY.apply(OutboxMessage.objects.all()) == Changed(0, forgotten=1)
+    assert states("mail") == [("dead", 1)]
+
+
 @on_every_database
 @pytest.mark.parametrize("failed_order", [uuid5(NAMESPACE_URL, "order 1")], indirect=True)
 def test_no_effect_of_an_event_with_a_derived_id_is_repeated(failed_order):
@@ -125,9 +165,7 @@ def test_no_effect_of_an_event_with_a_derived_id_is_repeated(failed_order):
 
 
 def test_a_forgotten_event_is_not_published_again_without_deliveries(database, settings):
-    settings.OUTBOX = {
-        "PUBLISHERS": {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}}
-    }
+    settings.OUTBOX = WITHOUT_DELIVERIES
     consumer("order.placed", name="ledger")(book)
     forgotten, _ = send(1, 2)
     call_command("outbox_relay", "--once", stdout=StringIO())

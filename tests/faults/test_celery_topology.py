@@ -96,6 +96,37 @@ def test_a_queue_that_celery_has_made_loses_no_event_and_is_reported(plant, star
     assert "Lovelace" not in worker.text
 
 
+@pytest.fixture
+def own_dead_letters(plant):
+    """A queue behind the project's own dead-letter exchange, which the settings give the work queue."""
+    name = f"own.{plant.queue}"
+    plant.settings["QUEUES"][plant.queue]["ARGUMENTS"] = {"x-dead-letter-exchange": name}
+    plant.broker.channel.exchange_declare(name, "fanout")
+    plant.broker.channel.queue_declare(name, durable=True)
+    plant.broker.channel.queue_bind(name, name)
+    yield name
+    plant.broker.channel.queue_delete(name)
+    plant.broker.channel.exchange_delete(name)
+
+
+def test_a_dead_letter_goes_to_the_projects_own_exchange_only_if_the_queue_has_it(
+    plant, start, own_dead_letters
+):
+    plant.remove()
+    plant.broker.channel.queue_declare(plant.queue, durable=True)
+    worker = start()
+    plant.call(message := order(), "unknown")
+    [(copy, _)] = plant.dead_letters(at_least=1)  # RabbitMQ would have deleted a rejected message.
+    assert copy.headers["id"] == str(message.id)
+    worker.stop()
+
+    plant.remove()
+    start()
+    plant.call(order(), "unknown")
+    wait_until(lambda: plant.broker.count(own_dead_letters) == 1, "it is rejected", every=0.05)
+    assert plant.broker.count(plant.dead_letter_queue) == 0
+
+
 def test_the_queues_are_created_whenever_the_worker_connects(plant, start, workers):
     plant.remove()
     with plant.broker.proxy() as proxy:
