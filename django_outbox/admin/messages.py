@@ -51,6 +51,7 @@ class OutboxMessageAdmin(MessagesAdmin):
         ("selected/<slug:name>/", "consumer_pauses.selected_page", "selected"),
         ("stop/<int:pk>/", "stopping.page", "stop"),
         ("try-now/<int:pk>/", "outages.try_now_page", "try_now"),
+        ("missing-events/", "missing_events.dismiss_page", "dismiss_missing"),
         ("id/<uuid:key>/", "search.by_id", "by_id"),
         ("search/", "search.search_page", "search"),
         ("search/calls/", "call_search.page", "find_calls"),

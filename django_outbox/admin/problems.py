@@ -11,6 +11,7 @@ from django.utils.translation import gettext as _
 
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.links import Links
+from django_outbox.admin.missing_events import may_dismiss
 from django_outbox.admin.outboxes import in_outbox
 from django_outbox.admin.steps import Figure
 from django_outbox.messages.routing import TASK_CONSUMERS
@@ -101,6 +102,8 @@ def _links(admin: MessagesAdmin, links: Links, problem: Diagnosis) -> list[tuple
         label = _("View the messages") if problem.state and not problem.message else label
         found.append((label, links.consumer(kind, name, problem.state)))
     elif problem.button and (url := links.button(problem.button)):
+        if problem.code == "events_missing" and not may_dismiss(admin, links.request):
+            return []
         may_act = any(admin.may(links.request, each) for each in ("requeue", "discard"))
         is_offer = _offers_action(problem.button)
         found.append(

@@ -12,7 +12,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.columns import ExactCharField, UnicodeTextField
+from django_outbox.databases.columns import ExactCharField, OptionalTextField, UnicodeTextField
 from django_outbox.models.features import DATABASE_FEATURES
 
 #: A relay counts as gone after this long without a heartbeat. This is six heartbeat intervals.
@@ -156,13 +156,15 @@ class ConsumerProcess(models.Model):
 class WakeUpCount(models.Model):
     """A named time, such as a periodic job's last turn, and release 0.4's counts.
 
-    See turns.py, recreated_queues.py and projects.py.
+    See turns.py, recreated_queues.py, projects.py and gaps.py.
     """
 
     job = ExactCharField(max_length=255, primary_key=True)
     sent = models.BigIntegerField(default=0)
     arrived = models.BigIntegerField(default=0)
     sent_at = models.DateTimeField(db_default=DatabaseNow())
+    # JSON in ASCII. It is text, because a JSON column would change the order of the keys.
+    details = OptionalTextField(null=True, blank=True, editable=False)
 
     class Meta:
         required_db_features = DATABASE_FEATURES

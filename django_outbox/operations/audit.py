@@ -59,6 +59,7 @@ ACTION_LABELS: dict[str, StrOrPromise] = {
     "dead_letters.move": _("Move dead letters to the table"),
     "dead_letters.reveal": _("Reveal personal data of a dead letter"),
     "calls.resolve": _("Resolve external calls"),
+    "consumers.dismiss_missing": _("Dismiss missing events"),
     "consumers.merge": _("Merge two stored consumers"),
     "consumers.remove": _("Remove a stored consumer"),
     "consumers.remove_patterns": _("Remove patterns of a stored consumer"),

@@ -85,7 +85,7 @@ _RETURN_TIMEOUT: Final = 2.0
 _COUNT_TIMEOUT: Final = 2.0
 
 #: Descriptions of the reasons for which RabbitMQ itself dead-letters a message.
-_BROKERS_REASONS: Final = {
+BROKERS_REASONS: Final = {
     "rejected": "rejected by its consumer",
     "expired": "expired before a consumer received it",
     "maxlen": "its queue was full",
@@ -511,7 +511,7 @@ def _letter(delivery: AmqpDelivery) -> DeadLetter:
 def _reason_of(death: Mapping[str, Any], delivery: AmqpDelivery) -> str:
     """Describe why RabbitMQ has dead-lettered a message."""
     code = text_of(death.get("reason"))
-    reason = _BROKERS_REASONS.get(code, "")
+    reason = BROKERS_REASONS.get(code, "")
     headers = delivery.headers
     if code == "rejected" and is_plain_event(headers, delivery.properties.content_encoding):
         is_for_celery = death.get("queue") in outbox_settings().celery.receive_from

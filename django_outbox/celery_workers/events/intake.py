@@ -21,6 +21,7 @@ from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
 from django_outbox.brokers.rabbitmq.topology import configured_connection, topology
 from django_outbox.causes import Cause
 from django_outbox.celery_workers.events.arrivals import arrival_of
+from django_outbox.celery_workers.events.missing import GapWatch
 from django_outbox.celery_workers.passes.waking import Waker
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.connection_cache import shared_connection, tenants_connection
@@ -35,6 +36,7 @@ from django_outbox.exceptions import (
 )
 from django_outbox.foundation.logs import class_name
 from django_outbox.messages.batches import first_within
+from django_outbox.messages.counts import COUNT_HEADER
 from django_outbox.messages.received import NotStorableYet
 from django_outbox.tenants import in_served_outbox, tenant_of
 from django_outbox.transports import SourceUnavailable
@@ -75,6 +77,8 @@ class Intake:
         """The outbox in which events were last to be stored."""
         self.dead_letter_problem = ""
         """Why it holds a message that must become a dead letter."""
+        self.watch: GapWatch | None = None
+        """What records the senders' numbers, for as long as the subscription lasts."""
         self._tasks = tasks
         self._declare = declare
         self._republisher = Republisher(configured_connection(), topology())
@@ -93,12 +97,8 @@ class Intake:
         self._dead_letters_at = -inf
 
     @property
-    def has_unstored(self) -> bool:
-        return bool(self._unstored)
-
-    @property
     def has_work(self) -> bool:
-        return self.has_unstored or self._has_dead_letters()
+        return bool(self._unstored) or self._has_dead_letters()
 
     def work(self) -> None:
         """Store one batch, and make one dead letter."""
@@ -114,6 +114,7 @@ class Intake:
         self._inboxes.clear()  # The next reader may leave events waiting.
         self._unstored.clear()
         self._refused.clear()
+        self.watch = None
         self._suspects = 0
         self._has_had_new = False
         self.dead_letter_problem = ""
@@ -127,7 +128,7 @@ class Intake:
         __traceback_hide__ = True
         if self._left_behind is not None and is_needed:
             with suppress(_Unstorable):
-                self._store([self._left_behind])
+                self._store([self._left_behind], [])
             self._inboxes.clear()
         self._left_behind = None
 
@@ -166,7 +167,7 @@ class Intake:
         __traceback_hide__ = True
         batch = self._batch_of(tenant_of(self._unstored[0].arrival.message))
         try:
-            is_stored = self._store([event.arrival for event in batch])
+            is_stored = self._store([it.arrival for it in batch], [it.amqp for it in batch])
         except _Unstorable as error:
             if len(batch) > 1 and error.reason is not _NO_OUTBOX:
                 self._suspects = len(self._unstored)
@@ -178,18 +179,22 @@ class Intake:
             for event in batch:
                 event.amqp.ack()
 
-    def _store(self, arrivals: Sequence[Arrival]) -> bool:
-        """Store events of one tenant, or return False if that must be repeated."""
+    def _store(self, arrivals: Sequence[Arrival], messages: Sequence[AmqpDelivery]) -> bool:
+        """Store events and the numbers of messages of one tenant, or return False if that must be repeated."""
         __traceback_hide__ = True
         self.outbox = None
+        tenant = tenant_of(arrivals[0].message if arrivals else messages[0])
         with tenants_connection():
-            outbox = outbox_for_tenant(tenant_of(arrivals[0].message))
+            outbox = outbox_for_tenant(tenant)
         self.outbox = outbox
         if outbox is None:
             raise _Unstorable(_NO_OUTBOX)
         try:
             with shared_connection(outbox.database), outbox.served(), in_served_outbox():
-                return self._inbox_of(outbox).store(arrivals)
+                is_stored = not arrivals or self._inbox_of(outbox).store(arrivals)
+                if is_stored and self.watch:
+                    self.watch.record(outbox, tenant, messages)
+                return is_stored
         except MessageTooLarge:
             raise _Unstorable(_TOO_LARGE, cause="") from None
         except (DatabaseError, InvalidPayload) as error:
@@ -223,6 +228,9 @@ class Intake:
     def _dead_letter_first(self) -> None:
         """Move one refused message to the dead-letter queue. If that fails, hold it and read on."""
         amqp, reason, cause = self._refused[0]
+        if COUNT_HEADER in amqp.headers:
+            with suppress(_Unstorable):
+                self._store([], [amqp])
         try:
             self._republisher.dead_letter(amqp, reason, cause)
         except SourceUnavailable as error:

@@ -28,6 +28,7 @@ from django_outbox.brokers.rabbitmq.sole_subscription import (
 )
 from django_outbox.brokers.rabbitmq.topology import Queue, configured_connection, topology
 from django_outbox.celery_workers.events.intake import Intake, cause_of
+from django_outbox.celery_workers.events.missing import GapWatch
 from django_outbox.celery_workers.events.reader_lease import UNCLEAR, ReaderLease
 from django_outbox.celery_workers.events.recreation import WatchedQueue
 from django_outbox.conf import outbox_settings
@@ -216,7 +217,7 @@ class QueueReader:
         self._set_state(ReaderState.FAILING, problem)
         if is_transient(error) and not is_disconnect(error):
             self._failing_since = inf  # A lock or a full disk stops every worker.
-        elif self._intake.has_unstored:
+        elif self._intake.has_work:
             self._failing_since = min(self._failing_since, began)
             self._give_up_after(self._failing_since, problem)
 
@@ -254,12 +255,20 @@ class QueueReader:
         if not self._intake.has_work:
             for amqp in subscription.chunk(PREFETCH, 0):
                 self._intake.add(amqp)
+        if self._intake.watch is None and self._lease.outbox:
+            main = self._lease.outbox
+            self._intake.watch = GapWatch(self.queue, main, subscription, self._is_reading)
         with self._naming_outbox_of(self._intake):
             self._intake.work()
         self._failing_since = inf
         self._set_state(ReaderState.READING, self._intake.dead_letter_problem)
         self._check_lease()
         return 0.0 if self._intake.has_work or subscription.has_waiting else None
+
+    def _is_reading(self) -> bool:
+        """Return whether the reader is neither failing nor stuck. Any thread may call this."""
+        step_seconds = monotonic() - (self.step_since or inf)
+        return self.state is ReaderState.READING and not self.problem and step_seconds < _LAST_STEP
 
     # Reporting.
 

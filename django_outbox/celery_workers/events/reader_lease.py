@@ -86,7 +86,7 @@ class ReaderLease:
         self.outbox = None
         with tenants_connection():
             self.outbox = min(all_outboxes(), key=_shared_first)
-        with _using(self.outbox) as alias:
+        with in_outbox(self.outbox) as alias:
             silence = self._silence_needed(alias, subscription, count)
             if silence is None:
                 return
@@ -174,7 +174,7 @@ class ReaderLease:
     def _write(self, **values: Any) -> None:
         if self.outbox is None:
             return
-        with untraced(), in_background(), _using(self.outbox) as alias:
+        with untraced(), in_background(), in_outbox(self.outbox) as alias:
             row = row_of(alias, self._name)
             if not row.update(**values):  # It is missing after a restore.
                 self._create_row(alias)
@@ -182,7 +182,8 @@ class ReaderLease:
 
 
 @contextmanager
-def _using(outbox: OutboxTable) -> Iterator[str]:
+def in_outbox(outbox: OutboxTable) -> Iterator[str]:
+    """Connect this thread to the outbox during the block, and yield its alias."""
     # It is urgent, because a locked table may block all other connections of the process.
     with shared_connection(outbox.database, is_urgent=True), outbox.served(), in_served_outbox():
         yield outbox.database

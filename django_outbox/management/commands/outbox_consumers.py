@@ -19,11 +19,12 @@ from django_outbox.management.arguments import (
     topic_pattern,
 )
 from django_outbox.management.outboxes import in_each_outbox
-from django_outbox.management.output import OutboxCommand
+from django_outbox.management.output import OutboxCommand, lines
 from django_outbox.models import DestinationKind
 from django_outbox.operations import merging, sequences
 from django_outbox.operations.audit import audited
 from django_outbox.operations.dead_letters.deliveries import queue_of
+from django_outbox.operations.missing_events import dismiss
 from django_outbox.operations.pauses import active_pauses
 from django_outbox.operations.pauses.targets import why_ignored
 from django_outbox.operations.renamed_consumers import rename_warnings
@@ -94,6 +95,12 @@ class Command(OutboxCommand):
             help="Make this drop_stale consumer accept any sequence number again, for example after"
             " the producer's database was restored. This works on every transport.",
         )
+        what.add_argument(
+            "--dismiss-missing",
+            type=not_empty,
+            metavar="QUEUE",
+            help="End the report that events are missing in this queue, after you have replayed them.",
+        )
         parser.add_argument(
             "--into",
             type=not_empty,
@@ -146,6 +153,10 @@ class Command(OutboxCommand):
             self._merge_source(former, current, is_dry_run=options["dry_run"])
             return
         alias = store_for(options["database"] or outbox_alias()).database.alias
+        if options["dismiss_missing"]:
+            dismissed = dismiss(options["dismiss_missing"].strip(), alias)
+            self.stdout.write(lines(dismissed or ["Nothing is reported missing in that queue."]))
+            return
         if options["store"]:
             with audited("consumers.store", "all declared consumers"):
                 store_consumers(using=alias)

@@ -33,6 +33,7 @@ CONDITIONS: tuple[Condition, ...] = (
     publishing.broker_down,
     publishing.broker_unreachable,
     consuming.queue_missing,
+    receiving.events_missing,
     consuming.queue_recreated,
     consuming.queue_misconfigured,
     consuming.subscription_missing,

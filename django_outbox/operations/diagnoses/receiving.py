@@ -18,6 +18,7 @@ from django_outbox.operations.diagnoses.absence import fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.operations.messages.outcomes import MessageOutcome
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.missing_events import advice_for, summary_of
 from django_outbox.operations.monitoring.flow import CONSUMER, FlowRow, ReaderSeen
 from django_outbox.operations.monitoring.received import is_waiting
 from django_outbox.operations.monitoring.stats import Stats, UnhandledTopic
@@ -304,6 +305,16 @@ def _named(topics: Sequence[UnhandledTopic]) -> str:
 def _described(each: UnhandledTopic) -> str:
     words = {"topic": each.topic, "number": each.count, "time": in_words(each.oldest)}
     return _("%(topic)s: %(number)s, the oldest for %(time)s") % words
+
+
+def events_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each queue and source whose events have vanished on their way."""
+    for queue, losses in stats.missing_events.items():
+        button = Button(_("Dismiss"), view="dismiss_missing", query={"queue": queue})
+        for loss in losses:
+            summary = summary_of(queue, loss)
+            advice = advice_for(queue, loss)
+            yield Diagnosis("events_missing", Level.ERROR, queue, summary, advice, button)
 
 
 def events_left_over(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:

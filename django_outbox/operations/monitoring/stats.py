@@ -28,6 +28,7 @@ from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter
 from django_outbox.databases.outboxes import listed_aliases, other_listed
 from django_outbox.databases.parking import PARKED_FROM
 from django_outbox.databases.vacuum import VacuumHolder
+from django_outbox.deliveries.gaps import Loss
 from django_outbox.foundation.orm.tables import has_table, is_configured
 from django_outbox.messages.routing import MAIL, Kind, TopicSelection
 from django_outbox.models import (
@@ -518,6 +519,8 @@ class Stats:
     """The number of received events with open or dead deliveries, if the durable inbox is off."""
     recreated_queues: Mapping[str, timedelta] = field(default_factory=dict, kw_only=True)
     """How long ago each queue that was recently deleted has been created again."""
+    missing_events: Mapping[str, Sequence[Loss]] = field(default_factory=dict, kw_only=True)
+    """For each stored queue, the events that senders have put into it, and that have never arrived."""
     reported: tuple[Tallies, ...] = field(default=(), kw_only=True)
     """The running and unfinished messages of each consumer and task on a broker, from the heartbeats."""
     limited: tuple[LimitSeen, ...] = field(default=(), kw_only=True)

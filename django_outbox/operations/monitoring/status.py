@@ -15,6 +15,7 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import OutboxMessage, PauseKind
 from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.missing_events import missing_events
 from django_outbox.operations.monitoring.backlog import BrokerReadings, delivery_rows, read_brokers
 from django_outbox.operations.monitoring.extensions import extensions, readings
 from django_outbox.operations.monitoring.flow import (
@@ -74,6 +75,7 @@ def collect_status(
         unpruned_for=unpruned_for(alias, stats.taken_at),
         vacuum_holders=tuple(vacuum_holders(alias, outbox_settings().alert_age)),
         other_projects=other_projects(alias),
+        missing_events=missing_events(alias),
     )
 
 

@@ -3,6 +3,7 @@
 The oracle reads the tables with plain SQL, so that it shares little code with what it judges.
 """
 
+import json
 import time
 from collections import Counter, defaultdict
 from itertools import pairwise
@@ -63,6 +64,7 @@ class Oracle:
         CallOracle(self._deployment).check(faults)
         if self._options.has_two_services:
             self._check_stored()
+            self._check_counts()
         elif self._queues:
             self._check_broker()
         if self._options.webhooks:
@@ -261,6 +263,13 @@ class Oracle:
         moved = self._query("SELECT message_id, reason FROM django_outbox_storeddeadletter")
         self._blame("dead_letter_unexpected", [*moved, *(each.id for each in self._queues.dead)])
 
+    def _check_counts(self):
+        """Check that the reader has recorded the relays' numbers, and has neither a report nor a gap."""
+        rows = self._query("SELECT details FROM django_outbox_wakeupcount WHERE details <> ''")
+        self._blame("false_alarm", [text for (text,) in rows if _has_alarm(text)])
+        if self._options.cloud_events and not rows:
+            self._blame("not_counted", ["the reader has recorded no numbers"])
+
     def _check_broker(self):
         """Check that the broker has got every committed order event, in order, and nothing else."""
         published = [each.id for each in self._queues.published]
@@ -273,6 +282,12 @@ class Oracle:
             each.id for each in self._queues.dead if "x-outbox-reason" not in each.headers
         ]
         self._blame("dead_letter_without_reason", unexplained)
+
+
+def _has_alarm(text):
+    """Return whether a row has a loss, or a gap that would become one."""
+    _, _, gaps, losses = json.loads(text)
+    return losses or any(noticed for *_, noticed, _ in gaps)
 
 
 def _text(message_id):

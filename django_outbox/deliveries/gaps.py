@@ -1,0 +1,178 @@
+"""Keep track of the numbers that have arrived in a queue. See docs/decisions/missing-events.md."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Callable, Iterable, Iterator
+from datetime import datetime
+from time import time
+from typing import Final, NamedTuple
+
+from django_outbox.context import fitted
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.messages.counts import Count
+from django_outbox.models import WakeUpCount
+
+#: The most runs that a row remembers, so that its JSON stays under 2 kB.
+MOST_RUNS: Final = 48
+#: The seconds for which a loss is reported. This is the default retention of the sender's events.
+SHOWN_FOR: Final = 7 * 86_400
+
+
+class Gap(NamedTuple):
+    """Numbers of a run that have not arrived. The times are seconds since 1970."""
+
+    run: str
+    source: str
+    first: int
+    last: int
+    noticed: int = 0
+    """When a message said that the broker had confirmed them. Until then, they may never have been sent."""
+    enqueued_since: int = 0
+
+    def after(self, count: Count, now: float) -> Iterator[Gap]:
+        """Yield the parts that this message leaves of the gap. Some of them are empty."""
+        if count.run != self.run:
+            yield self
+            return
+        rest = self
+        if not self.noticed:
+            confirmed = min(self.last, count.confirmed)
+            since = count.enqueued_since(self.first)
+            yield self._replace(last=confirmed, noticed=int(now), enqueued_since=since)
+            rest = self._replace(first=max(self.first, confirmed + 1))
+        yield rest._replace(last=min(rest.last, count.number - 1))
+        yield rest._replace(first=max(rest.first, count.number + 1))
+
+
+class Loss(NamedTuple):
+    """The sum of the gaps of one source that have stayed open, with the time of the latest."""
+
+    source: str
+    number: int
+    noticed: int
+    enqueued_since: int
+
+
+class Seen:
+    """What has arrived in one queue for one tenant. It does no I/O."""
+
+    def __init__(self, text: str | None = None) -> None:
+        complete_from, runs, gaps, losses = json.loads(text or "[{},{},[],[]]")
+        self.complete_from: dict[str, int] = complete_from
+        """For each source, the time after which a run that starts must arrive from its first number."""
+        self.runs: dict[str, list[int]] = runs
+        """The highest number and the start of each run. The latest to arrive is the last."""
+        self.gaps = [Gap(*gap) for gap in gaps]
+        self.losses = [Loss(*loss) for loss in losses]
+        self.losses = [loss for loss in self.losses if time() < loss.noticed + SHOWN_FOR]
+
+    def text(self) -> str:
+        """Return the JSON that the constructor takes."""
+        parts = [self.complete_from, self.runs, self.gaps, self.losses]
+        return json.dumps(parts, separators=(",", ":"))
+
+    def add(self, counts: Iterable[Count], now: float) -> None:
+        """Record that these messages have arrived. A repeat changes nothing."""
+        for count in counts:
+            highest, _ = self.runs.pop(count.run, None) or (self._start_of(count), 0)
+            if highest is None:
+                continue
+            self.runs[count.run] = [max(highest, count.number), count.started]
+            if count.number > highest + 1:
+                self.gaps.append(Gap(count.run, count.source, highest + 1, count.number - 1))
+            parts = (part for gap in self.gaps for part in gap.after(count, now))
+            self.gaps = [part for part in parts if part.first <= part.last]
+        while len(self.runs) > MOST_RUNS:
+            self._forget_run(next(iter(self.runs)))
+
+    def _start_of(self, count: Count) -> int | None:
+        """Return the number after which an unknown run must be complete, or None if that is unclear."""
+        if count.started > self.complete_from.get(count.source, count.started):
+            return 0
+        # Somebody else may have got other messages, unless they must come after this one.
+        if count.is_redelivered:
+            return None
+        self.complete_from.setdefault(count.source, count.sent)
+        return count.number if count.is_in_turn else None
+
+    def _forget_run(self, run: str) -> None:
+        _, started = self.runs.pop(run)
+        self.gaps = [gap for gap in self.gaps if gap.noticed or gap.run != run]
+        for source, earlier in self.complete_from.items():
+            self.complete_from[source] = max(earlier, started)
+
+    def close(self, gap: Gap, *, is_lost: bool) -> None:
+        """Stop waiting for the gap's messages, unless some have just arrived."""
+        if gap in self.gaps:
+            self.gaps.remove(gap)
+            if is_lost:
+                number = gap.last - gap.first + 1
+                self.losses.append(Loss(gap.source, number, gap.noticed, gap.enqueued_since))
+                self.losses = merged(self.losses)
+
+    def dismiss(self, loss: Loss) -> None:
+        """Forget the loss, unless it has grown since it was read."""
+        self.losses = [each for each in self.losses if each != loss]
+
+
+def merged(losses: Iterable[Loss]) -> list[Loss]:
+    """Return one loss for each source."""
+    by_source: dict[str, Loss] = {}
+    for loss in losses:
+        known = by_source.get(loss.source, loss._replace(number=0))
+        since = min(known.enqueued_since, loss.enqueued_since)
+        noticed = max(known.noticed, loss.noticed)
+        by_source[loss.source] = Loss(loss.source, known.number + loss.number, noticed, since)
+    return list(by_source.values())
+
+
+class SeenRow:
+    """The row of ``WakeUpCount`` that stores a ``Seen``. Its column ``sent`` is a random version."""
+
+    def __init__(self, alias: str, name: str, uncounted_at: datetime | None = None) -> None:
+        """``uncounted_at`` is when a process that does not count may last have read the queue."""
+        self._rows = WakeUpCount.objects.using(alias)
+        self._name = name
+        self._uncounted_at = uncounted_at
+        self._version = -1
+        self._text: str | None = None
+
+    def write(self, edit: Callable[[Seen], object]) -> Seen:
+        """Edit the row. That is one query, unless another process or a restore has changed it."""
+        while True:
+            seen = Seen(self._text)
+            edit(seen)
+            text = seen.text()
+            version = secrets.randbits(62)
+            open_gaps = len(seen.gaps) + len(seen.losses)
+            row = self._rows.filter(job=self._name, sent=self._version)
+            if row.update(sent=version, arrived=open_gaps, details=text, sent_at=DatabaseNow()):
+                self._version = version
+                self._text = text
+                return seen
+            self._load()
+
+    def _load(self) -> None:
+        stored, _ = self._rows.get_or_create(job=self._name)
+        seen = Seen(stored.details)
+        if self._uncounted_at and stored.sent_at <= self._uncounted_at:
+            seen.complete_from = {}
+            seen.runs = {}
+            seen.gaps = []
+        self._version = stored.sent
+        self._text = seen.text()
+
+
+def rows_with_gaps(queue: str, alias: str) -> dict[str, Seen]:
+    """Return the queue's rows that have gaps or losses, by name."""
+    start = row_name(queue)
+    rows = WakeUpCount.objects.using(alias).filter(job__startswith=start, arrived__gt=0)
+    # SQLite ignores the case of letters.
+    return {row.job: Seen(row.details) for row in rows if row.job.startswith(start)}
+
+
+def row_name(queue: str, tenant: str | None = None) -> str:
+    """Return the name of a tenant's row. Without a tenant, it is the start of all names for the queue."""
+    return fitted(f"counts {fitted(queue, 50)!r} {tenant or ''}", 255)

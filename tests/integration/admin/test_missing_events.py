@@ -1,0 +1,117 @@
+"""The report that events are missing: on the dashboard, in the health view, and how it ends."""
+
+import re
+from html import unescape
+from io import StringIO
+from time import time
+
+import pytest
+from django.core.management import call_command
+
+from django_outbox.databases import outbox_alias
+from django_outbox.deliveries.gaps import Gap, SeenRow, row_name
+from django_outbox.models import AuditEntry
+from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.monitoring.status import collect_status
+from tests.integration.admin.conftest import LIST
+from tests.support.celery_shop import PATH, shop
+from tests.support.databases import on_every_database
+from tests.support.receiving import QUEUE, STORING
+from tests.support.status import health
+
+__all__ = ["shop"]
+
+NOON = 1_798_718_400
+
+
+@pytest.fixture(autouse=True)
+def storing(database, shop, outbox_settings):
+    outbox_settings(CELERY={"APP": PATH, **STORING})
+
+
+def lose(number, since=NOON, source="/billing", *, tenant=None, days_ago=0):
+    gap = Gap("run", source, 1, number, int(time()) - days_ago * 86_400, since)
+
+    def close(seen):
+        seen.gaps.append(gap)
+        seen.close(gap, is_lost=True)
+
+    SeenRow(outbox_alias(), row_name(QUEUE, tenant)).write(close)
+
+
+def alarms():
+    found = diagnose(collect_status(with_brokers=False))
+    return [each for each in found if each.code == "events_missing"]
+
+
+def button(client):
+    page = client.get(f"{LIST}dashboard/").text
+    return [unescape(each) for each in re.findall(r'href="([^"]*missing-events[^"]*)"', page)]
+
+
+@on_every_database
+def test_losses_add_up_and_the_command_covers_the_earliest():
+    lose(2)
+    lose(1, NOON - 3600, tenant="acme")
+    lose(4, NOON + 3600)
+    lose(1, source="/Billing")
+    other, billing = sorted(alarms(), key=lambda each: each.summary)
+    assert billing.summary == "Events from /billing are missing in the queue 'orders': 7 so far."
+    assert (
+        "outbox_replay --consumer orders --since 2026-12-31T11:00:00Z --dry-run" in billing.advice
+    )
+    assert other.summary.endswith(": 1 so far.")
+
+
+def test_the_health_view_fails():
+    lose(2)
+    assert "events_missing" in health(whole_flow=True)
+
+
+@on_every_database
+def test_a_report_ends_after_a_week_and_the_next_one_starts_afresh():
+    lose(2, NOON - 3600, days_ago=8)
+    assert alarms() == []
+    lose(3, days_ago=6)
+    [alarm] = alarms()
+    assert alarm.summary.endswith(": 3 so far.")
+    assert "T12:00:00Z" in alarm.advice
+
+
+def test_the_button_needs_the_permission_and_leaves_the_command_in_the_audit_log(browse):
+    lose(2, source="/<b>&x=1")
+    operator = browse("view", "discard")
+    viewer = browse("view")
+    [address] = button(operator)
+    assert button(viewer) == []
+    assert viewer.post(address).status_code == 403
+    page = operator.get(address).text
+    assert "/&lt;b&gt;&amp;x=1" in page
+    assert "/<b>" not in page
+    assert len(alarms()) == 1
+    operator.post(address, {"total": 2})
+    assert alarms() == []
+    entry = AuditEntry.objects.get()
+    assert entry.count == 2
+    assert "--since 2026-12-31T12:00:00Z" in entry.selection
+
+
+def test_the_button_does_not_dismiss_a_loss_that_the_operator_has_not_seen(browse):
+    lose(2)
+    operator = browse("view", "discard")
+    [address] = button(operator)
+    lose(1)
+    assert "3 so far" in operator.post(address, {"total": 2}).text
+    assert len(alarms()) == 1
+
+
+def test_the_flag_dismisses_every_source_of_its_queue():
+    lose(2)
+    lose(1, source="/shop")
+    output = StringIO()
+    call_command("outbox_consumers", "--dismiss-missing", "order", stdout=output)
+    assert "Nothing is reported" in output.getvalue()
+    assert len(alarms()) == 2
+    call_command("outbox_consumers", "--dismiss-missing", QUEUE, stdout=output)
+    assert output.getvalue().count("outbox_replay --consumer orders") == 2
+    assert alarms() == []
