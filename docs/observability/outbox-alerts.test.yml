@@ -404,6 +404,8 @@ tests:
     input_series:
       - series: 'django_outbox_problems{job="billing", code="queue_missing", level="error", subject="ledger"}'
         values: 1x70
+      - series: 'django_outbox_problems{job="billing", code="events_missing", level="error", subject="ledger"}'
+        values: 1x70
       - series: 'django_outbox_problems{job="billing", code="subscription_missing", level="error", subject="ledger"}'
         values: 1x70
       - series: 'django_outbox_problems{job="billing", code="worker_killed", level="error", subject="ledger"}'
@@ -421,6 +423,9 @@ tests:
       - series: 'django_outbox_problems{job="billing", code="calls_missing", level="warning", subject="celery-tasks"}'
         values: 1x70
     promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxEventsMissing", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: [{ labels: '{job="billing"}', value: 1 }]
       - expr: count by (job) (ALERTS{alertname="OutboxCallsMissing", alertstate="firing"})
         eval_time: 6m
         exp_samples:

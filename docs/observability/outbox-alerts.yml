@@ -168,6 +168,16 @@ groups:
           description: >-
             Run manage.py outbox_topology, and then replay the messages that the queue has missed.
 
+      - alert: OutboxEventsMissing
+        expr: max by (job, subject) (django_outbox_problems{code="events_missing"}) > 0
+        for: 30s
+        labels: { severity: page }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#events-are-missing
+          summary: Events are missing in the queue {{ $labels.subject }}.
+          description: >-
+            Run the replay that the dashboard shows in the sender, and then dismiss the problem.
+
       - alert: OutboxSubscriptionMissing
         expr: max by (job, subject) (django_outbox_problems{code="subscription_missing"}) > 0
         for: 30s
