@@ -32,7 +32,13 @@ from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.brokers.celery.wakeups.other_apps import warn_of_second_app
 from django_outbox.celery_workers.shutdown import Shutdown, recognise_shutdowns
 from django_outbox.celery_workers.tracebacks import send_short_tracebacks
-from django_outbox.conf import celery_app_path, has_durable_setting, outbox_settings
+from django_outbox.conf import (
+    celery_app_path,
+    has_durable_inbox,
+    has_durable_setting,
+    outbox_settings,
+    settings_problems,
+)
 from django_outbox.foundation.libraries.missing import log_features, require
 from django_outbox.foundation.libraries.names import CELERY, DJANGO, DURABLE_CALLS
 from django_outbox.parts import has_events_in_celery, uses_durable_inbox
@@ -46,7 +52,10 @@ def note_command(instance: Any, options: Mapping[str, Any], **kwargs: Any) -> No
 
 
 def install_worker(sender: Any, **kwargs: Any) -> None:
-    """Install everything, or log why that has failed. A worker with durable tasks then exits."""
+    """Install everything, or log why that has failed.
+
+    A worker with durable tasks then exits, and so does one with the durable inbox if ``OUTBOX`` is invalid.
+    """
     is_durable = _is_in_project() and has_durable_setting()
     try:
         if is_durable:
@@ -54,15 +63,16 @@ def install_worker(sender: Any, **kwargs: Any) -> None:
         _install(sender)
         _exit_if_misrouted()
     except Exception as error:
+        must_exit = is_durable or (_is_in_project() and has_durable_inbox() and settings_problems())
         text = f"django_outbox cannot be installed in this worker of Celery {celery.__version__}"
-        if is_durable:
+        if must_exit:
             text += ", so it does not start."
         else:
             text += ", so it may handle no events."
         if hasattr(sender, "setup_logging"):  # Celery has not opened its --logfile yet.
             sender.setup_logging()
         logger.exception(text, extra={"event": "worker_not_installed"})
-        if is_durable:  # Celery's signal would swallow an Exception.
+        if must_exit:  # Celery's signal would swallow an Exception.
             raise SystemExit(f"{text} {error}") from error
 
 

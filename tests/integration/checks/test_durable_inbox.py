@@ -69,6 +69,15 @@ def test_another_broker_is_refused_except_in_test_settings(configure, app, celer
     assert not ids(durable_inbox.check_queues())
 
 
+def test_a_worker_with_a_misspelt_setting_exits_with_that_error(configure, app, monkeypatch):
+    monkeypatch.setattr(
+        installing, "_install", lambda worker: None
+    )  # It changes the whole process.
+    configure(STORING, SOURC="/shop")
+    with pytest.raises(SystemExit, match="Did you mean 'SOURCE'"):
+        installing.install_worker(SimpleNamespace(app=app))
+
+
 @on_mongodb
 def test_mongodb_is_refused(database, configure):
     configure(STORING)
