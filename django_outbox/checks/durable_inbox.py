@@ -14,12 +14,13 @@ from django.core.checks import CheckMessage, Error
 from django.core.checks import Warning as CheckWarning
 from django.db import Error as DatabaseError
 from django.db import connections
+from django.db.migrations.loader import MigrationLoader
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import outbox_alias
+from django_outbox.databases import has_outbox_without_sql, outbox_alias
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.databases.features import can_partition, uses_sql
-from django_outbox.databases.partitioning import partitions_of
+from django_outbox.databases.partitioning import PartitionOutbox, partitions_of
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import covers
 from django_outbox.models import OutboxMessage
@@ -60,7 +61,31 @@ def check_queues(**kwargs: Any) -> Iterator[CheckMessage]:
 
     if celery.durable_inbox and (planned := valid_topology()):
         yield from _routes_into(app)
-        yield from _publishers_into(planned)
+        yield from _publishers_into(planned, celery.stored_queues)
+
+
+def could_be_turned_on() -> bool:
+    """Return whether ``DURABLE_INBOX`` would work for the queues in ``RECEIVE_FROM``. This does not connect."""
+    from django_outbox.brokers.rabbitmq.checks import valid_topology
+
+    app = _project_app()
+    if has_outbox_without_sql() or not (app and _is_on_rabbitmq(app)):
+        return False
+    planned = valid_topology()
+    if not planned or any(_publishers_into(planned, outbox_settings().celery.receive_from)):
+        return False
+    return not _may_be_partitioned()
+
+
+def _may_be_partitioned() -> bool:
+    """Return whether a migration partitions the outbox, or the migrations cannot be read."""
+    if not any(can_partition(connections[alias]) for alias in _aliases()):
+        return False
+    try:
+        migrations = MigrationLoader(None).disk_migrations.values()
+    except Exception:  # migrate reports it.
+        return True
+    return any(isinstance(it, PartitionOutbox) for each in migrations for it in each.operations)
 
 
 def check_cluster(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -164,12 +189,12 @@ def _routes_into(app: Any) -> Iterator[Error]:
         yield routed_into_stored_queue(sorted(names), queue, default)
 
 
-def _publishers_into(planned: Topology) -> Iterator[Error]:
+def _publishers_into(planned: Topology, queues: Sequence[str]) -> Iterator[Error]:
     settings = outbox_settings()
     for alias in settings.routes.publishers:
         options = settings.publishers[alias].options
         patterns = [each.pattern for each in settings.routes.routes if alias in each.publishers]
-        for queue in settings.celery.stored_queues:
+        for queue in queues:
             if _reaches(options, patterns, planned, queue) and _shares_broker(options):
                 yield published_to_stored_queue(alias, queue)
 

@@ -26,6 +26,7 @@ from django_outbox.conf import (
     outbox_settings,
 )
 from django_outbox.consumers.registry import InvalidConsumer, all_consumers, registry_problems
+from django_outbox.databases import has_outbox_without_sql
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import EVENT_KINDS, covers, matches, overlap
@@ -65,6 +66,11 @@ class _Publisher:
         with suppress(Exception):  # A worker reports invalid queues.
             return bool(self.app and self.queue) and self.queue not in configured_queues(self.app)
         return False
+
+    @property
+    def is_read_here(self) -> bool:
+        """Return whether this project's workers are known to read the publisher's queue."""
+        return self.has_own_queue or (bool(self.app and self.queue) and not self.has_unknown_queue)
 
     @property
     def refuses_json(self) -> bool:
@@ -301,6 +307,19 @@ def check_own_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
         yield from (own_task_unknown(name) for name in ours if tasks and name not in tasks)
 
 
+def check_own_events(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Name each publisher that sends events to this project's own tasks, if deliveries could replace it."""
+    if has_outbox_without_sql():
+        return
+    for publisher in _publishers():
+        is_routed = publisher.alias in outbox_settings().routes.publishers
+        # Two services can share their code, so the project must also read the queue.
+        if is_routed and publisher.is_read_here:
+            tasks = _loaded_tasks(publisher.app or _current_app())
+            if any(_is_consumer(tasks.get(name)) for name in publisher.tasks.values()):
+                yield own_events_through_broker(publisher.alias)
+
+
 def check_brokers(**kwargs: Any) -> Iterator[CheckMessage]:
     """Warn about what Redis can lose and SQS repeats. This check connects to Redis."""
     publishers = list(_publishers())
@@ -452,6 +471,16 @@ def only_copy_on_redis(alias: str) -> checks.Warning:
         " restarts, fails over or is flushed, the waiting events are lost without any report.",
         hint=f"To keep each event in the database until it is handled, {_CURE}",
         id="django_outbox.W197",
+    )
+
+
+def own_events_through_broker(alias: str) -> checks.Info:
+    return checks.Info(
+        f"The publisher {alias!r} sends events to this project's own tasks through the broker, so they"
+        " have no order, pauses or limits. This keeps working, but we recommend the database transport.",
+        hint="If the tasks use the outbox's database, follow the steps in docs/howto/celery-publisher.md"
+        " to move. Otherwise, silence this message.",
+        id="django_outbox.I002",
     )
 
 
