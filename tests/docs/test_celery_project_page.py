@@ -43,7 +43,7 @@ class Reminder(models.Model):
 SECOND_TASK = """
 from ledger.models import Reminder
 
-@shared_task(base=EventTask, name="ledger.plan_reminder", topics=["invoice.issued"])
+@shared_task(base=ConsumerTask, name="ledger.plan_reminder", topics=["invoice.issued"])
 def plan_reminder(message):
     Reminder.objects.create(number=message.payload["number"])
 """
@@ -101,7 +101,7 @@ def follow_the_readme(project):
         project.append(f"{app}/models.py", models)
     project.append("shop/settings.py", 'INSTALLED_APPS += ["billing", "ledger"]\n')
     project.run("python manage.py makemigrations billing ledger")
-    story = (DOCS.parent / "README.md").read_text().partition("\n## How it compares")[0]
+    story = (DOCS.parent / "README.md").read_text().partition("\n## Send events to another")[0]
     story = story.partition("\n## Set it up")[2]
     # The README names each file in a comment, because a caption needs Sphinx.
     story = re.sub(r"```python\n# (.*)\n", r"```{code-block} python\n:caption: \1\n\n", story)

@@ -43,6 +43,18 @@ def test_the_first_screen_names_each_part_and_the_first_commands():
     assert len(screen.splitlines()) <= SCREEN
 
 
+def test_the_first_screen_shows_an_event_its_task_and_the_dashboard():
+    screen = README.partition("\n## ")[0]
+    [code] = re.findall(r"```python\n(.*?)```", screen, re.DOTALL)
+    story = README.removeprefix(screen)
+    [event] = re.findall(r"enqueue\(.*\)", code)
+    [task] = re.findall(r"@shared_task\(base=ConsumerTask.*", code)
+    # Another test runs the rest of the README.
+    assert event in story
+    assert task in story
+    assert "(docs/images/dashboard.png)" in screen
+
+
 def test_every_section_that_the_readme_links_to_exists():
     assert all(lines_from(page, anchor) for page, anchor in LINKS.values())
 

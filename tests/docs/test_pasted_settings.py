@@ -22,7 +22,9 @@ def settings_in(text):
     return [code for code in blocks if CHANGES.search(code) and "settings import *" not in code]
 
 
-FIRST_SCREEN, STORY = (DOCS.parent / "README.md").read_text("utf-8").split("\n## Set it up\n")
+STORY, TWO_SERVICES = (
+    (DOCS.parent / "README.md").read_text("utf-8").split("\n## Send events to another")
+)
 README = settings_in(STORY)
 PAGES = {
     page.stem: "".join(blocks)
@@ -65,7 +67,7 @@ def test_only_the_set_up_assigns_the_settings_and_the_readme_repeats_it():
 
 
 def test_the_readme_has_the_lines_by_which_the_two_services_differ_from_the_set_up():
-    [lines] = settings_in(FIRST_SCREEN)
+    [lines] = settings_in(TWO_SERVICES)
     page = (DOCS / "two-services.md").read_text("utf-8")
     services = re.findall(r'^    "CELERY": (.+),$', page, re.M)
     for line, shown in zip(lines.splitlines(), services, strict=True):
