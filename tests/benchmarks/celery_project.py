@@ -54,3 +54,8 @@ WAYS = {
 }
 if os.environ["BENCH_DURABLE"]:
     WAYS["outbox"] = lambda: durable.delay(payload())
+if os.environ["BENCH_DURABLE"] == "limited":  # For bench_call_options.py
+
+    @app.task(name="durable.limited", acks_late=True, max_concurrency=10)
+    def limited(payload):
+        insert("outbox", payload)
