@@ -31,10 +31,15 @@ NO_WAIT = "from django_outbox.encryption import rotation\nrotation.NOTICED_AFTER
 CHECK = "python manage.py check --deploy --tag django_outbox"
 
 
+def reported(project, options=""):
+    """Return the ids of the checks' messages. The recipe itself is named, because we no longer recommend it."""
+    return re.findall(r"\(django_outbox\.(\w+)\)", project.run(f"{CHECK} {options}"))
+
+
 def test_an_invoice_goes_through_rabbitmq_and_outlives_its_first_key(project, rabbitmq):
     issuing, searching = follow_the_page(project).split("A moment later")
     project.reader.do(opening("durable-tasks.md") + RECIPE)
-    assert "no issues" in project.run(CHECK)
+    assert reported(project) == ["I002"]
 
     # No worker is running yet, so only the command can publish the event and its duplicate.
     project.start("relay", RELAY)
@@ -50,7 +55,7 @@ def test_an_invoice_goes_through_rabbitmq_and_outlives_its_first_key(project, ra
     project.reader.do(searching)
     assert project.query(ENTRIES) == ["A-1"]
     project.run(REMOVE)
-    assert "no issues" in project.run(f"{CHECK} --database default")
+    assert reported(project, "--database default") == ["I002"]
     assert "Problems" not in project.run("python manage.py outbox_stats")
     project.stop("worker")
 
@@ -73,7 +78,7 @@ def test_the_checks_name_only_a_task_that_the_recipe_does_not_reach(project):
     follow_the_page(project, lambda text: text.replace("topics=", renamed))
     project.reader.do(RECIPE)
     project.append("shop/settings.py", 'OUTBOX["ROUTES"] = []\n')
-    assert "no issues" in project.run(CHECK)
+    assert reported(project) == ["I002"]
 
     project.append("shop/settings.py", 'OUTBOX["ROUTES"].append(("#", {}))\n')
     errors = ["django_outbox.E217", "django_outbox.E218"]  # The long form has only the warnings.
@@ -100,4 +105,4 @@ def test_the_checks_name_only_a_task_that_the_recipe_does_not_reach(project):
     assert "'ledger.book_invoice'" in warning
     tasks = project.directory / "ledger/tasks.py"
     tasks.write_text(tasks.read_text().replace(', topics=["invoice.*"]', "", 1))
-    assert "no issues" in project.run(CHECK)
+    assert reported(project) == ["I002"]

@@ -7,10 +7,11 @@ import pytest
 from celery import Celery, Task
 from django.core.management import call_command
 
+from django_outbox.brokers.celery.events.queues import add_received_queues
 from django_outbox.brokers.celery.task import ConsumerTask
 from django_outbox.conf import DATABASE_PUBLISHER
 from django_outbox.consumers.registry import isolated_registry, register_declared
-from django_outbox.contrib.celery import add_consumer_queue, add_periodic_tasks
+from django_outbox.contrib.celery import add_consumer_queue
 from tests.support.databases import on_mongodb, on_postgresql
 from tests.support.stored_deliveries import consumer
 
@@ -48,6 +49,7 @@ def named(settings, ids):
 
     def named(**outbox):
         settings.OUTBOX = {"SOURCE": "/shop", **outbox}
+        add_received_queues()  # The start of a process does this.
         assert not [each for each in ids() if ".I" in each]
         return [each for each in ids(deploy=True) if ".I" in each]
 
@@ -135,9 +137,10 @@ def test_mongodb_has_no_replacement(database, named, app):
 )
 def test_a_deployment_that_fails_at_warnings_still_passes(settings, app, celery, expected):
     settings.OUTBOX = {"SOURCE": "/shop", "CELERY": celery}
+    settings.SILENCED_SYSTEM_CHECKS = ["django_outbox.W211"]  # The app has no periodic tasks.
     if celery:
         add_task(app)
-        add_periodic_tasks(app, ticks=False)
+        add_received_queues()
     else:
         register_declared(consumer("ledger"))
     output = StringIO()
