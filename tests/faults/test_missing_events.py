@@ -8,15 +8,15 @@ from uuid import uuid4
 import psycopg
 import pytest
 
-from tests.faults.test_move_to_durable_inbox import (
+from tests.support import services
+from tests.support.previous_release import ROOT, shared_release
+from tests.support.service_pair import (
     CELERY_APP,
     SHARED_SETTINGS,
     WORKER,
     Services,
     use,
 )
-from tests.support import services
-from tests.support.previous_release import ROOT, shared_release
 from tests.support.small_project import SETTINGS, small_project
 
 pytestmark = pytest.mark.timeout(900)

@@ -7,8 +7,8 @@ from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.gaps import SeenRow, row_name, rows_with_gaps
 from django_outbox.messages.counts import Run
 from django_outbox.models import WakeUpCount
+from tests.support.counts import NOW, missing, send
 from tests.support.databases import on_every_database
-from tests.unit.test_gaps import NOW, missing, send
 
 pytestmark = on_every_database
 
