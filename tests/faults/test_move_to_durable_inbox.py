@@ -17,6 +17,8 @@ pytestmark = pytest.mark.timeout(900)
 
 #: The numbers of the events that are retried, or rejected, until the handler is repaired.
 RETRIED, REJECTED = {1, 2, 3}, {4, 5, 6}
+#: The commit of version 0.9.0, whose durable inbox created retry queues.
+FIRST_DURABLE_INBOX = "b23fa2a8"
 
 SENDER_SETTINGS = """
 DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE", "init_command": "PRAGMA journal_mode=WAL;"}
@@ -190,6 +192,36 @@ def test_no_event_retry_or_dead_letter_is_lost_or_repeated(pair):
     for customer in range(3):
         own = [each for each in pair.booked() if each > issued_before_move and each % 3 == customer]
         assert own == sorted(own)
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("pair", ["classic", "quorum"], indirect=True)
+def test_an_inbox_without_retry_queues_rolls_back_to_a_direct_receiver_of_0_9_0(
+    pair, rabbitmq, tmp_path_factory
+):
+    billing, ledger = pair.billing, pair.ledger
+    queue = ledger.env["QUEUE"]
+    worker = f"{WORKER} -Q {queue},{queue}-ledger"
+    (ledger.directory / "repaired").touch()
+    rabbitmq.channel.queue_delete(f"{queue}.retry.1s")
+    use(ledger, "new", ROOT)
+    assert ".retry." not in ledger.run("$ migrate", "$ outbox_topology")
+    new = pair.start(ledger, "new worker", worker)
+    pair.start(billing, "relay", "django outbox_relay")
+    producer = pair.start(billing, "producer", "producer")
+    pair.wait_for_traffic("new")
+
+    # Every tenth event fails once.
+    use(ledger, "direct", shared_release(tmp_path_factory, FIRST_DURABLE_INBOX))
+    pair.start(ledger, "direct worker", worker)
+    assert pair.stop(new) == 0
+    pair.wait_for_traffic("direct", events=25)
+    pair.stop(producer)
+    numbers = list(range(1, pair.issued() + 1))
+    pair.wait(lambda: set(pair.booked()) == set(numbers), "all events are booked")
+    assert sorted(pair.booked()) == numbers
+    assert pair.count(f"outboxmessage WHERE payload->>'number' = '{numbers[-1] // 10 * 10}'") == 0
+    assert rabbitmq.count(f"{queue}.retry.1s") == 0
 
 
 @pytest.mark.parametrize("pair", ["classic"], indirect=True)

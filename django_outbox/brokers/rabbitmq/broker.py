@@ -24,6 +24,7 @@ from django_outbox.brokers.rabbitmq.topology import (
     connection_settings,
     declare,
     topology,
+    without_unused_wait_queues,
 )
 from django_outbox.conf import outbox_settings, valid
 from django_outbox.consumers.registry import consumer_named, is_registered
@@ -74,7 +75,8 @@ class RabbitMQBroker(Broker):
         With ``dry_run``, only report what exists and what is missing.
         """
         connection = configured_connection(self.alias)
-        return declare(topology(self.alias), connection, dry_run=dry_run)
+        planned = without_unused_wait_queues(topology(self.alias))
+        return declare(planned, connection, dry_run=dry_run)
 
     def bindings(self, published: Mapping[str, str], *, ask_broker: bool) -> Bindings:
         """Return which queues receive which topics, and which published topics reach no queue.

@@ -13,6 +13,7 @@ from django_outbox.brokers.rabbitmq.connection import CloseReason
 from django_outbox.brokers.rabbitmq.nodes import NodeCheck, find_node
 from django_outbox.brokers.rabbitmq.options import ConnectionOptions
 from django_outbox.brokers.rabbitmq.topology import Topology, answer_of
+from django_outbox.conf import outbox_settings
 from django_outbox.foundation.logs.pika import quiet_pika
 from django_outbox.publishers.broker import BrokerUnavailable, QueueDepth
 
@@ -45,6 +46,13 @@ class RabbitMQMonitor:
         own = {each.dead_letter_queue: each.name for each in topology.queues}
         self.queues = [QueueDepth(own.get(dead, ""), dead) for dead in topology.dead_letter_queues]
         self.queues += map(QueueDepth, unlisted)
+        stored = outbox_settings().celery.stored_queues
+        self._optional = {
+            name for each in topology.queues if each.name in stored for _, name in each.wait_queues
+        }
+        """The wait queues of the durable inbox, which exist only if it was once a direct receiver."""
+        self._absent: set[str] = set()
+        """The optional queues that are not asked for again, because RabbitMQ logs an error each time."""
 
     @quiet_pika()
     def read(self) -> list[QueueDepth]:
@@ -54,7 +62,13 @@ class RabbitMQMonitor:
             Any other node would report old counts.
         """
         connection = self._working_node()
-        counts = _ask(connection, (name for each in self.queues for name in self._names(each)))
+        names = [name for each in self.queues for name in self._names(each)]
+        counts = dict(_ask(connection, (name for name in names if name not in self._absent)))
+        for name in self._optional.intersection(counts):
+            answer = counts[name]
+            if isinstance(answer, CloseReason) and answer.is_missing:
+                self._absent.add(name)
+        counts |= dict.fromkeys(self._absent, (0, 0))
         if _SILENT in counts.values():
             connection.abort()  # The unanswered channels would pile up.
             self._connection = None

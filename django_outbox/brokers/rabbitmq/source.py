@@ -26,6 +26,7 @@ from django_outbox.brokers.rabbitmq.topology import (
     Queue,
     Topology,
     configured_connection,
+    declare_wait_queues,
     topology,
 )
 from django_outbox.conf import outbox_settings
@@ -35,6 +36,7 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox, MalformedMessag
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.amqp import DEBEZIUM_HEARTBEAT_PREFIX, from_amqp
+from django_outbox.publishers.broker import BrokerUnavailable
 from django_outbox.transports import (
     Incoming,
     Source,
@@ -333,6 +335,11 @@ class RabbitMQSource(Source):
     def _subscribe(self) -> Subscription:
         self._choose_prefetch()
         queues = self.queues.values()
+        for queue in map(self._options.topology.work_queue, self.queues):
+            # outbox_topology creates no wait queues for the durable inbox.
+            if queue.name in outbox_settings().celery.stored_queues:
+                with suppress(BrokerUnavailable):  # The subscription reports it.
+                    declare_wait_queues(queue, self._options.connection)
         needed = {queue.dead_letter_queue for queue in queues}
         needed |= {name for queue in queues for _, name in queue.wait_queues}
         dead_letters = Exchange(self._options.topology.dead_letter_exchange, "direct")

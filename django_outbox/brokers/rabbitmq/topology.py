@@ -20,7 +20,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, field
+from contextlib import closing
+from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib.util import find_spec
 from typing import Any, Final, Literal, TypeAlias, assert_never
@@ -367,6 +368,19 @@ def topology_without_consumers() -> Topology:
     return valid(*read_topology(raw, _published_to("")))
 
 
+def without_unused_wait_queues(planned: Topology) -> Topology:
+    """Return the topology without the wait queues of the durable inbox, which retries in the database.
+
+    A process that handles such a queue's messages directly creates them with the whole topology.
+    """
+    stored = outbox_settings().celery.stored_queues
+    queues = [
+        replace(queue, retry_delays=()) if queue.name in stored else queue
+        for queue in planned.queues
+    ]
+    return replace(planned, queues=tuple(queues))
+
+
 def connection_settings(publisher: str = "") -> tuple[Mapping[str, Any], str]:
     """Return the raw connection options, and the name of the setting that they come from.
 
@@ -511,6 +525,16 @@ def declare(
     finally:
         if connection is not None:
             connection.close()
+
+
+def declare_wait_queues(queue: WorkQueue, options: ConnectionOptions) -> None:
+    """Create only the queue's wait queues. A refusal is ignored.
+
+    :raises BrokerUnavailable: If RabbitMQ is unreachable.
+    """
+    with closing(AskingConnection(options, "outbox_topology")) as connection:
+        for delay, name in queue.wait_queues:
+            connection.declare(Queue(name, _wait_arguments(queue, delay)))
 
 
 def _declare_queue(

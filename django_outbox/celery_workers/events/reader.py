@@ -26,7 +26,12 @@ from django_outbox.brokers.rabbitmq.sole_subscription import (
     QueueCount,
     SoleSubscription,
 )
-from django_outbox.brokers.rabbitmq.topology import Queue, configured_connection, topology
+from django_outbox.brokers.rabbitmq.topology import (
+    Queue,
+    configured_connection,
+    topology,
+    without_unused_wait_queues,
+)
 from django_outbox.celery_workers.events.intake import Intake, cause_of
 from django_outbox.celery_workers.events.missing import GapWatch
 from django_outbox.celery_workers.events.reader_lease import UNCLEAR, ReaderLease
@@ -79,7 +84,8 @@ class QueueReader:
         """When the running step began, or None between two steps."""
         self.bindings: dict[str, bool] = {}
         """The topic patterns that the reader has tried to bind, and whether it could."""
-        self._watched = WatchedQueue(topology(), topology().work_queue(queue))
+        planned = without_unused_wait_queues(topology())
+        self._watched = WatchedQueue(planned, planned.work_queue(queue))
         self._on_state = on_state
         self._track = Track("reader", self)
         self._intake = Intake(queue, tasks, self._declare)
