@@ -45,6 +45,12 @@ def test_a_failure_is_logged_and_stops_only_a_worker_with_durable_tasks(tmp_path
     assert printed.endswith("started\n") is not bool(durable)
 
 
+def test_a_durable_inbox_without_a_task_ends_with_the_error_in_its_settings(tmp_path):
+    celery = {"APP": "shop:app", "RECEIVE_FROM": ["invoices"], "DURABLE_INBOX": True, "TIK": 1}
+    printed = run(tmp_path, celery, WORKER, fails=True)
+    assert "['TIK'] is not a setting" in printed.splitlines()[-1]
+
+
 @pytest.mark.parametrize("named", [{}, {"APP": "shop:app"}])
 def test_a_spawned_process_gets_the_app_itself_or_a_copy_with_a_warning(tmp_path, named):
     printed = run(tmp_path, named, WORKER, SPAWN)
