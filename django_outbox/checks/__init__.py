@@ -60,6 +60,7 @@ _WITH_VALID_SETTINGS: Final = (
     "checks.settings.check_task_backend",
     "django_tasks.checks.check_task_routes",
     "mail.checks.check_backends",
+    "mail.checks.check_index_keyring",
     "brokers.rabbitmq.checks.check_partitions",
     "checks.retry_schedules.check_retry_schedules",
     "schedules.checks.check_schedules",

@@ -88,8 +88,8 @@ def check_keyrings(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]
                 " it."
             )
             found.append(finding("W003", text, f"chmod 600 {provider.path}"))
-    for name, provider in settings.providers.items():
-        if getattr(provider, "local", False):
+    for name in conf.required_keyrings():
+        if getattr(settings.providers[name], "local", False):
             found += _check_ring(name, rings)
     found += _check_topic_keys(local=True)
     columns = [column for model in apps.get_models() for column in model._meta.local_fields]

@@ -5,10 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from django.apps import apps
 from django.conf import settings
 from django.core import checks
 
-from django_outbox.encryption.conf import settings_problems
+from django_outbox.encryption.conf import (
+    INDEX,
+    is_index_left_out,
+    required_keyrings,
+    settings_problems,
+)
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.mail.mailers import real_backend
 from django_outbox.parts import defined_mailers, outbox_mailers
@@ -31,6 +37,22 @@ def check_backends(**kwargs: Any) -> Iterator[checks.CheckMessage]:
             "OUTBOX['MAIL']['BACKEND'] is ignored, because MAILERS is set.",
             hint="Remove it, and name the real mailer in the option 'using' of the outbox's mailer.",
             id="django_outbox.W141",
+        )
+
+
+def check_index_keyring(**kwargs: Any) -> Iterator[checks.CheckMessage]:
+    """Warn if the variable of the keyring ``index`` is missing, and only mail would use it."""
+    if (
+        not (outbox_mailers() and apps.is_installed("django_outbox.encryption"))
+        or settings_problems()
+    ):
+        return
+    if is_index_left_out() and INDEX not in required_keyrings():
+        yield checks.Warning(
+            "The environment variable OUTBOX_INDEX_KEYRING is empty or not set, so new mail cannot be"
+            " found or forgotten by its address.",
+            hint="If you have no index key yet, generate one with: manage.py outbox_keys generate",
+            id="django_outbox_encryption.W002",
         )
 
 

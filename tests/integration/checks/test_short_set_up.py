@@ -285,9 +285,12 @@ def test_the_index_variable_is_required_only_with_an_index(tmp_path, declaration
     with small_project(tmp_path, "sqlite") as project:
         project.write("settings.py", SETTINGS + "OUTBOX_ENCRYPTION = {'KEYRINGS_FROM_ENV': True}")
         project.env |= {"OUTBOX_KEYRING": f"a:primary:{KEY}", "OUTBOX_INDEX_KEYRING": ""}
-        steps = ["$ migrate", "$ outbox_keys status", load, "print('loaded')", declaration, load]
-        printed = project.run(*steps, fails=True)
-    assert "OUTBOX_INDEX_KEYRING is empty" in printed.partition("loaded\n")[2]
+        steps = ["$ migrate", "$ outbox_keys status", load, "print('loaded')", declaration]
+        printed = project.run(*steps, "$ check", load, fails=True)
+    without_index, _, with_index = printed.partition("loaded\n")
+    assert "OUTBOX_INDEX_KEYRING" not in without_index
+    assert "W002) Keyring index" in with_index
+    assert "OUTBOX_INDEX_KEYRING is empty" in with_index.splitlines()[-1]
 
 
 def test_a_variable_is_read_only_on_request_and_for_an_unlisted_keyring(settings, monkeypatch):

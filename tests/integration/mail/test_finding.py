@@ -4,6 +4,7 @@ from datetime import timedelta
 
 import pytest
 from django.contrib.auth.models import User
+from django.core.checks import run_checks
 from django.core.mail import EmailMessage
 from django.db import transaction
 from django.test import Client
@@ -192,6 +193,14 @@ def test_mail_needs_only_the_default_variable(smtp, settings, monkeypatch):
     assert found(ADA) == []
     assert forget_recipient(ADA) == 0
     assert relay().published == 1
+
+
+@pytest.mark.parametrize("is_required", [False, True])
+def test_a_missing_index_variable_gets_one_warning(smtp, settings, monkeypatch, is_required):
+    monkeypatch.setattr("django_outbox.encryption.conf._is_index_required", is_required)
+    leave_out_index_keyring(settings, monkeypatch)
+    [warning] = [each for each in run_checks() if "OUTBOX_INDEX_KEYRING" in each.msg]
+    assert warning.id == "django_outbox_encryption.W002"
 
 
 def test_a_process_without_the_index_variable_refuses_to_forget(smtp, settings, monkeypatch):
