@@ -60,12 +60,7 @@ if SERVICE == "ledger":
     OUTBOX["CELERY"]["DURABLE_INBOX"] = True
     OUTBOX["CELERY"]["DURABLE"] = ["#"]
     OUTBOX["AUTODISCOVER_EXCLUDE"] = ["example_project.ledger.consumers"]  # The tasks replace them.
-    OUTBOX_ENCRYPTION["TOPIC_KEYS"] = {
-        "invoice.issued": {
-            "BACKEND": "django_outbox.encryption.providers.EnvironmentKeys",
-            "VARIABLE": "INVOICE_KEYS",
-        },
-    }
+    OUTBOX_ENCRYPTION["TOPIC_KEYS"] = {"invoice.issued": "INVOICE_KEYS"}
 
 LOGGING = {
     "version": 1,

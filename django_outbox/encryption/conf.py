@@ -37,6 +37,7 @@ from django_outbox.encryption.providers import (
     load_ring,
     load_topic_keys,
 )
+from django_outbox.foundation.libraries.secret_settings import is_variable_name
 
 if TYPE_CHECKING:
     from django_outbox.encryption.kms import KeyService
@@ -204,6 +205,14 @@ def topic_keys(topic: str, kid: str | None = None) -> tuple[Key, ...]:
             raise
         return ()
     return keys if kid is None or any(key.kid == kid for key in keys) else loaded.looking_for(kid)
+
+
+def place_of_topic_keys(topic: str) -> str:
+    """Return where a user must put the topic's exported keys, as a phrase for an error message."""
+    provider = encryption_settings().topic_providers.get(topic)
+    if isinstance(provider, EnvironmentKeys):
+        return provider.place
+    return f'OUTBOX_ENCRYPTION["TOPIC_KEYS"]["{topic}"]'
 
 
 def load_keyring(name: str) -> Keyring:
@@ -464,6 +473,8 @@ def _providers(
             ):
                 hint = "See TopicKeyProvider in django_outbox.encryption.providers."
                 problems.append((f"{where}: {entry['BACKEND']} has no load_topic().", hint))
+        elif setting == "TOPIC_KEYS" and is_variable_name(entry):
+            providers[name] = EnvironmentKeys(entry)
         elif isinstance(entry, (str, Mapping)):
             providers[name] = SettingsKeys(entry)
         elif entry is not None:
@@ -471,6 +482,8 @@ def _providers(
             hint = (
                 "Use a string of kid:state:key entries, a dict of states, or a dict with a BACKEND."
             )
+            if setting == "TOPIC_KEYS":
+                hint = "Use the name of an environment variable, or a dict with a BACKEND."
             problems.append((problem, hint))
     return providers
 

@@ -27,8 +27,12 @@ from django_outbox.encryption.keys.keyrings import (
     key_from_text,
     parse_keyring,
 )
+from django_outbox.foundation.libraries.secret_settings import is_variable_name
 
 Loaded = TypeVar("Loaded")
+
+#: A key has 32 bytes, so a shorter text cannot contain one.
+_SHORTEST_KEY = 32
 
 
 class KeyProvider(Protocol):
@@ -118,6 +122,13 @@ class SettingsKeys:
                 cause="empty",
                 place=topic,
             )
+        if isinstance(self._keys, str) and "{" not in self._keys:
+            raise KeyringError(
+                'is not valid. Set its entry in OUTBOX_ENCRYPTION["TOPIC_KEYS"] to the name of an'
+                ' environment variable in capital letters, such as "INVOICE_KEYS". Put the output of'
+                " this command in the service that sends the topic into that variable: manage.py"
+                f" outbox_keys export --topic {topic} --for NAME"
+            )
         return parse_jwks(self._keys if isinstance(self._keys, str) else json.dumps(self._keys))
 
 
@@ -148,6 +159,13 @@ class EnvironmentKeys(_TextKeys):
     def __init__(self, variable: str) -> None:
         self._variable = variable
 
+    @property
+    def place(self) -> str:
+        """A phrase that names the variable in an error, unless the name could be a pasted key."""
+        if is_variable_name(self._variable) or len(self._variable) < _SHORTEST_KEY:
+            return f"the environment variable {self._variable}"
+        return "the environment variable in VARIABLE (which looks like a key instead of a name)"
+
     def read(self, name: str) -> str:
         """Return the variable's text, or raise ``KeyringError`` if it is unset or blank.
 
@@ -156,9 +174,7 @@ class EnvironmentKeys(_TextKeys):
         text = os.environ.get(self._variable, "")
         if not text.strip():
             raise KeyringError(
-                f"has no keys: the environment variable {self._variable} is empty or not set.",
-                cause="empty",
-                place=name,
+                f"has no keys: {self.place} is empty or not set.", cause="empty", place=name
             )
         return text
 

@@ -77,7 +77,7 @@ class SealedMember(dict[str, str]):
 
     def refuse(self, *args: object) -> NoReturn:
         """Raise ``UnknownKey``, which says how to get the missing key."""
-        from django_outbox.encryption.conf import topic_keys
+        from django_outbox.encryption.conf import place_of_topic_keys, topic_keys
         from django_outbox.encryption.jwe import member_subject_key, needs_other_bytes
 
         if member_subject_key(self[WRAPPER]) is not None:
@@ -90,7 +90,7 @@ class SealedMember(dict[str, str]):
             raise UnknownKey(
                 f"differs from the key with this id that {self.source!r} has used. Ask that service to"
                 f" run manage.py outbox_keys export --topic {self.topic} --kid {self.kid} --for NAME,"
-                ' and replace the key in OUTBOX_ENCRYPTION["TOPIC_KEYS"] with the output.',
+                f" and replace the key in {place_of_topic_keys(self.topic)} with the output.",
                 kid=self.kid,
             )
         if any(key.kid == self.kid for key in topic_keys(self.topic)):
@@ -103,7 +103,7 @@ class SealedMember(dict[str, str]):
         raise UnknownKey(
             f"belongs to {self.source!r} and is missing here. Ask that service to run"
             f" manage.py outbox_keys export --topic {self.topic} --kid {self.kid} --for NAME, and add"
-            f' the output to OUTBOX_ENCRYPTION["TOPIC_KEYS"]["{self.topic}"].',
+            f" the output to {place_of_topic_keys(self.topic)}.",
             kid=self.kid,
         )
 

@@ -332,14 +332,14 @@ def _missing_topic_keys(
             if count and kid not in kids:
                 yield (
                     f"{place}: {count:,} values need the key {kid!r} of the service that sends"
-                    f' {topic!r}. Add it to OUTBOX_ENCRYPTION["TOPIC_KEYS"], or discard their messages.'
+                    f" {topic!r}. Add it to {conf.place_of_topic_keys(topic)}, or discard their messages."
                 )
         for kid, count in sorted(counted.wrong_topic_kids.get(topic, {}).items()):
             yield (
                 f"{place}: The key {kid!r} for {topic!r} differs from the sender's key with this id, so"
                 f" it cannot decrypt {_values(count)}. Run manage.py outbox_keys export --topic"
                 f" {shlex.quote(topic)} --kid {kid} --for NAME in the sender, and replace the key in"
-                ' OUTBOX_ENCRYPTION["TOPIC_KEYS"] with the output.'
+                f" {conf.place_of_topic_keys(topic)} with the output."
             )
 
 

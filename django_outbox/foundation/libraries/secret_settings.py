@@ -28,6 +28,8 @@ _SETTINGS: Final = ("OUTBOX", "OUTBOX_ENCRYPTION", "OUTBOX_WEBHOOKS", "TASKS")
 _MUTABLE: Final = (dict, OrderedDict, defaultdict, list)
 #: The options of a key provider or KMS that only say where the keys are. All others are masked.
 _KEY_LOCATIONS: Final = ("BACKEND", "PATH", "VARIABLE", "KMS")
+#: The name of an environment variable. A long run of letters and digits could be a key in hex or base32.
+_VARIABLE_NAME: Final = re.compile("(?!.*[A-Z0-9]{32})[A-Z][A-Z0-9_]*")
 #: A name that contains one of these words is taken for that of a secret.
 _WORDS: Final = "pass|pwd|secret|token|key|credential|auth|signature|jaas|dsn"
 _SECRET_NAME: Final = re.compile(_WORDS, re.IGNORECASE)
@@ -64,6 +66,11 @@ class _Address(str):
 _MASKED: Final = (_Secret, _SecretBytes, _Address)
 
 
+def is_variable_name(value: object) -> bool:
+    """Return whether the value is the name of an environment variable, and cannot be a key."""
+    return isinstance(value, str) and _VARIABLE_NAME.fullmatch(value) is not None
+
+
 def mask_secrets() -> None:
     """Mask the secrets in the settings. Each app calls this before any model is imported."""
     found: list[_Path] = []
@@ -95,6 +102,8 @@ def _entries(container: Any) -> list[tuple[Any, Any]]:
 
 def _masked_type(value: str | bytes, path: _Path) -> type | None:
     """Return the class that masks this value, or None if the value contains no secret."""
+    if path[:-1] == ("OUTBOX_ENCRYPTION", "TOPIC_KEYS") and is_variable_name(value):
+        return None
     if value and _is_secret(path):
         return _Secret if isinstance(value, str) else _SecretBytes
     if isinstance(value, str) and path[0] != "TASKS" and _without_credentials(value) != value:

@@ -109,6 +109,16 @@ def masked(settings, **options):
     return options
 
 
+def test_topic_keys_shows_the_name_of_a_variable_but_no_key_in_its_place(settings):
+    topics = {"a": "INVOICE_KEYS", "b": TOPIC_KEY, "c": "AB12" * 16}
+    settings.OUTBOX_ENCRYPTION = {"TOPIC_KEYS": topics}
+    mask_secrets()
+    assert repr(topics) == repr({"a": "INVOICE_KEYS", "b": "********", "c": "********"})
+
+    settings.OUTBOX_ENCRYPTION = {"TOPIC_KEYS": MappingProxyType({"a": "INVOICE_KEYS"})}
+    assert check_secrets() == []
+
+
 def test_code_gets_the_real_values(settings):
     given = {"URL": "amqp://shop:hunter2@mq/", "TOKEN": "hunter2"}
     options = masked(settings, **given)

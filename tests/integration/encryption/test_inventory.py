@@ -232,6 +232,18 @@ def test_a_consuming_service_counts_its_dead_letters_against_an_imported_key(set
         run("outbox_keys", "status")
 
 
+def test_status_reads_a_variable_of_topic_keys_and_names_it_if_a_key_is_missing(rings, monkeypatch):
+    monkeypatch.setenv("PARCEL_KEYS", IMPORTED[TOPIC])
+    rings(default=[entry("b")], TOPIC_KEYS={TOPIC: "PARCEL_KEYS"})
+    dead_letter(THEIRS)
+    assert f"1 with the key 'a' ({TOPIC}" in run("outbox_keys", "status")
+    assert TOPIC in run("outbox_reencrypt", "django_outbox")
+    monkeypatch.delenv("PARCEL_KEYS")
+    rings(default=[entry("b")], TOPIC_KEYS={TOPIC: "PARCEL_KEYS"})
+    with pytest.raises(CommandError, match="Add it to the environment variable PARCEL_KEYS"):
+        run("outbox_keys", "status")
+
+
 def test_destroy_says_how_an_imported_key_is_removed(rings):
     rings(default=[entry("b")], TOPIC_KEYS=IMPORTED)
     with pytest.raises(UnknownKey, match="TOPIC_KEYS"):

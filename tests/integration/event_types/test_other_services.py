@@ -231,7 +231,7 @@ def test_for_an_event_of_ones_own_a_missing_key_is_an_error(database, settings, 
         handled(received())
 
 
-@pytest.mark.parametrize("form", ["text", "JWK Set", "environment", "file"])
+@pytest.mark.parametrize("form", ["text", "JWK Set", "name", "environment", "file"])
 def test_an_exported_key_opens_its_topic(database, settings, monkeypatch, tmp_path, form):
     providers = "django_outbox.encryption.providers"
     (tmp_path / "key").write_text(EXPORTED)
@@ -240,6 +240,7 @@ def test_an_exported_key_opens_its_topic(database, settings, monkeypatch, tmp_pa
     given = {
         "text": EXPORTED,
         "JWK Set": json.dumps({"keys": [json.loads(EXPORTED)]}, indent=1),
+        "name": "BILLING_KEY",
         "environment": {"BACKEND": f"{providers}.EnvironmentKeys", "VARIABLE": "BILLING_KEY"},
         "file": {"BACKEND": f"{providers}.FileKeys", "PATH": tmp_path / "key"},
     }
@@ -311,6 +312,61 @@ def test_an_empty_topic_key_is_reported_with_its_setting_and_the_command(databas
     assert f'OUTBOX_ENCRYPTION["TOPIC_KEYS"]["{TOPIC}"] is empty' in warning
     assert warning.endswith(f"manage.py outbox_keys export --topic {TOPIC} --for NAME")
     assert "sealed" in repr(handled(received()))
+
+
+@pytest.mark.parametrize("value", [None, " "])
+def test_a_variable_without_a_key_is_named_by_the_check_and_by_the_handlers_error(
+    database, settings, monkeypatch, value
+):
+    monkeypatch.delenv("BILLING_KEY", raising=False)
+    if value is not None:
+        monkeypatch.setenv("BILLING_KEY", value)
+    settings.OUTBOX_ENCRYPTION = {"TOPIC_KEYS": {TOPIC: "BILLING_KEY"}}
+    [warning] = [each.msg for each in check_keyrings() if each.id.endswith("W002")]
+    assert "BILLING_KEY is empty or not set" in warning
+    with pytest.raises(UnknownKey, match="add the output to the environment variable BILLING_KEY"):
+        str(handled(received())["customer"])
+
+
+@pytest.mark.parametrize(
+    "pasted",
+    [
+        OWN,
+        "q5CkP1yV7dNw0oL2mXr9ZsTfH4uJb8gEaK3iRvQxW6c",
+        "AB12" * 16,
+        "billing_key",
+        "$BILLING_KEY",
+    ],
+    ids=["keyring", "base64", "hex", "lower case", "dollar"],
+)
+def test_what_is_neither_a_name_nor_an_exported_key_is_an_error_that_does_not_quote_it(
+    database, settings, pasted
+):
+    settings.OUTBOX_ENCRYPTION = {"TOPIC_KEYS": {TOPIC: pasted}}
+    [error] = [each.msg for each in check_keyrings() if each.id.endswith("E002")]
+    assert "name of an environment variable" in error
+    assert pasted not in error
+
+
+def test_a_wrong_value_of_the_variable_is_an_error_that_does_not_quote_it(
+    database, settings, monkeypatch
+):
+    monkeypatch.setenv("BILLING_KEY", OWN)
+    settings.OUTBOX_ENCRYPTION = {"TOPIC_KEYS": {TOPIC: "BILLING_KEY"}}
+    [error] = [each.msg for each in check_keyrings() if each.id.endswith("E002")]
+    assert "outbox_keys export" in error
+    assert OWN.rpartition(":")[2] not in error
+
+
+def test_a_key_in_the_option_variable_is_not_quoted(database, settings):
+    provider = {
+        "BACKEND": "django_outbox.encryption.providers.EnvironmentKeys",
+        "VARIABLE": EXPORTED,
+    }
+    settings.OUTBOX_ENCRYPTION = {"TOPIC_KEYS": {TOPIC: provider}}
+    [warning] = [each.msg for each in check_keyrings() if each.id.endswith("W002")]
+    assert "looks like a key" in warning
+    assert json.loads(EXPORTED)["k"] not in warning
 
 
 def test_an_upcaster_may_move_a_sealed_member_and_not_read_it(database, settings):

@@ -127,7 +127,9 @@ def test_a_late_event_is_older(shop):
 
 
 @pytest.mark.parametrize("has_imported_key", [True, False])
-def test_personal_fields_are_stored_encrypted(shop, settings, request, has_imported_key):
+def test_personal_fields_are_stored_encrypted(
+    shop, settings, request, monkeypatch, has_imported_key
+):
     schema = {"type": "object", "properties": {"name": {"x-gdpr-sensitive": True}}}
     event_type("order.placed")(type("Placed", (), {"schema": schema}))
     request.addfinalizer(lambda: forget_event_type("order.placed", 1))
@@ -135,7 +137,8 @@ def test_personal_fields_are_stored_encrypted(shop, settings, request, has_impor
         key = exported_jwk(
             Keyring.of("default", [Key.of("theirs", os.urandom(32))]), "order.placed"
         )
-        settings.OUTBOX_ENCRYPTION = {"TOPIC_KEYS": {"order.placed": json.dumps(key)}}
+        monkeypatch.setenv("ORDER_KEYS", json.dumps(key))
+        settings.OUTBOX_ENCRYPTION = {"TOPIC_KEYS": {"order.placed": "ORDER_KEYS"}}
     handled = declare(shop)
     outbox.receive("order.placed", {"name": "Ada"}, message_id=uuid5(NAMESPACE_URL, "7"))
     row = OutboxMessage.objects.get()
