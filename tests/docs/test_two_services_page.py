@@ -9,9 +9,9 @@ import pytest
 
 from tests.docs.celery_project import Terminals
 from tests.docs.celery_project_page import INSTALLATION, delete_queues
-from tests.support.pages import opening, section
+from tests.support.pages import DOCS, opening, section
 
-pytestmark = [pytest.mark.thorough, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 PAGE = "two-services.md"
 DELIVERIES = "django_outbox_delivery WHERE"
@@ -36,8 +36,13 @@ def commands(text):
 
 
 RUNNING, BOOKED = section(PAGE, "Run both services").split("A moment later")
-RELAY, WORKER, ISSUE = commands(RUNNING)
-[BILLING_WORKER] = re.findall(r"`(celery .*?)`", BOOKED)
+WORKER, BILLING_WORKER, FIRST_ISSUE = commands(RUNNING)
+BILLING = opening(PAGE) + section(PAGE, "Billing sends the event")
+LEDGER = section(PAGE, "The ledger handles it")
+KEYS, ENCRYPTING = section(PAGE, "Encrypt a personal field").split("Start the workers again")
+ISSUING, DECRYPTED = ENCRYPTING.split("A moment later")
+[ISSUE] = commands(ISSUING)
+MESSAGES = "django_outbox_outboxmessage WHERE"
 
 
 @pytest.fixture
@@ -45,7 +50,8 @@ def terminals(tmp_path, rabbitmq, monkeypatch):
     for variable in ("OUTBOX_KEYRING", "OUTBOX_INDEX_KEYRING"):
         monkeypatch.delenv(variable, raising=False)
     delete_queues(rabbitmq)  # Other pages use the same names.
-    with closing(Terminals(tmp_path, {"BROKER_URL": rabbitmq.url})) as terminals:
+    # Celery prefers this variable to the setting.
+    with closing(Terminals(tmp_path, {"CELERY_BROKER_URL": rabbitmq.url})) as terminals:
         yield terminals
     delete_queues(rabbitmq)
 
@@ -70,20 +76,48 @@ def swap_states(keyring):
     return keyring.replace("6a:primary", "6a:retired").replace("7a:retired", "7a:primary")
 
 
-def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_changes(
-    terminals, rabbitmq
-):
-    do, run = terminals.reader.do, terminals.run
-    do(opening(PAGE).replace(INSTALLATION, "") + section(PAGE, "Billing sends the event"))
-    terminals.start("relay", RELAY)
-    run(ISSUE)
-    messages = "django_outbox_outboxmessage WHERE"
-    wait_for_rows(terminals, "billing", f"{messages} status = 'pending' AND last_error <> ''", 1)
+def test_the_first_booking_takes_at_most_eleven_commands_and_no_key():
+    text, _ = (DOCS / PAGE).read_text("utf-8").split("\n## Encrypt a personal field\n")
+    assert text.endswith(BOOKED)
+    assert len(commands(text)) <= 11
+    assert [line for line in commands(text) if re.search("[;&|]", line)] == []
+    code = "".join(re.findall(r"```.*?```", text, re.DOTALL))
+    assert re.findall("encrypt|key", code, re.IGNORECASE) == []
 
-    do(section(PAGE, "The ledger handles it"))
+
+@pytest.mark.thorough
+def test_an_invoice_that_is_issued_before_the_ledger_exists_is_booked(terminals):
+    terminals.reader.do(BILLING.replace(INSTALLATION, ""))
+    terminals.run(FIRST_ISSUE)
+    terminals.start("billing", f"{BILLING_WORKER} -c 1")
+    wait_for_rows(terminals, "billing", f"{MESSAGES} status = 'pending' AND last_error <> ''", 1)
+
+    terminals.reader.do(LEDGER)
     terminals.start("worker", f"{WORKER} -c 1")
     wait_for_rows(terminals, "ledger", "ledger_entry", 1)
+    terminals.reader.do(BOOKED)
+
+
+@pytest.mark.thorough
+def test_the_ledger_books_each_invoice_although_the_key_changes(terminals, rabbitmq):
+    do, run = terminals.reader.do, terminals.run
+    do(BILLING.replace(INSTALLATION, "") + LEDGER)
+    terminals.start("worker", f"{WORKER} -c 1")
+    terminals.start("billing", f"{BILLING_WORKER} -c 1")
+    run(FIRST_ISSUE)
+    wait_for_rows(terminals, "ledger", "ledger_entry", 1)
     do(BOOKED)
+    terminals.stop("worker", "billing")
+
+    do(KEYS)
+    terminals.start("worker", f"{WORKER} -c 1")
+    terminals.start("billing", f"{BILLING_WORKER} -c 1")
+    do(ISSUING)
+    wait_for_rows(terminals, "ledger", "ledger_entry", 2)
+    do(DECRYPTED)
+    for service in ("billing", "ledger"):
+        for file in (terminals.directory / service).glob("db.sqlite3*"):
+            assert b"123-45-6789" not in file.read_bytes()
     logged = re.compile(r"Task ledger\.book_invoice\[[-\w]+\] succeeded in [\d.]+s: 'handled'")
     terminals.wait_until(lambda: logged.search(terminals.log("worker")), "the task is logged")
     for service in ("billing", "ledger"):
@@ -98,9 +132,9 @@ def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_chang
     operating = section(PAGE, "Operate the ledger")
     pausing, resuming, requeueing, replaying = re.findall(r"```console.*?```", operating, re.DOTALL)
     do(pausing)
-    wait_for_rows(terminals, "billing", f"{messages} status = 'published'", 2)
+    wait_for_rows(terminals, "billing", f"{MESSAGES} status = 'published'", 3)
     wait_for_rows(terminals, "ledger", f"{DELIVERIES} status = 'pending'", 1)
-    terminals.stop("relay", "worker")
+    terminals.stop("billing", "worker")
     search = SEARCH.format(*re.findall(r"outbox messages for `(.+?)`", operating))
     found = terminals.reader.run(["python", "ledger/manage.py", "shell", "-v", "0", "-c", search])
     assert found.split()[-1] == "1", found
@@ -114,14 +148,14 @@ def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_chang
     edit_variable(terminals, "ledger", "INVOICE_KEYS", lambda old: f"{old},{exported}")
     terminals.start("worker", f"{WORKER} -c 1")
     edit_variable(terminals, "billing", "OUTBOX_KEYRING", swap_states)
-    terminals.start("billing", f"{BILLING_WORKER} -c 1")  # It runs a relay too.
-    run(ISSUE.replace("A-1", "A-3").replace("123-45-6789", "333-33-3333"))
+    terminals.start("billing", f"{BILLING_WORKER} -c 1")
+    run(ISSUE.replace("A-2", "A-4").replace("123-45-6789", "333-33-3333"))
     run(reencrypt)
     wait_for_rows(terminals, "ledger", f"{DELIVERIES} status = 'pending'", 2)
     keys = run(status)
     assert re.search(r"2 with the key '2026a' .*1 waiting or dead, 1 only for a replay", keys), keys
     do(resuming)
-    wait_for_rows(terminals, "ledger", "ledger_entry", 3)
+    wait_for_rows(terminals, "ledger", "ledger_entry", 4)
     numbers = "print(*sorted(entry.tax_number for entry in Entry.objects.all()))"
     booked = run(f'python ledger/manage.py shell -v 0 -c "{numbers}"')
     assert booked.split() == ["123-45-6789", "222-22-2222", "333-33-3333"]
@@ -133,24 +167,24 @@ def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_chang
     )
     terminals.append("ledger/ledger/settings.py", 'OUTBOX["CONSUMERS"] = {"MAX_ATTEMPTS": 2}\n')
     terminals.start("worker", f"{WORKER} -c 1")
-    run(ISSUE.replace("A-1", "A-4"))
+    run(ISSUE.replace("A-2", "A-5"))
     wait_for_rows(terminals, "ledger", f"{DELIVERIES} status = 'dead'", 1)
     terminals.stop("worker")
     edit_variable(terminals, "ledger", "INVOICE_KEYS", lambda old: exported)
     do(requeueing)
     terminals.start("worker", f"{WORKER} -c 1")
-    wait_for_rows(terminals, "ledger", "ledger_entry", 4)
+    wait_for_rows(terminals, "ledger", "ledger_entry", 5)
 
     do(replaying)
     wait_for_rows(terminals, "ledger", f"{DELIVERIES} status <> 'done'", 0)
-    wait_for_rows(terminals, "ledger", "ledger_entry", 4)
+    wait_for_rows(terminals, "ledger", "ledger_entry", 5)
 
     terminals.stop("worker", "billing")
     rabbitmq.disconnect()  # The connection has been idle.
     rabbitmq.channel.queue_delete("audit")
     rabbitmq.channel.queue_declare("audit", exclusive=True)
     do(section(PAGE, "Add a second receiver"))
-    assert (rabbitmq.count("audit"), rabbitmq.count("invoices")) == (4, 0)
+    assert (rabbitmq.count("audit"), rabbitmq.count("invoices")) == (5, 0)
 
     (terminals.directory / "billing/billing/tasks.py").write_text(LOCAL_TASK)
     assert "E217" in run(f"timeout 120 {BILLING_WORKER} -c 1 2>&1; test $? = 1")
@@ -158,8 +192,8 @@ def test_the_ledger_books_each_invoice_although_it_starts_late_and_the_key_chang
     do(section(PAGE, "Send a reply"))
     terminals.start("worker", f"{WORKER} -c 1")
     terminals.start("billing", f"{BILLING_WORKER} -c 1")
-    run(ISSUE.replace("A-1", "A-5"))
-    wait_for_rows(terminals, "billing", "billing_invoice WHERE is_booked AND number = 'A-5'", 1)
-    replies = f"SELECT message_id, causation_id FROM {messages} topic = 'entry.booked'"
+    run(ISSUE.replace("A-2", "A-6"))
+    wait_for_rows(terminals, "billing", "billing_invoice WHERE is_booked AND number = 'A-6'", 1)
+    replies = f"SELECT message_id, causation_id FROM {MESSAGES} topic = 'entry.booked'"
     [(reply, cause)] = query(terminals, "ledger", replies)
     assert UUID(reply) == uuid5(UUID(cause), "entry.booked")
