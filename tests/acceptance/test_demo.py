@@ -104,12 +104,14 @@ def test_the_demo_does_not_rotate_keys_that_it_was_given(root: Path) -> None:
     assert list(root.glob("*.keys")) == []
 
 
+@pytest.mark.full
 def test_the_demo_runs_on_postgresql_by_one_variable(root: Path, postgresql_url: str) -> None:
     output = manage_well("outbox_demo", root=root, DATABASE_URL=postgresql_url)
     assert_tells_the_story(output)
     assert "PostgreSQL" in line(output, "database")
 
 
+@pytest.mark.full
 def test_the_way_to_postgresql_installs_its_driver_where_the_demo_runs(root: Path) -> None:
     """With uv not into whatever environment is active, but into the project's."""
     with_uv = manage_well("outbox_demo", root=root, UV="/usr/bin/uv")

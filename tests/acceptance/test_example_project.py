@@ -110,6 +110,7 @@ def test_the_customers_page_for_webhooks_passes_its_tests(tmp_path: Path) -> Non
     assert "skipped" not in told
 
 
+@pytest.mark.full
 def test_the_example_passes_its_tests_on_postgresql() -> None:
     services.require(services.POSTGRESQL_URL, "PostgreSQL")
     # Django makes a database of its own for the tests: this name with "test_" before it.
@@ -140,12 +141,14 @@ def test_the_example_refuses_an_unknown_service() -> None:
     assert "Set it to billing or ledger" in manage("migrate", SERVICE="leger").stderr
 
 
+@pytest.mark.full
 def test_two_variables_take_the_example_to_postgresql_and_rabbitmq(
     postgresql_url: str, example_broker: Broker
 ) -> None:
     run_as_a_service(postgresql_url, OUTBOX_BROKER_URL=example_broker.url)
 
 
+@pytest.mark.full
 def test_two_variables_take_the_example_to_postgresql_and_kafka(
     postgresql_url: str, tmp_path: Path
 ) -> None:
@@ -180,6 +183,7 @@ def run_as_a_service(postgresql_url: str, **broker: str) -> None:
         assert count("django_outbox_processedmessage") == 2
 
 
+@pytest.mark.full
 def test_the_example_passes_its_tests_with_celery(tmp_path: Path) -> None:
     variables = {
         "DATABASE_URL": f"sqlite:///{tmp_path / 'db.sqlite3'}",

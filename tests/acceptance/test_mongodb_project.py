@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.support.small_project import SmallProject
 
 SETTINGS = """
@@ -135,6 +137,7 @@ assert OutboxMessage.objects.get(pk=late.pk).status == "pending"
 """
 
 
+@pytest.mark.full
 def test_a_project_in_mongodb_sends_consumes_and_shows_its_events(
     mongodb: Any, tmp_path: Path
 ) -> None:

@@ -132,6 +132,7 @@ def assert_exactly_once(plant: Plant, committed: dict[str, int]) -> None:
     assert plant.broker.count(plant.dead_letter_queue) == 0
 
 
+@pytest.mark.full_except("celery")
 @pytest.mark.parametrize("transport", ["celery", "outbox_consume"])
 def test_every_event_takes_effect_once_whoever_is_killed(
     database: Database, plant: Plant, workers: Workers, transport: str

@@ -11,6 +11,7 @@ from tests.support.deliveries import SETTINGS, consume
 from tests.support.stored_deliveries import consumer, deployed, publish
 
 
+@pytest.mark.full_except("with JavaScript")
 @pytest.mark.parametrize("script", [True, False], ids=["with JavaScript", "without JavaScript"])
 def test_a_failing_message_is_two_clicks_away_and_is_retried(script, sit_down, outbox_settings):
     rates = {1: 1.0, 3: 1.0}
@@ -39,6 +40,7 @@ def test_a_failing_message_is_two_clicks_away_and_is_retried(script, sit_down, o
     assert somebody.complaints == []
 
 
+@pytest.mark.full
 def test_a_dashboard_whose_refresh_hangs_says_so_and_recovers(sit_down):
     RelayProcess.objects.create(name="host:1")
     somebody, hanging = sit_down("view"), []

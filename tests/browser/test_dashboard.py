@@ -85,6 +85,7 @@ def visit(sit_down, durable, monkeypatch):
     return visit
 
 
+@pytest.mark.full_except("incident")
 @pytest.mark.parametrize("scenario", [incident, many_causes, healthy, empty])
 def test_the_first_screen(visit, scenario):
     somebody = visit(scenario)

@@ -3,6 +3,7 @@
 import re
 from contextlib import closing
 
+import pytest
 from playwright.sync_api import expect
 
 from tests.acceptance.example import copy_example, manage_well, serving
@@ -10,6 +11,7 @@ from tests.acceptance.example import copy_example, manage_well, serving
 PASSWORD = "only-for-this-test"
 
 
+@pytest.mark.full
 def test_the_demos_dead_message_is_booked_after_a_requeue(chromium, tmp_path):
     copy_example(tmp_path)
     output = manage_well("outbox_demo", root=tmp_path)

@@ -52,6 +52,7 @@ def find_customers(page, variables):
             expect(page.locator("#result_list .field-name")).to_have_text([name])
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("vendor", EVERY_DATABASE)
 def test_a_customer_is_found_by_parts_before_and_after_a_key_rotation(
     vendor, chromium, tmp_path, django_db_blocker

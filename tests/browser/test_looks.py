@@ -32,6 +32,7 @@ EVERY_PERMISSION = (
 )
 
 
+@pytest.mark.full_except("list", "dashboard", "message", "confirmation")
 @pytest.mark.parametrize("name", PAGES)
 def test_a_page_breaks_no_rule_of_axe_or_the_policy_and_fits_into_400_px(
     name: str, sit_down: Any, everything: dict[str, Any]
@@ -49,6 +50,7 @@ def test_a_page_breaks_no_rule_of_axe_or_the_policy_and_fits_into_400_px(
     assert somebody.fits()
 
 
+@pytest.mark.full_except("list")
 @pytest.mark.parametrize(
     ("name", "width", "height"),
     [("dead messages", 1280, 720), ("dead messages", 400, 800), ("list", 400, 700)],
@@ -87,6 +89,7 @@ def background(page: Page) -> str:
     )
 
 
+@pytest.mark.full
 def test_the_dashboard_follows_the_system_s_and_the_admin_s_own_theme(
     sit_down: Any, everything: dict[str, Any]
 ):

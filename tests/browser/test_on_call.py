@@ -23,6 +23,7 @@ def confirm(page: Page, act: str, reason: str = "the queue is bound now") -> Non
     page.get_by_role("button", name=act, exact=True).click()
 
 
+@pytest.mark.full_except("without JavaScript")
 @pytest.mark.parametrize("script", [True, False], ids=["with JavaScript", "without JavaScript"])
 def test_a_dead_message_is_found_understood_requeued_and_published(script: bool, sit_down: Any):
     dead = make(topic="invoice.issued", last_error=WHY, last_cause="returned", attempts=10, size=40)
@@ -48,6 +49,7 @@ def test_a_dead_message_is_found_understood_requeued_and_published(script: bool,
     assert somebody.complaints == []
 
 
+@pytest.mark.full
 def test_everything_that_matches_is_confirmed_first(sit_down: Any):
     for _ in range(3):
         make(topic="invoice.issued", last_error=WHY)
@@ -69,6 +71,7 @@ def test_everything_that_matches_is_confirmed_first(sit_down: Any):
     assert somebody.complaints == []
 
 
+@pytest.mark.full
 def test_selected_messages_are_chosen_by_their_boxes(sit_down: Any):
     first, second = make(topic="a.first"), make(topic="a.second")
     somebody = sit_down("view", "requeue")
@@ -110,6 +113,7 @@ def test_a_person_is_searched_for_and_the_value_gets_into_no_address(person: Any
     assert TAX_ID not in page.title()
 
 
+@pytest.mark.full
 @pytest.mark.filterwarnings("ignore::PendingDeprecationWarning", "ignore::DeprecationWarning")
 def test_the_mail_to_a_customer_is_two_clicks_from_the_dashboard(sit_down: Any, settings: Any):
     settings.EMAIL_BACKEND = "django_outbox.mail.EmailBackend"
@@ -129,6 +133,7 @@ def tile(page: Page, state: str) -> Any:
     return page.locator(f".outbox-tile.outbox-{state} .outbox-number")
 
 
+@pytest.mark.full_except("path0")
 @pytest.mark.parametrize("path", [f"{LIST}dashboard/", LIST])
 def test_the_dashboard_refreshes_itself(path: str, sit_down: Any):
     somebody = sit_down("view")
@@ -140,6 +145,7 @@ def test_the_dashboard_refreshes_itself(path: str, sit_down: Any):
     assert somebody.complaints == []
 
 
+@pytest.mark.full
 def test_a_page_that_nobody_sees_asks_for_nothing(sit_down: Any):
     somebody = sit_down("view")
     # Chromium without a window is always visible: the page is told otherwise.
@@ -189,6 +195,7 @@ def test_a_refresh_leaves_the_focus_where_it_is(sit_down: Any):
     expect(link).to_be_focused()
 
 
+@pytest.mark.full
 def test_what_failed_in_one_way_is_requeued_from_the_dashboard(sit_down: Any):
     mended = [make(topic="invoice.issued", last_error=WHY) for _ in range(2)]
     make(topic="invoice.issued", last_error="nack")

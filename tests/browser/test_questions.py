@@ -78,6 +78,7 @@ def transport(project, outbox_settings):
     store_consumers()
 
 
+@pytest.mark.full
 def test_why_did_this_fail(sit_down):
     charge.enqueue("ORDER-4711")
     consume()
@@ -90,6 +91,7 @@ def test_why_did_this_fail(sit_down):
     operator.reads("[aria-labelledby=outbox-arguments]", "ORDER-4711")
 
 
+@pytest.mark.full
 def test_what_is_slow(sit_down):
     ping.enqueue()
     consume()
@@ -134,6 +136,7 @@ def smtp(settings, monkeypatch):
     smtp.stop()
 
 
+@pytest.mark.full
 def test_did_her_mail_go_out(sit_down, smtp):
     with transaction.atomic():
         for address in ("ada@example.com", "bob@example.com"):

@@ -41,6 +41,7 @@ def busy_day(durable):
         delivered("shop.charge", number, "celery", status="dead", last_cause=cause)
 
 
+@pytest.mark.full_except("1280")
 @pytest.mark.parametrize("width", [1280, 390])
 def test_the_daily_questions(sit_down, busy_day, width, monkeypatch):
     monkeypatch.setattr(dashboard, "SECONDS", 600)

@@ -16,7 +16,7 @@ from tests.contract import (
 from tests.support.isolation import isolation
 from tests.support.partitioned import database, partitioned
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.full]
 
 __all__ = ["database", "isolation", "partitioned"]
 

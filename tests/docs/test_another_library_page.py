@@ -88,6 +88,7 @@ def test_text_columns_are_converted_in_place(project):
     project.run(*migrate, read + "assert Customer.objects.get(tax_id='123')")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("library", OLD_FIELDS)
 @on_databases(*DATABASES)
 def test_binary_columns_are_copied(project, library):

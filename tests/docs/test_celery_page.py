@@ -36,6 +36,7 @@ call_command("outbox_consume", "--relay", "--once")
 """
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 def test_calls_of_old_and_new_code_both_reach_the_new_task(tmp_path):
     (tmp_path / "shop").mkdir()

@@ -183,6 +183,7 @@ def test_the_readme_keeps_calls_books_an_invoice_and_encrypts_a_field(project):
     follow_the_readme(project)
 
 
+@pytest.mark.full_except("rabbitmq")
 @pytest.mark.parametrize("project", ["rabbitmq", "redis"], indirect=True)
 def test_events_take_effect_once_and_other_tasks_run_as_before(project):
     project.start("worker", WORKER)
@@ -269,6 +270,7 @@ def test_events_take_effect_once_and_other_tasks_run_as_before(project):
     assert project.query("SELECT 1 FROM django_outbox_historyinterval WHERE is_measured")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "project", ["rabbitmq", pytest.param("redis", marks=pytest.mark.deep)], indirect=True
 )
@@ -317,6 +319,7 @@ def test_a_project_moves_from_the_publisher_and_back_while_events_wait(project):
     assert not project.query("SELECT id FROM django_outbox_storeddeadletter")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("project", ["rabbitmq"], indirect=True)
 def test_a_project_moves_from_use_topology_queues_while_tasks_wait(project, rabbitmq):
     new, old = 'add_consumer_queue(app, "ledger")', 'use_topology_queues(app, default="ledger")'

@@ -305,6 +305,7 @@ def test_a_closed_allauth_account_is_found_in_no_table_and_by_no_lookup(tmp_path
     )
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_the_recipe_works_with_djangos_own_user_model(tmp_path):
     blocking = "from django.contrib.auth.hashers import make_password\n"
@@ -321,6 +322,7 @@ def test_the_recipe_works_with_djangos_own_user_model(tmp_path):
     )
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 def test_the_sign_up_event_is_reported_until_it_names_the_user(tmp_path):
     # The page takes the schema from its link, and gives only the decorator.

@@ -152,6 +152,7 @@ def test_no_value_is_lost_misread_or_duplicated_in_either_direction(
         assert plain("forms") == [False]
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_history_table_is_converted_with_its_model(tmp_path):
     def with_history(title, option=""):

@@ -58,6 +58,7 @@ def test_the_examples_run(tmp_path):
     assert len(list(tmp_path.glob("journal/erasures/*.json"))) == 2
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 @pytest.mark.parametrize("keys_are_shared", [False, pytest.param(True, marks=pytest.mark.deep)])
 def test_the_examples_run_with_a_schema_for_each_tenant(tmp_path, database, keys_are_shared):
@@ -157,6 +158,7 @@ with transaction.atomic(), connection.cursor() as cursor:
 """
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 @on_postgresql
 def test_adding_the_uuid_does_not_scan_the_customers_for_each_order(tmp_path, database):
@@ -184,6 +186,7 @@ print("left:", list(Order.history.order_by("id").values_list("address", flat=Tru
 """
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 @on_each_database
 def test_the_history_of_deleted_customers_gets_a_uuid_too(tmp_path, database):
@@ -238,6 +241,7 @@ print("erased:", [is_erased(("customer", each.uid)) for each in (ada, bob, cem)]
 """
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 @on_postgresql
 def test_an_erasure_during_a_merge_reaches_the_duplicate(tmp_path, database):

@@ -110,6 +110,7 @@ $ python manage.py shell -c "from shop.tasks import order; order(%d, %d)"
 """
 
 
+@pytest.mark.full
 def test_calls_of_tasks_that_wait_in_django_celery_outbox_arrive_once(
     tmp_path: Path, database_url: str, rabbitmq: Broker
 ) -> None:
@@ -189,6 +190,7 @@ def has_queue(broker: Broker, name: str) -> bool:
     return True
 
 
+@pytest.mark.full
 def test_events_that_wait_in_django_outbox_pattern_are_taken_over_and_reach_its_consumers(
     tmp_path: Path, database_url: str, rabbitmq_node: Node
 ) -> None:

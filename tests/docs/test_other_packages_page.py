@@ -548,6 +548,7 @@ def test_history_tables_are_encrypted_rotated_and_erased(tmp_path, database):
         run(project, AFTER_ROTATION, *MIGRATE, "$ makemigrations --check")
 
 
+@pytest.mark.full
 @on_postgresql
 def test_the_events_of_a_renamed_field_stay_readable(tmp_path, database):
     models = """
@@ -604,6 +605,7 @@ assert "exclude 'end' from the history" in error.hint
 """
 
 
+@pytest.mark.full
 @on_postgresql
 def test_a_history_can_track_some_fields_and_have_conditions(tmp_path, database):
     with small_project(tmp_path, "postgresql", "crm", "pghistory", "pgtrigger", *DJANGO) as project:
@@ -638,6 +640,7 @@ print("returned:", Customer.objects.get(pk=ada.pk).tax_id == TAX_ID)
 """
 
 
+@pytest.mark.full_except("cachalot")
 @pytest.mark.parametrize(("app", "has_plaintext"), [("cacheops", True), ("cachalot", False)])
 def test_checks_warn_of_what_a_query_cache_keeps(tmp_path, redis_server, app, has_plaintext):
     caching = f"""{SITE}

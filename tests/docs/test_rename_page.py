@@ -77,6 +77,7 @@ def shop(woken):
     made.selling.result()
 
 
+@pytest.mark.full
 def test_the_advice_of_migrate_keeps_the_name(shop):
     assert f'consumer_name="{OLD["name"]}"' in shop.manage(NEW, "migrate")
     shop.worker(KEPT)
@@ -88,6 +89,7 @@ def test_the_advice_of_migrate_keeps_the_name(shop):
     shop.assert_every_effect_once()
 
 
+@pytest.mark.full
 def test_a_merge_changes_the_name(shop):
     shop.manage(NEW, "migrate")
     shop.manage(NEW, PAUSE)

@@ -88,6 +88,7 @@ for each in stored():
 """
 
 
+@pytest.mark.full_except("False")
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     ("vendor", "has_subject"), [*((each, False) for each in EVERY_DATABASE), ("postgresql", True)]

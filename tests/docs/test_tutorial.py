@@ -18,5 +18,6 @@ def test_the_tutorial_works_as_it_is_written(tmp_path: Path) -> None:
     assert {"python", "pycon", "console"} == {block.language for block in done}
 
 
+@pytest.mark.full
 def test_two_services_share_an_event_as_it_is_written(tmp_path: Path, rabbitmq: Broker) -> None:
     Reader(tmp_path, {"BROKER_URL": rabbitmq.url}).follow("howto/share-events.md")

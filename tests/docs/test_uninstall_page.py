@@ -16,6 +16,7 @@ from tests.support.pages import section
 __all__ = ["project"]
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 @pytest.mark.parametrize("project", ["redis"], indirect=True)
 def test_the_last_event_is_handled_and_the_tables_are_dropped(project):

@@ -149,6 +149,7 @@ def test_no_message_is_lost_or_repeated(project, tmp_path_factory):
     )
 
 
+@pytest.mark.full
 def test_the_work_that_an_older_release_has_left_is_handled_once(project, tmp_path_factory):
     project.run(install(project, shared_release(tmp_path_factory, OLDER_RELEASE)), *IN_FLIGHT)
 

@@ -192,6 +192,7 @@ def test_each_durable_call_runs_once(broker, request, shop, release):
     shop.wait(lambda: shop.query(calls) == [("done",)], "all calls are done")
 
 
+@pytest.mark.full
 def test_outbox_consume_on_rabbitmq_handles_each_event_once(rabbitmq, shop, release):
     queue = f"ledger-{uuid4().hex[:8]}"
     shop.configure(RABBITMQ)
@@ -206,6 +207,7 @@ def test_outbox_consume_on_rabbitmq_handles_each_event_once(rabbitmq, shop, rele
     shop.assert_booked_once()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("commit", [OLDER_RELEASE])
 def test_the_celery_set_up_of_an_older_release_is_stopped_and_upgraded(rabbitmq, shop, release):
     install_celery(shop, rabbitmq.url, release)

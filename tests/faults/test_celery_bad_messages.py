@@ -8,6 +8,7 @@ from typing import Any
 from uuid import UUID, uuid4
 
 import pika
+import pytest
 
 from django_outbox import Message
 from django_outbox.brokers.celery.events.format import ARGS_REPR, to_celery
@@ -131,6 +132,7 @@ def test_what_no_task_takes_is_rejected_and_its_payload_is_not_logged(
     assert SECRET not in worker.text
 
 
+@pytest.mark.full
 def test_a_good_call_may_have_headers_of_every_type(
     database: Database, plant: Plant, workers: Workers
 ) -> None:
@@ -151,6 +153,7 @@ def test_a_good_call_may_have_headers_of_every_type(
     assert plant.broker.count(plant.dead_letter_queue) == 0
 
 
+@pytest.mark.full
 def test_another_task_may_omit_its_args_in_celerys_first_protocol(
     database: Database, plant: Plant, workers: Workers
 ) -> None:

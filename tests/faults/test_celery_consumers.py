@@ -121,6 +121,7 @@ def test_details_of_an_error_are_logged_and_stay_out_of_the_headers(database, pl
     assert "Lovelace" not in str(dead.headers)
 
 
+@pytest.mark.full
 def test_retries_do_not_wait_in_the_workers_memory(
     database: Database, plant: Plant, workers: Workers
 ) -> None:
@@ -138,6 +139,7 @@ def test_retries_do_not_wait_in_the_workers_memory(
     assert plant.broker.count(plant.dead_letter_queue) == 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("given", "left"), [({"countdown": 100}, 40_000), ({"countdown": None}, 120_000)]
 )
@@ -173,6 +175,7 @@ def test_the_wait_that_a_task_asks_for_is_kept_however_long(
         plant.remove()
 
 
+@pytest.mark.full
 def test_a_retry_that_the_broker_does_not_take_is_sent_later_and_tells_no_values(
     database: Database, plant: Plant, workers: Workers
 ) -> None:
@@ -207,6 +210,7 @@ def test_a_message_that_waits_shows_nothing_of_its_payload_in_its_headers(
         plant.remove()
 
 
+@pytest.mark.full
 def test_celerys_own_ways_to_retry_end_where_they_say(
     database: Database, plant: Plant, workers: Workers
 ) -> None:
@@ -234,6 +238,7 @@ def test_celerys_own_ways_to_retry_end_where_they_say(
     assert "Lovelace" not in worker.text, "nor the text of the error for which it was retried"
 
 
+@pytest.mark.full
 def test_a_message_that_was_only_fetched_has_all_its_attempts(
     database: Database, plant: Plant, workers: Workers
 ) -> None:
@@ -245,6 +250,7 @@ def test_a_message_that_was_only_fetched_has_all_its_attempts(
     assert len(attempts(workers, failing)) == 3
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("task", [BOOK, "ledger.autoretry"])
 def test_a_task_may_reject_or_postpone_its_message(
     database: Database, plant: Plant, workers: Workers, task: str
@@ -265,6 +271,7 @@ def test_a_task_may_reject_or_postpone_its_message(
     assert attempts(workers, rejected) == [1]
 
 
+@pytest.mark.full
 def test_what_a_task_enqueues_carries_the_chain_on_and_names_its_cause(
     database: Database, plant: Plant, workers: Workers
 ) -> None:
@@ -310,6 +317,7 @@ def test_a_worker_that_fetches_more_than_it_can_handle_in_time_says_what_to_set(
         assert ("Set worker_prefetch_multiplier to 1." in worker.text) is is_too_much
 
 
+@pytest.mark.full
 def test_in_a_pool_of_threads_a_handler_that_exits_is_tried_again(
     database: Database, plant: Plant, workers: Workers
 ) -> None:
@@ -320,6 +328,7 @@ def test_in_a_pool_of_threads_a_handler_that_exits_is_tried_again(
     assert attempts(workers, message) == [1, 2]
 
 
+@pytest.mark.full_except("quorum")
 @pytest.mark.parametrize("kind", ["quorum", "classic"])
 def test_a_killed_process_costs_its_own_message_alone(
     database: Database, rabbitmq: Broker, workers: Workers, kind: str
@@ -348,6 +357,7 @@ def test_a_killed_process_costs_its_own_message_alone(
         plant.remove()
 
 
+@pytest.mark.full
 def test_restarts_are_not_held_against_a_message_whose_process_ends_later(
     database: Database, plant: Plant, workers: Workers
 ) -> None:
@@ -364,6 +374,7 @@ def test_restarts_are_not_held_against_a_message_whose_process_ends_later(
     assert attempts(workers, once) == [1, 2]
 
 
+@pytest.mark.full
 def test_an_outage_is_not_held_against_a_message_that_came_back(
     database: Database, plant: Plant, workers: Workers, tmp_path: Any
 ) -> None:
@@ -384,6 +395,7 @@ def test_an_outage_is_not_held_against_a_message_that_came_back(
     assert ProcessedMessage.objects.count() == 1
 
 
+@pytest.mark.full
 def test_a_last_attempt_that_outlives_its_connection_takes_effect_and_is_not_dead_lettered(
     database: Database, plant: Plant, workers: Workers, tmp_path: Any
 ) -> None:
@@ -418,6 +430,7 @@ def test_killed_after_the_commit_it_is_a_duplicate(
     assert booked(message) == 1
 
 
+@pytest.mark.full
 def test_a_killed_process_loses_no_event_that_another_task_has_succeeded_with(
     database: Database, plant: Plant, workers: Workers, tmp_path: Any
 ) -> None:
@@ -449,6 +462,7 @@ def test_the_whole_worker_is_killed_and_the_next_one_goes_on(
     assert plant.broker.count(plant.dead_letter_queue) == 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["quorum", pytest.param("classic", marks=pytest.mark.deep)])
 def test_time_limits_are_failed_attempts_and_come_to_an_end(
     database: Database, rabbitmq: Broker, workers: Workers, kind: str
@@ -475,6 +489,7 @@ def test_time_limits_are_failed_attempts_and_come_to_an_end(
         plant.remove()
 
 
+@pytest.mark.full
 def test_while_the_database_is_away_tasks_wait_and_then_all_are_handled(
     database: Database, plant: Plant, workers: Workers
 ) -> None:
@@ -498,6 +513,7 @@ def test_while_the_database_is_away_tasks_wait_and_then_all_are_handled(
     assert {entry["attempt"] for entry in workers.diary.entries("handling")} == {1}
 
 
+@pytest.mark.full
 def test_an_outage_of_the_database_is_not_held_against_a_task_with_a_time_limit(
     database: Database, plant: Plant, workers: Workers
 ) -> None:

@@ -76,6 +76,7 @@ def broker(request, monkeypatch):
     plant.remove()
 
 
+@pytest.mark.full_except("redis")
 def test_every_rejected_message_is_stored_and_takes_effect_once_when_requeued(
     browse, broker, workers, broken, outbox_settings
 ):
@@ -127,6 +128,7 @@ def test_every_rejected_message_is_stored_and_takes_effect_once_when_requeued(
     assert sorted(booked) == sorted(str(each.id) for each in fixable.values())
 
 
+@pytest.mark.full
 def test_a_dead_letter_waits_on_redis_until_the_database_takes_it(
     database, redis_server, workers, broken, outbox_settings, monkeypatch
 ):
@@ -173,6 +175,7 @@ def test_a_message_is_not_rejected_if_redis_refuses_its_dead_letter(
     assert redis_server.client.llen("ledger") == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("place", ["table", "broker"])
 def test_the_dead_letters_of_two_tasks_for_one_event_are_told_apart(
     browse, rabbitmq, workers, broken, outbox_settings, request, place
@@ -215,6 +218,7 @@ def test_the_dead_letters_of_two_tasks_for_one_event_are_told_apart(
     assert listed() == [task for task in tasks if task != first]
 
 
+@pytest.mark.full
 def test_on_sqs_only_a_redrive_policy_ends_the_repetitions(database, sqs, workers, broken):
     queue = uuid4().hex
     dead_url = sqs.client.create_queue(QueueName="dead")["QueueUrl"]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from django_outbox.models import ProcessedMessage
 from tests.support.celery_messages import call_of, send
 from tests.support.dead_letters import QUICKLY_INTO_TABLE, dead
@@ -51,6 +53,7 @@ def test_errors_of_hooks_and_the_result_backend_neither_lose_nor_repeat_a_messag
     assert "Lovelace" not in worker.text
 
 
+@pytest.mark.full
 def test_an_outage_in_a_hook_counts_no_attempt(database, redis_server, workers):
     address, message = database.connection.settings_dict, event("query")
     with TcpProxy(address["HOST"] or "127.0.0.1", int(address["PORT"] or 5432)) as proxy:
@@ -64,12 +67,14 @@ def test_an_outage_in_a_hook_counts_no_attempt(database, redis_server, workers):
     assert [each["attempt"] for each in workers.diary.entries("handling")] == [1]
 
 
+@pytest.mark.full
 def test_a_renamed_task_gets_the_messages_for_its_former_name(database, redis_server, workers):
     send(redis_server.url, "ledger", call_of(event("nowhere", failures=1), "ledger.former"))
     workers.celery(QUICKLY_INTO_TABLE, redis_server.url, "ledger")
     wait_until(ProcessedMessage.objects.filter(consumer="ledger.former").exists, "it is handled")
 
 
+@pytest.mark.full
 def test_a_surrounding_call_cannot_change_the_decision(database, redis_server, workers):
     worker = workers.celery(QUICKLY_INTO_TABLE, redis_server.url, "ledger")
     events = [event(how) for how in ("swallow", "finally", "retry", "repeat")]
@@ -101,6 +106,7 @@ def test_extended_results_do_not_contain_the_payload(database, redis_server, wor
     assert "Lovelace" not in str(results)
 
 
+@pytest.mark.full
 def test_an_error_of_a_base_class_after_the_commit_is_only_logged(database, redis_server, workers):
     worker = workers.celery(QUICKLY_INTO_TABLE, redis_server.url, "ledger")
     send(redis_server.url, "ledger", call_of(event("nowhere"), "ledger.late"))

@@ -76,6 +76,7 @@ BAD_MESSAGES: list[tuple[dict[str, Any], Any]] = [
 ]
 
 
+@pytest.mark.full
 def test_a_message_that_is_no_task_is_rejected_once_and_the_next_one_is_handled(
     database: Database, redis_url: str, workers: Workers
 ) -> None:
@@ -91,6 +92,7 @@ def test_a_message_that_is_no_task_is_rejected_once_and_the_next_one_is_handled(
     assert "Lovelace" not in worker.text
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["full", "read-only"])
 def test_a_redis_that_takes_no_writes_for_a_while_charges_no_attempt(
     database: Database, redis_server: RedisServer, workers: Workers, tmp_path: Path, how: str
@@ -113,6 +115,7 @@ def test_a_redis_that_takes_no_writes_for_a_while_charges_no_attempt(
     assert LedgerEntry.objects.count() == 1
 
 
+@pytest.mark.full
 def test_a_delay_longer_than_the_visibility_timeout_is_waited_in_steps(
     database: Database, redis_url: str, workers: Workers
 ) -> None:

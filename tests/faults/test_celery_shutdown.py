@@ -14,6 +14,7 @@ from tests.testapp.models import LedgerEntry
 __all__ = ["woken", "workers"]
 
 
+@pytest.mark.full_except("prefork-3")
 @pytest.mark.parametrize(
     ("pool", "stop", "environment"),
     [
@@ -43,6 +44,7 @@ def test_the_workers_hard_time_limit_still_counts(woken):
     assert woken.diary.entries("handling")[1]["attempt"] == 2
 
 
+@pytest.mark.full
 def test_a_signal_for_only_the_pool_process_counts(woken):
     woken.worker("--time-limit", "300")
     woken.send("invoice.issued", {"do": "sleep", "seconds": 60})
@@ -54,6 +56,7 @@ def test_a_signal_for_only_the_pool_process_counts(woken):
     assert woken.diary.entries("handling")[1]["attempt"] == 2
 
 
+@pytest.mark.full
 def test_a_signal_for_all_processes_counts_no_attempt(woken):
     worker = woken.worker("--time-limit", "300")
     woken.send("invoice.issued", {"do": "sleep", "seconds": 60})
@@ -64,6 +67,7 @@ def test_a_signal_for_all_processes_counts_no_attempt(woken):
     assert Delivery.objects.get().attempts == 0, worker.text
 
 
+@pytest.mark.full
 def test_the_threads_pool_lets_the_attempt_finish(woken):
     worker = woken.worker("--pool", "threads")
     woken.send("invoice.issued", {"do": "sleep", "seconds": 2})

@@ -62,6 +62,7 @@ def test_a_queue_that_its_worker_has_stopped_reading_is_reported(app, start):
     assert "no_consumer" not in problems()
 
 
+@pytest.mark.full
 def test_the_messages_of_a_killed_worker_are_reported_but_not_those_of_a_running_one(
     app, start, redis_server
 ):

@@ -127,6 +127,7 @@ def test_a_dead_letter_goes_to_the_projects_own_exchange_only_if_the_queue_has_i
     assert plant.broker.count(plant.dead_letter_queue) == 0
 
 
+@pytest.mark.full
 def test_the_queues_are_created_whenever_the_worker_connects(plant, start, workers):
     plant.remove()
     with plant.broker.proxy() as proxy:
@@ -145,6 +146,7 @@ def test_the_queues_are_created_whenever_the_worker_connects(plant, start, worke
         wait_for_problem("warning", "queue_missing")
 
 
+@pytest.mark.full
 def test_a_broker_that_was_emptied_between_two_workers_is_reported_after_both(plant, start):
     first = start()
     wait_until(WakeUpCount.objects.filter(job=f"seen {plant.queue}").exists, "the queue is known")
@@ -156,6 +158,7 @@ def test_a_broker_that_was_emptied_between_two_workers_is_reported_after_both(pl
     wait_for_problem("warning", "queue_missing")
 
 
+@pytest.mark.full_except("quorum")
 @pytest.mark.parametrize("plant", ["classic", "quorum"], indirect=True)
 def test_deleted_retry_and_dead_letter_queues_cost_no_event_and_no_attempt(plant, start, workers):
     start()
@@ -170,6 +173,7 @@ def test_deleted_retry_and_dead_letter_queues_cost_no_event_and_no_attempt(plant
         assert attempts(workers, message) == expected
 
 
+@pytest.mark.full
 def test_a_wait_queue_that_returns_nothing_and_a_full_dead_letter_queue_lose_no_event(
     plant, start, workers
 ):
@@ -196,6 +200,7 @@ def has_dead_letter(plant):
         return False
 
 
+@pytest.mark.full
 def test_a_worker_that_may_not_create_its_queues_holds_failed_messages(
     plant, start, workers, restricted_url
 ):

@@ -22,6 +22,7 @@ STRUCTLOG = (
 )
 
 
+@pytest.mark.full_except("opentelemetry")
 @pytest.mark.parametrize(
     ("tracer", "packages"),
     [

@@ -37,6 +37,7 @@ def outcomes():
     return list(Delivery.objects.order_by("id").values_list("status", "attempts", "last_cause"))
 
 
+@pytest.mark.full_except("prefork-rabbitmq", "threads", "gevent")
 @pytest.mark.parametrize(
     ("pool", "woken", "database"),
     [
@@ -64,6 +65,7 @@ def test_events_take_effect_once_and_in_order_without_beat(woken, pool, database
     assert LedgerEntry.objects.count() == 4
 
 
+@pytest.mark.full_except("prefork")
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
 def test_the_workers_send_webhooks_beside_the_consumers(woken, pool, settings, outbox_settings):
     publishers = {
@@ -89,6 +91,7 @@ def test_the_workers_send_webhooks_beside_the_consumers(woken, pool, settings, o
     assert len(receiver.requests) == 1
 
 
+@pytest.mark.full
 def test_slow_events_use_every_process_and_other_tasks_wait_for_only_a_few(woken, tmp_path):
     woken.worker("--concurrency", "4")
     released, seen = tmp_path / "released", tmp_path / "seen"
@@ -123,6 +126,7 @@ def test_wake_ups_do_not_pile_up_and_carry_nothing_of_an_event(woken, redis_serv
     assert sorted(woken.handled(60)) == sorted(ids)
 
 
+@pytest.mark.full
 def test_a_rate_limit_counts_events_and_does_not_block_the_worker(woken, tmp_path):
     worker = woken.worker("--concurrency", "1", "--prefetch-multiplier", "1")
     woken.send("limited.changed", *[{}] * 30)
@@ -155,6 +159,7 @@ def test_both_time_limits_count_as_attempts(woken):
     assert LedgerEntry.objects.count() == 2
 
 
+@pytest.mark.full_except("prefork")
 @on_postgresql
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_a_running_handler_is_stopped_in_the_admin(woken, pool, browse, tmp_path):
@@ -173,6 +178,7 @@ def test_a_running_handler_is_stopped_in_the_admin(woken, pool, browse, tmp_path
     assert AuditEntry.objects.get().reason == "a mistake"
 
 
+@pytest.mark.full
 def test_the_row_of_the_workers_queue_does_not_say_unknown(woken, browse, settings):
     # With this setting, as with OutboxCelery, the workers report their queues too.
     woken.outbox["CONSUMERS"] = {"DEAD_LETTERS_IN": "table"}
@@ -191,10 +197,12 @@ def test_the_row_of_the_workers_queue_does_not_say_unknown(woken, browse, settin
     wait_until(lambda: "unknown" not in row(), "the queue's row has only known figures")
 
 
+@pytest.mark.full
 def test_a_pool_that_cannot_end_a_handler_says_so(woken):
     assert "nothing ends these consumers" in woken.worker("--pool", "threads").text
 
 
+@pytest.mark.full
 def test_redbeat_finds_an_event_whose_wake_up_was_lost(woken, redis_server):
     woken.worker()
     woken.conf["redbeat_redis_url"] = redis_server.url.replace("/0", "/1")
@@ -205,6 +213,7 @@ def test_redbeat_finds_an_event_whose_wake_up_was_lost(woken, redis_server):
     assert LedgerEntry.objects.count() == 1
 
 
+@pytest.mark.full
 def test_the_advice_tells_old_code_from_a_queue_without_a_worker(woken):
     woken.worker()
 
@@ -264,6 +273,7 @@ def test_a_database_outage_repeats_no_webhook(woken, database, settings, outbox_
     assert len(receiver.requests) == 1
 
 
+@pytest.mark.full
 def test_a_consumer_that_hangs_does_not_hold_up_the_others_of_its_pass(woken, tmp_path):
     woken.worker("--concurrency", "2")
     for times in range(1, 5):  # The processes learn that both consumers are quick.
@@ -280,6 +290,7 @@ def test_a_consumer_that_hangs_does_not_hold_up_the_others_of_its_pass(woken, tm
     woken.handled(10)
 
 
+@pytest.mark.full
 def test_a_wake_up_that_a_busy_worker_has_prefetched_reaches_an_idle_one(woken, tmp_path):
     woken.worker("--concurrency", "1")
     woken.send("order.changed", {"do": "wait", "file": str(tmp_path / "released")})
@@ -293,6 +304,7 @@ def test_a_wake_up_that_a_busy_worker_has_prefetched_reaches_an_idle_one(woken, 
     (tmp_path / "released").touch()
 
 
+@pytest.mark.full
 @on_postgresql
 @pytest.mark.parametrize("options", [{}, {"pool": {"min_size": 1}}], ids=["direct", "pool"])
 def test_a_worker_gives_up_a_silent_connection_to_the_database(woken, database, tmp_path, options):

@@ -20,6 +20,7 @@ OTHERS = """
 """
 
 
+@pytest.mark.full_except("celery")
 @pytest.mark.parametrize(
     ("packages", "names", "database"),
     [

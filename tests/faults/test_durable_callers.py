@@ -21,6 +21,7 @@ def project(request, database, workers, outbox_settings, monkeypatch):
     )
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("keyrings", [{}, {"default": ""}], ids=["no keyring", "empty keyring"])
 def test_beat_does_not_start_without_the_projects_keys(project, keyrings):
     record_after_migrate(using="default")
@@ -47,6 +48,7 @@ def test_the_large_next_step_of_a_task_from_the_broker_is_stored(project):
     wait_until(Delivery.objects.done().exists, "the next step has run")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pool", ["gevent", "prefork"])
 def test_a_task_can_make_a_call_from_its_event_loop(project, pool):
     project.worker("--pool", pool)

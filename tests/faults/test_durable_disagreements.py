@@ -6,6 +6,7 @@ from collections import defaultdict
 from functools import partial
 from uuid import uuid4
 
+import pytest
 from celery import chord
 from kombu.transport.redis import Channel
 
@@ -67,6 +68,7 @@ def test_a_lost_process_is_noticed_before_its_lease_ends_and_fails_only_a_dead_c
     fail_for(site.run_together(scenarios)[1])
 
 
+@pytest.mark.full
 def test_an_outcome_is_stored_although_the_broker_is_lost_while_the_pool_reports_it(site):
     site.worker("prefork", 1, "--include", "tests.transports.disconnecting")
     call = site.call("reporting").hold().plan("database", "task_postrun")
@@ -195,6 +197,7 @@ def test_a_duplicate_an_expiry_or_a_revoke_harms_no_running_finished_or_requeued
     fail_for(failures)
 
 
+@pytest.mark.full
 def test_a_worker_finds_lost_calls_without_beat_and_without_the_default_queue(site):
     calls = [site.call(f"call-{each}") for each in range(4)]
     site.worker("prefork", 1, "--queues", "mail", "--prefetch-multiplier", "1")
@@ -208,6 +211,7 @@ def test_a_worker_finds_lost_calls_without_beat_and_without_the_default_queue(si
     assert [(each.runs, each.statuses) for each in calls] == [(1, ["done"])] * 4
 
 
+@pytest.mark.full
 def test_a_call_that_is_revoked_with_a_soft_signal_cannot_be_restored(site):
     site.worker("prefork", 1)
     call = site.call("soft")

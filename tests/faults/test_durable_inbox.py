@@ -36,6 +36,7 @@ def events(number, **options):
     return [foreign(aggregate=7, **options) for _ in range(number)]
 
 
+@pytest.mark.full_except("prefork", "threads")
 @pytest.mark.parametrize(
     ("pool", "receiver", "database"),
     [
@@ -64,6 +65,7 @@ def test_events_take_effect_once_and_in_order_and_bad_ones_hold_up_nothing(recei
     assert LedgerEntry.objects.count() == OutboxMessage.objects.count() == 5
 
 
+@pytest.mark.full
 @on_mysql
 def test_an_event_above_max_allowed_packet_holds_up_neither_events_nor_dead_letters(receiver):
     [(limit,)] = execute("SELECT @@max_allowed_packet")
@@ -89,6 +91,7 @@ def test_a_value_that_only_the_database_refuses_is_the_only_dead_letter(receiver
     assert "database cannot store it" in StoredDeadLetter.objects.get().reason
 
 
+@pytest.mark.full_except("quorum")
 @on_postgresql
 @pytest.mark.parametrize("receiver", ["classic", "quorum"], indirect=True)
 def test_a_second_reader_waits_for_one_that_hangs_and_then_gets_its_messages_first(receiver):
@@ -107,6 +110,7 @@ def test_a_second_reader_waits_for_one_that_hangs_and_then_gets_its_messages_fir
     assert receiver.handled(3)[:3] == ids[:3]
 
 
+@pytest.mark.full
 @on_postgresql
 def test_a_reader_gives_way_to_a_direct_worker_and_other_workers_run_none(receiver):
     sender = receiver.sender
@@ -145,6 +149,7 @@ def test_a_reader_keeps_its_messages_while_the_database_is_down(receiver, outbox
     assert "connection to RabbitMQ ended" not in worker.text
 
 
+@pytest.mark.full
 @on_postgresql
 def test_a_reader_comes_back_after_its_queue_and_its_dead_letter_queue_were_deleted(receiver):
     sender = receiver.sender
@@ -173,6 +178,7 @@ def test_a_reader_comes_back_after_its_queue_and_its_dead_letter_queue_were_dele
         close_monitors()
 
 
+@pytest.mark.full
 @on_postgresql
 def test_events_wait_for_a_task_that_is_deployed_later(receiver):
     worker = receiver.worker()
@@ -213,6 +219,7 @@ def test_a_call_that_is_not_due_runs_after_a_requeue_and_its_id_is_not_logged(re
     worker.wait_for_line("has whole CloudEvents")
 
 
+@pytest.mark.full
 @on_postgresql
 def test_dead_letters_from_before_the_move_and_from_the_reader_can_be_requeued(receiver):
     sender = receiver.sender

@@ -97,6 +97,7 @@ def keep_workers_looking(site, seconds):
         site.call(uuid4().hex).send().wait_for("task_postrun")
 
 
+@pytest.mark.full_except("prefork-4")
 @pytest.mark.parametrize(
     ("pool", "tasks", "events", "allowed"),
     [
@@ -136,6 +137,7 @@ def test_a_busy_worker_needs_few_connections(role, site, pool, tasks, events, al
     assert "too many connections" not in site.log
 
 
+@pytest.mark.full
 def test_a_task_needs_no_connection_to_call_another(role, site):
     site.worker("gevent", 30, database=role.settings)
     calls = [each.send("calling") for each in held_calls(site, 30)]
@@ -146,6 +148,7 @@ def test_a_task_needs_no_connection_to_call_another(role, site):
     assert_each_runs_once(site)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("pool", "concurrency"), [("gevent", 30), ("threads", 30), ("prefork", 4)])
 def test_a_full_server_slows_a_worker_down_but_does_not_stop_it(role, site, pool, concurrency):
     observed_app.add_consumer(site.app)
@@ -202,6 +205,7 @@ def test_a_task_keeps_its_lease_during_a_warm_shutdown(site):
     assert [each.wait() for each in stopping] == [0, 0, 0]
 
 
+@pytest.mark.full
 def test_calls_start_end_and_keep_their_leases_while_another_greenlet_runs_an_event_loop(site):
     site.worker("gevent", 10)
     ending = [each.send("late").wait_for("began") for each in held_calls(site, 3)]

@@ -272,6 +272,7 @@ SCENARIOS = {
 LAST_ON_PROCESSES = {"sigusr1": is_interrupted_softly}
 
 
+@pytest.mark.full_except("prefork")
 @pytest.mark.parametrize(
     "pool", ["prefork", pytest.param("spawn", marks=can_spawn), "threads", "gevent"]
 )
@@ -305,6 +306,7 @@ def test_celery_reports_the_same_about_each_call(open_site, pool):
     compare(open_site, observe)
 
 
+@pytest.mark.full_except("prefork")
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
 def test_a_backlog_is_in_the_queue_and_a_warm_shutdown_leaves_it_there(open_site, pool):
     def observe(site):
@@ -337,6 +339,7 @@ def test_a_backlog_is_in_the_queue_and_a_warm_shutdown_leaves_it_there(open_site
     compare(open_site, observe)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("limit", ["--max-tasks-per-child", "--max-memory-per-child"])
 def test_a_process_is_replaced_at_its_limit(open_site, limit):
     def observe(site):

@@ -80,6 +80,7 @@ def stored_tasks():
     }
 
 
+@pytest.mark.full
 @on_postgresql
 @pytest.mark.parametrize("project", ["rabbitmq"], indirect=True)
 def test_no_call_is_lost_or_repeated_from_off_to_one_task_to_all_and_off_again(project, settings):

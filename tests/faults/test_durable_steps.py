@@ -112,6 +112,7 @@ def problems_of(site, cases, check):
     return list(problems())
 
 
+@pytest.mark.full_except("process")
 @on_postgresql
 @pytest.mark.parametrize("fault", ["backend", "database", "process"])
 def test_each_call_ends_in_one_state_and_repeats_only_if_its_task_allows_that(site, fault):

@@ -46,6 +46,7 @@ def settle(project, calls):
     wait_until(has_ended, "the calls have ended", every=0.5)
 
 
+@pytest.mark.full_except("prefork", "gevent")
 @pytest.mark.parametrize(
     ("pool", "project", "database"),
     [
@@ -86,6 +87,7 @@ def test_after_a_flush_and_a_kill_each_call_is_done_or_a_dead_letter(project):
     assert dead == {"plain": "crashed"}
 
 
+@pytest.mark.full
 @on_postgresql
 def test_each_call_has_its_own_time_limits_and_may_outlast_those_of_consumers(project):
     project.conf |= {"task_soft_time_limit": 1, "task_time_limit": 2}
@@ -123,6 +125,7 @@ def test_a_worker_hears_a_revoke_from_another_app_and_a_terminated_call_never_ru
     assert (names(project, "began"), Delivery.objects.dead().count()) == (["first", "running"], 0)
 
 
+@pytest.mark.full
 @on_postgresql
 def test_monitors_see_a_call_under_its_own_name(project):
     state, is_listening = project.app.events.State(), threading.Event()
@@ -143,6 +146,7 @@ def test_monitors_see_a_call_under_its_own_name(project):
     assert all([seen.sent, seen.received, seen.started])
 
 
+@pytest.mark.full
 @on_postgresql
 def test_each_call_gets_a_session_of_its_own_and_at_most_one_new_connection(project):
     with transaction.atomic():

@@ -74,6 +74,7 @@ def tick_until(project, condition, what):
     wait_until(lambda: condition() or project.tick(), what, every=1, patience=120)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("callers", "runners", "project", "database"),
     [
@@ -107,6 +108,7 @@ def test_each_call_has_its_effect_once_and_in_order(project, versions, callers, 
         assert ordered == sorted(ordered, key=callers.index)
 
 
+@pytest.mark.full
 @on_postgresql
 def test_a_chain_and_an_order_pass_from_one_version_to_the_other_and_back(project, versions):
     for name, version in versions.items():
@@ -121,6 +123,7 @@ def test_a_chain_and_an_order_pass_from_one_version_to_the_other_and_back(projec
         assert [each for each in effects() if each[0].startswith(what)] == expected
 
 
+@pytest.mark.full
 @on_postgresql
 @pytest.mark.parametrize("versions", [WITH_ENVELOPES], indirect=True)
 def test_workers_of_both_versions_share_calls_and_events_without_beat(project, versions):
@@ -173,6 +176,7 @@ def due_in_an_hour(model):
     return model.objects.filter(available_at__gt=start, available_at__lt=end)
 
 
+@pytest.mark.full
 @on_postgresql
 def test_a_new_worker_without_beat_runs_what_the_old_version_has_stored(
     project, versions, redis_server

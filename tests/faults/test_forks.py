@@ -103,6 +103,7 @@ def finishes_before_a_fork(alias, sql):
     return finished.is_set()
 
 
+@pytest.mark.full
 @on_postgresql
 def test_a_slow_statement_gives_way_to_a_fork_but_finishes_in_the_end(
     database, monkeypatch, caplog
@@ -114,6 +115,7 @@ def test_a_slow_statement_gives_way_to_a_fork_but_finishes_in_the_end(
     assert "runs a slow statement" in caplog.text
 
 
+@pytest.mark.full
 @on_databases("postgresql", "mysql")
 def test_a_wait_for_a_lock_gives_way_to_a_fork(database, monkeypatch, caplog):
     monkeypatch.setattr(watchdog, "_FORK_HURRY", 0.1)
@@ -126,6 +128,7 @@ def test_a_wait_for_a_lock_gives_way_to_a_fork(database, monkeypatch, caplog):
     assert "stopped answering" not in caplog.text
 
 
+@pytest.mark.full
 def test_a_pool_without_an_event_loop_waits_for_a_job_and_logs_that(monkeypatch, caplog):
     def job():
         began.set()

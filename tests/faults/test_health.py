@@ -86,6 +86,7 @@ def test_a_relay_process_tells_systemd_probes_and_prometheus_how_it_is(
     assert not ready.exists()
 
 
+@pytest.mark.full
 @on_postgresql
 def test_a_relay_without_its_database_is_alive_and_not_ready(database, settings, tmp_path):
     conditions: list[Condition] = []
@@ -112,6 +113,7 @@ def test_a_relay_without_its_database_is_alive_and_not_ready(database, settings,
     assert conditions[-1] == Condition(is_stopping=True)
 
 
+@pytest.mark.full
 def test_an_idle_relay_notices_that_its_broker_is_gone(
     database, rabbitmq, settings, tmp_path, monkeypatch
 ):
@@ -133,6 +135,7 @@ def test_an_idle_relay_notices_that_its_broker_is_gone(
         relay.result()
 
 
+@pytest.mark.full
 def test_a_metrics_address_that_cannot_be_had_is_an_error_that_names_it(database):
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))

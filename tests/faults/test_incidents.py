@@ -216,6 +216,7 @@ def let_silence_pass(model: Any, silence: timedelta) -> None:
     model.objects.update(seen_at=F("seen_at") - silence)
 
 
+@pytest.mark.full_except("woken")
 @everywhere("database", "rabbitmq", deep("kafka"), "celery", "woken")
 def test_a_handler_hangs_in_one_of_two_threads(stage: Stage, workers: Workers, outbox_settings):
     outbox_settings(ALERT_AGE=2)
@@ -242,6 +243,7 @@ def test_a_handler_hangs_in_one_of_two_threads(stage: Stage, workers: Workers, o
     wait_until(lambda: not problems(), "nothing is wrong any more", every=0.1)
 
 
+@pytest.mark.full
 @everywhere("database", "rabbitmq", deep("kafka"), "celery", "woken")
 def test_a_message_is_postponed_without_end(stage: Stage, outbox_settings, monkeypatch):
     outbox_settings(ALERT_AGE=2)
@@ -264,6 +266,7 @@ def test_a_message_is_postponed_without_end(stage: Stage, outbox_settings, monke
     assert diagnosed("postponed").message == postponed
 
 
+@pytest.mark.full_except("woken", "rabbitmq")
 @everywhere()
 def test_a_poison_message_dies_and_only_a_second_one_makes_its_consumer_failing(stage: Stage):
     stage.running()
@@ -283,6 +286,7 @@ def test_a_poison_message_dies_and_only_a_second_one_makes_its_consumer_failing(
     assert stage.row().failed_per_minute > 0
 
 
+@pytest.mark.full
 @everywhere("rabbitmq")
 def test_an_unwanted_message_is_a_dead_letter_whose_advice_stops_the_next(stage: Stage, rabbitmq):
     exchange = stage.outbox["TOPOLOGY"]["EXCHANGE"]
@@ -309,6 +313,7 @@ def test_a_poison_message_kills_its_worker(stage: Stage):
     assert (found.subject, found.message) == (stage.consumer, poison)
 
 
+@pytest.mark.full_except("database")
 @everywhere()
 def test_no_worker_is_left(stage: Stage):
     process = stage.running()
@@ -323,6 +328,7 @@ def test_no_worker_is_left(stage: Stage):
     assert_told_everywhere("no_consumer")
 
 
+@pytest.mark.full_except("database")
 @everywhere("database", "rabbitmq", "kafka", "celery on rabbitmq")
 def test_a_release_adds_a_topic_and_nobody_subscribes_it(
     stage: Stage, workers: Workers, outbox_settings
@@ -350,6 +356,7 @@ def test_a_release_adds_a_topic_and_nobody_subscribes_it(
         wait_until(lambda: not problems(), "nothing is wrong any more", every=0.1)
 
 
+@pytest.mark.full
 @everywhere("celery on rabbitmq")
 def test_a_celery_worker_whose_binding_is_refused_works_anyway(stage: Stage, workers: Workers):
     topology = stage.outbox["TOPOLOGY"]
@@ -364,6 +371,7 @@ def test_a_celery_worker_whose_binding_is_refused_works_anyway(stage: Stage, wor
     assert ISSUED in diagnosed("queue_unknown", "info").summary
 
 
+@pytest.mark.full_except("woken")
 @everywhere("database", "rabbitmq", deep("kafka"), "celery", "woken")
 def test_nothing_is_reported_for_healthy_work_during_a_deployment(
     stage: Stage, workers: Workers, outbox_settings
@@ -393,6 +401,7 @@ def test_nothing_is_reported_for_healthy_work_during_a_deployment(
     assert sum(ConsumerProcess.objects.values_list("handled", flat=True)) >= 4
 
 
+@pytest.mark.full
 @everywhere("database", deep("rabbitmq"))
 def test_a_slow_consumer_falls_behind_and_is_then_stopped(stage: Stage):
     process = stage.running()
@@ -409,6 +418,7 @@ def test_a_slow_consumer_falls_behind_and_is_then_stopped(stage: Stage):
     assert ConsumerProcess.objects.get().handled > 0
 
 
+@pytest.mark.full
 @everywhere("database", "rabbitmq", deep("kafka"), "celery", "woken")
 def test_the_history_has_the_attempts_of_a_worker_and_the_backlog_after_it(stage: Stage):
     process = stage.running()
@@ -428,6 +438,7 @@ def test_the_history_has_the_attempts_of_a_worker_and_the_backlog_after_it(stage
     assert measure("default")[TOTAL].backlog == 1
 
 
+@pytest.mark.full
 @everywhere("database", deep("rabbitmq"))
 def test_a_consumer_lacks_the_key_that_the_producer_uses(stage: Stage, settings: Any, request: Any):
     event_type("invoice.sent")(InvoiceSent)
@@ -462,6 +473,7 @@ def test_a_relay_is_killed(workers: Workers):
     assert [each.state for each in collect_status().relays] == ["killed"]
 
 
+@pytest.mark.full
 def test_the_broker_becomes_unreachable_while_nothing_is_sent(
     plant: Any, workers: Workers, outbox_settings: Any
 ):
@@ -498,6 +510,7 @@ def test_the_broker_becomes_unreachable_while_nothing_is_sent(
         wait_until(is_all_well, "nothing is wrong again", every=0.1)
 
 
+@pytest.mark.full
 def test_the_advice_tells_an_unread_queue_from_busy_workers_and_needs_no_beat(woken, workers):
     woken.worker("--concurrency", "1")
     woken.send("routed.changed", {})

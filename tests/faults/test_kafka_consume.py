@@ -69,6 +69,7 @@ def test_an_event_takes_effect_once_and_its_offset_is_committed(
     assert Balance.objects.get().amount == sum(range(1, 21))
 
 
+@pytest.mark.full
 def test_it_reads_from_the_publisher_that_is_named_and_serves_its_metrics(
     database: Database, group: Group, workers: Workers, tmp_path: Path
 ) -> None:
@@ -214,6 +215,7 @@ def test_a_supervisor_recycles_its_processes(
     assert supervisor.stop() == 0
 
 
+@pytest.mark.full
 def test_a_poison_message_takes_no_stored_offsets_with_it(
     database: Database, kafka: KafkaBroker, workers: Workers
 ) -> None:
@@ -225,6 +227,7 @@ def test_a_poison_message_takes_no_stored_offsets_with_it(
     assert group.committed() == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("topic", [order().topic, "product.added"], ids=["rejected", "unwanted"])
 def test_a_poison_message_behind_one_without_effect_does_not_bring_that_one_back(
     database: Database, kafka: KafkaBroker, workers: Workers, topic: str
@@ -238,6 +241,7 @@ def test_a_poison_message_behind_one_without_effect_does_not_bring_that_one_back
     assert ProcessedMessage.objects.get().consumer == f"at work from {group.queue}"
 
 
+@pytest.mark.full
 def test_where_order_need_not_be_kept_a_message_that_fails_waits_aside(
     database: Database, kafka: KafkaBroker, workers: Workers
 ) -> None:
@@ -253,6 +257,7 @@ def test_where_order_need_not_be_kept_a_message_that_fails_waits_aside(
     assert {entry["attempt"] for entry in workers.diary.entries("handling", postponed.id)} == {1}
 
 
+@pytest.mark.full
 def test_batches_are_handled_together_and_keep_their_order(
     database: Database, kafka: KafkaBroker, workers: Workers
 ) -> None:
@@ -281,6 +286,7 @@ def test_an_outage_of_the_brokers_loses_nothing(
     assert LedgerEntry.objects.count() == 2
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("no_forks")
 def test_it_can_be_stopped_while_the_brokers_are_away(
     database: Database, group: Group, workers: Workers
@@ -291,6 +297,7 @@ def test_it_can_be_stopped_while_the_brokers_are_away(
     assert consumer.stop() == 0
 
 
+@pytest.mark.full
 def test_while_the_database_is_away_nothing_is_committed_and_then_all_is_handled(
     database: Database, group: Group, workers: Workers
 ) -> None:
@@ -311,6 +318,7 @@ def test_while_the_database_is_away_nothing_is_committed_and_then_all_is_handled
     assert {entry["attempt"] for entry in workers.diary.entries("handling")} == {1}
 
 
+@pytest.mark.full
 def test_it_says_that_it_lives_while_a_message_waits(
     database: Database, group: Group, workers: Workers, tmp_path: Path
 ) -> None:
@@ -322,6 +330,7 @@ def test_it_says_that_it_lives_while_a_message_waits(
     wait_until(alive.exists, "it says that it is alive")
 
 
+@pytest.mark.full
 def test_missing_topics_are_said_at_once(
     database: Database, kafka: KafkaBroker, workers: Workers
 ) -> None:

@@ -73,6 +73,7 @@ def write(database: Database, **payload: Any) -> Any:
         return enqueue(received().topic, payload).message_id
 
 
+@pytest.mark.full_except("SCRAM")
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-512"])
 def test_one_config_lets_every_command_in(
     database: Database, broker: KafkaBroker, workers: Workers, outbox_settings: Any, mechanism: str
@@ -89,6 +90,7 @@ def test_one_config_lets_every_command_in(
     assert "Requeued 1 message" in command("outbox_dead_letters", "--requeue", "--topic", "#")
 
 
+@pytest.mark.full
 def test_a_password_that_stops_being_right_is_an_outage_and_loses_nothing(
     database: Database, gate: Gate, broker: KafkaBroker, workers: Workers, outbox_settings: Any
 ) -> None:

@@ -141,6 +141,7 @@ def pair(request, tmp_path, tmp_path_factory, rabbitmq, django_db_blocker):
         yield Services(billing, ledger, stack)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "pair", ["classic", pytest.param("quorum", marks=pytest.mark.deep)], indirect=True
 )
@@ -224,6 +225,7 @@ def test_an_inbox_without_retry_queues_rolls_back_to_a_direct_receiver_of_0_9_0(
     assert rabbitmq.count(f"{queue}.retry.1s") == 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pair", ["classic"], indirect=True)
 def test_both_services_upgrade_use_the_durable_inbox_and_roll_back(pair, tmp_path_factory):
     """Follow "Upgrade and roll back", and "Go back" of the page about the move."""

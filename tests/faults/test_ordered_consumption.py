@@ -95,6 +95,7 @@ def test_order_is_kept_within_an_aggregate_through_failures_and_the_death_of_a_c
     assert applied(messages) == expected
 
 
+@pytest.mark.full
 def test_the_partitions_are_shared_out_and_a_message_without_an_aggregate_has_one_too(
     database: Database, partitioned: Plant, workers: Workers
 ) -> None:
@@ -131,6 +132,7 @@ def test_what_is_given_up_lets_those_behind_it_pass(
     ]
 
 
+@pytest.mark.full
 def test_what_waits_holds_back_its_own_partition_alone(
     database: Database, partitioned: Plant, workers: Workers
 ) -> None:
@@ -158,6 +160,7 @@ def test_batches_keep_the_order_of_a_partition(
     assert applied(messages) == {"1": list(range(1, 21))}
 
 
+@pytest.mark.full
 def test_batches_keep_the_order_between_topics_of_different_consumers(
     database: Database, partitioned: Plant
 ) -> None:
@@ -175,6 +178,7 @@ def test_batches_keep_the_order_between_topics_of_different_consumers(
     assert handled == [0, 1]
 
 
+@pytest.mark.full
 def test_a_consumer_that_gives_up_is_asked_again_before_it_gets_the_next_message(
     database: Database, partitioned: Plant
 ) -> None:
@@ -199,6 +203,7 @@ def test_a_consumer_that_gives_up_is_asked_again_before_it_gets_the_next_message
     assert calls[:5] == [("rejects", 1), ("fails", 1)] * 2 + [("rejects", 2)]
 
 
+@pytest.mark.full
 def test_when_told_to_stop_it_begins_with_no_other_partition_whose_message_has_waited(
     database: Database, partitioned: Plant
 ) -> None:
@@ -215,6 +220,7 @@ def test_when_told_to_stop_it_begins_with_no_other_partition_whose_message_has_w
     assert len(calls) == 4
 
 
+@pytest.mark.full
 def test_a_consumer_that_waits_with_its_message_lives_and_notices_a_lost_connection(
     database: Database, partitioned: Plant, rabbitmq_node: Node, workers: Workers, tmp_path: Path
 ) -> None:
@@ -229,6 +235,7 @@ def test_a_consumer_that_waits_with_its_message_lives_and_notices_a_lost_connect
     workers.diary.wait_for("handling", waiting.id, times=2)
 
 
+@pytest.mark.full_except("9-quorum")
 @pytest.mark.parametrize("kind", ["quorum", "classic"])
 @pytest.mark.parametrize("end", [signal.SIGTERM, signal.SIGKILL])
 def test_a_consumer_that_ends_amid_a_backlog_hands_over_in_order(
@@ -266,6 +273,7 @@ def test_a_consumer_that_ends_amid_a_backlog_hands_over_in_order(
     assert first == 6 if end == signal.SIGTERM else first <= 5
 
 
+@pytest.mark.full
 def test_what_ends_its_consumer_comes_to_an_end_in_a_partition_too(
     database: Database, partitioned: Plant, workers: Workers
 ) -> None:
@@ -281,6 +289,7 @@ def test_what_ends_its_consumer_comes_to_an_end_in_a_partition_too(
     assert reason_of(properties) == f"{PROCESS_ENDED.reason}, attempt 3 of 3"
 
 
+@pytest.mark.full
 def test_a_message_that_nobody_began_is_handled_however_often_it_came_back(
     database: Database, rabbitmq_node: Node, workers: Workers
 ) -> None:

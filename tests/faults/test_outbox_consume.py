@@ -62,6 +62,7 @@ def test_an_event_takes_effect_once_and_is_acknowledged(database, plant, workers
     assert Balance.objects.get().amount == sum(range(20))
 
 
+@pytest.mark.full
 def test_it_hears_within_seconds_that_the_machine_of_the_database_is_gone(database, plant):
     """Or it would stand still for a quarter of an hour: what the system takes to give a line up."""
     known = []
@@ -74,6 +75,7 @@ def test_it_hears_within_seconds_that_the_machine_of_the_database_is_gone(databa
     assert known == ["10000"]
 
 
+@pytest.mark.full
 def test_what_it_left_alone_for_another_prefetch_is_not_overtaken(plant):
     """Each ack makes the rest seem feasible again, while the next deliveries come behind those."""
     consumers = (Consumer(name="slow", patterns=("#",), handler=lambda message: None),)
@@ -98,6 +100,7 @@ def test_what_it_left_alone_for_another_prefetch_is_not_overtaken(plant):
         assert source.decode(again).id == messages[1].id
 
 
+@pytest.mark.full
 def test_messages_that_are_read_together_are_handled_and_acknowledged_one_by_one(
     database, plant, monkeypatch
 ):
@@ -130,6 +133,7 @@ def test_two_workers_get_the_same_message_and_it_is_handled_once(database, plant
     assert plant.is_empty()
 
 
+@pytest.mark.full
 def test_of_two_workers_the_second_handles_it_when_the_first_fails(database, plant, workers):
     message = order(do="raise", until=2)
     consumers = [start(workers, plant, "--prefetch", "1") for _ in range(2)]
@@ -190,6 +194,7 @@ def test_details_of_an_error_are_logged_and_stay_out_of_the_headers(database, pl
     assert "Lovelace" not in str(properties.headers)
 
 
+@pytest.mark.full
 def test_a_topic_of_the_next_version_is_handled_once_that_is_deployed(database, plant, workers):
     """Its binding is there already, and so are its events, while the old version still receives."""
     new = order()
@@ -205,6 +210,7 @@ def test_a_topic_of_the_next_version_is_handled_once_that_is_deployed(database, 
     assert plant.broker.count(plant.dead_letter_queue) == 0
 
 
+@pytest.mark.full
 def test_what_no_version_takes_is_dead_lettered_in_the_end(database, plant, workers):
     start(workers, plant, "--consumers", "bench.one")
     plant.publish(order())
@@ -212,6 +218,7 @@ def test_what_no_version_takes_is_dead_lettered_in_the_end(database, plant, work
     assert re.search(f"{order().topic!r}.*no consumer.* 10 of 10$", reason_of(properties))
 
 
+@pytest.mark.full
 def test_a_wait_longer_than_the_longest_queue_goes_round_until_it_is_over(
     database, rabbitmq, workers
 ):
@@ -234,6 +241,7 @@ def test_a_wait_longer_than_the_longest_queue_goes_round_until_it_is_over(
         plant.remove()
 
 
+@pytest.mark.full
 def test_what_a_handler_enqueues_carries_the_chain_on_and_names_its_cause(database, plant, workers):
     chained = replace(order(do="enqueue"), correlation_id="chain-1", causation_id="cause-1")
     first = order(do="enqueue")
@@ -303,6 +311,7 @@ def test_what_kills_its_consumer_is_set_aside_and_its_neighbours_are_not(databas
     assert ProcessedMessage.objects.count() == len(neighbours)
 
 
+@pytest.mark.full
 def test_a_poison_message_takes_no_earlier_acks_with_it(database, plant, monkeypatch):
     """Among them is that of the delivery whose copy it is: it would come back twice, and end as two letters."""
     monkeypatch.setattr("django_outbox.brokers.rabbitmq.subscription._GATHER", 3600)
@@ -339,6 +348,7 @@ def test_a_graceful_stop_finishes_the_message_at_work(database, plant, workers, 
     wait_until(lambda: plant.broker.count(plant.queue) == 1, "the other one is back")
 
 
+@pytest.mark.full
 def test_between_two_messages_it_says_that_it_lives(database, plant, workers, tmp_path):
     """Also where a consumer of batches has many fetched at a time, for the others as well."""
     alive, doors = tmp_path / "alive", [tmp_path / str(n) for n in range(3)]
@@ -356,6 +366,7 @@ def test_between_two_messages_it_says_that_it_lives(database, plant, workers, tm
     doors[2].touch()
 
 
+@pytest.mark.full
 def test_heartbeats_are_served_while_a_handler_works(database, plant, workers, tmp_path):
     gate = tmp_path / "gate"
     message = order(do="wait", file=str(gate))
@@ -390,6 +401,7 @@ def test_the_connection_is_made_again_after_it_was_cut(database, plant, workers)
     assert LedgerEntry.objects.count() == 3
 
 
+@pytest.mark.full
 def test_a_broker_that_falls_silent_is_an_outage_also_for_what_is_to_be_set_aside(
     database, plant, workers, tmp_path
 ):
@@ -440,6 +452,7 @@ def test_while_the_database_is_away_nothing_is_acknowledged_and_then_all_is_hand
     assert attempts == {1}
 
 
+@pytest.mark.full
 def test_it_says_what_it_does_where_the_project_configures_no_logging(database, plant, workers):
     consumer = start(workers, plant, CHILD_LOG="")
     plant.publish(order(do="reject"))
@@ -448,6 +461,7 @@ def test_it_says_what_it_does_where_the_project_configures_no_logging(database, 
     assert consumer.text.count("is dead-lettered") == 1
 
 
+@pytest.mark.full
 def test_a_missing_topology_is_said_at_once(database, rabbitmq, workers):
     outbox = {"TOPOLOGY": {"URL": rabbitmq.url, "EXCHANGE": "nobody.made.it"}}
     consumer = workers.outbox_consume(outbox, "--queue", "nobody.made.it")
@@ -465,6 +479,7 @@ def hand_over_in_vain(plant: Plant, times: int = 2) -> None:
         wait_until(lambda: plant.broker.count(plant.queue) == 1, "the message is back")
 
 
+@pytest.mark.full
 def test_a_message_that_was_never_begun_is_handled_however_few_attempts_it_has(
     database, plant, workers
 ):
@@ -480,6 +495,7 @@ def test_a_message_that_was_never_begun_is_handled_however_few_attempts_it_has(
     assert plant.broker.count(plant.dead_letter_queue) == 0
 
 
+@pytest.mark.full
 def test_a_message_that_was_never_begun_may_be_postponed_without_being_charged(
     database, plant, workers
 ):
@@ -493,6 +509,7 @@ def test_a_message_that_was_never_begun_may_be_postponed_without_being_charged(
     assert plant.broker.count(plant.dead_letter_queue) == 0
 
 
+@pytest.mark.full
 def test_a_message_that_is_given_up_after_restarts_says_why(database, plant, workers):
     message = order(do="reject")
     plant.publish(message)
@@ -503,6 +520,7 @@ def test_a_message_that_is_given_up_after_restarts_says_why(database, plant, wor
     assert reason_of(properties) == "its account is closed"
 
 
+@pytest.mark.full
 def test_a_message_that_raises_between_restarts_is_set_aside_for_what_it_raised(
     database, plant, workers
 ):
@@ -517,6 +535,7 @@ def test_a_message_that_raises_between_restarts_is_set_aside_for_what_it_raised(
     assert len(workers.diary.entries("handling", message.id)) == 3
 
 
+@pytest.mark.full
 def test_a_last_attempt_that_outlives_its_connection_takes_effect_and_is_not_dead_lettered(
     database, plant, workers, tmp_path
 ):
@@ -539,6 +558,7 @@ def test_a_last_attempt_that_outlives_its_connection_takes_effect_and_is_not_dea
     assert dead(plant) == 0
 
 
+@pytest.mark.full
 def test_messages_that_wait_behind_slow_ones_are_handled_and_not_dead_lettered(
     database, rabbitmq_node, workers
 ):
@@ -567,6 +587,7 @@ def dead(plant: Plant) -> int:
     return plant.broker.count(plant.dead_letter_queue)
 
 
+@pytest.mark.full
 def test_a_handler_that_takes_longer_than_the_broker_waits_is_named(database, plant, workers):
     outbox = plant.outbox
     outbox["CONSUMERS"]["CONSUMER_TIMEOUT"] = 0.1
@@ -576,6 +597,7 @@ def test_a_handler_that_takes_longer_than_the_broker_waits_is_named(database, pl
     consumer.wait_for_line("call. RabbitMQ waits 0.1 s")
 
 
+@pytest.mark.full
 def test_no_pause_in_an_outage_is_longer_than_the_setting_says(database, plant, workers):
     plant.settings["URL"] = "amqp://127.0.0.1:1"
     outbox = {**plant.outbox, "BREAKER_CAP": 0.05}

@@ -9,6 +9,7 @@ from typing import Any
 from uuid import UUID, uuid4
 
 import pika
+import pytest
 
 from django_outbox.messages.amqp import to_amqp
 from tests.support.messages import received
@@ -125,6 +126,7 @@ def test_each_ends_in_the_dead_letter_queue_with_a_reason_and_the_next_good_one_
     assert LedgerEntry.objects.count() == len(bad)
 
 
+@pytest.mark.full
 def test_no_depth_of_nesting_ends_the_consumer(
     database: Any, plant: Plant, workers: Workers
 ) -> None:
@@ -142,6 +144,7 @@ def test_no_depth_of_nesting_ends_the_consumer(
     assert consumer.stop() == 0
 
 
+@pytest.mark.full
 def test_a_good_message_may_have_headers_of_every_type(
     database: Any, plant: Plant, workers: Workers
 ) -> None:
@@ -166,6 +169,7 @@ def test_a_copy_has_every_header_as_it_came(database: Any, plant: Plant, workers
         assert entries[name] == short(name) + written_by_broker
 
 
+@pytest.mark.full
 def test_a_message_whose_headers_have_no_room_for_a_reason_is_rejected_as_it_is(
     database: Any, plant: Plant, workers: Workers
 ) -> None:
@@ -185,6 +189,7 @@ def test_a_message_whose_headers_have_no_room_for_a_reason_is_rejected_as_it_is(
     workers.diary.wait_for("handled", good.id)
 
 
+@pytest.mark.full
 def test_a_heartbeat_of_debezium_is_no_message(
     database: Any, plant: Plant, workers: Workers
 ) -> None:

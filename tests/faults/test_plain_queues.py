@@ -138,6 +138,7 @@ def test_a_replay_names_the_queue_and_sends_old_events_only_to_a_new_one(sender,
     assert not taken(rabbitmq, sender.plain)
 
 
+@pytest.mark.full
 @on_postgresql
 @pytest.mark.parametrize(
     ("release", "has_tasks"),
@@ -187,6 +188,7 @@ def test_a_receiver_without_the_durable_inbox_keeps_each_event_as_a_dead_letter(
     assert stored == {each.event_id: each.headers for each in events}
 
 
+@pytest.mark.full
 @on_postgresql
 def test_a_worker_does_not_start_with_a_route_into_a_stored_queue(receiver):
     receiver.conf["task_annotations"] = {"order": {"queue": receiver.sender.queue}}

@@ -128,6 +128,7 @@ def short_retention(outbox_settings):
     )
 
 
+@pytest.mark.full_except("read committed")
 @on_postgresql_and_mysql
 @at_both_levels
 def test_pruners_relays_and_writers_get_along(database, isolation, caplog):

@@ -119,6 +119,7 @@ def too_large(number):
     return make_message(number, body='"' + "x" * (NODE_MAX_MESSAGE_SIZE + 1) + '"')
 
 
+@pytest.mark.full_except("where2")
 @pytest.mark.parametrize("where", [[0], [250], [499], [3, 4, 400], list(range(0, 40, 2))])
 def test_a_message_over_the_broker_s_limit_is_rejected_and_no_other(low_limits, where):
     publisher, queue, broker = low_limits

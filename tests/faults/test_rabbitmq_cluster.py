@@ -98,6 +98,7 @@ def backlog(name: str) -> int | None:
     return count and count.number
 
 
+@pytest.mark.full
 @pytest.mark.timeout(900)
 def test_events_take_effect_once_whatever_happens_to_the_nodes(
     database, cluster, workers, settings, monkeypatch

@@ -102,6 +102,7 @@ def test_a_connection_that_dies_while_idle_is_replaced_before_anything_is_sent(t
     assert proxy.accepted == 2
 
 
+@pytest.mark.full
 def test_a_missed_heartbeat_while_idle_ends_the_connection_and_the_next_round_has_a_new_one(
     rabbitmq, through_proxy
 ):
@@ -117,6 +118,7 @@ def test_a_missed_heartbeat_while_idle_ends_the_connection_and_the_next_round_ha
     assert rabbitmq.count(queue) == 5
 
 
+@pytest.mark.full
 def test_heartbeats_keep_an_idle_connection_alive(through_proxy):
     proxy, _, make = through_proxy
     publisher = make(HEARTBEAT=3)
@@ -144,6 +146,7 @@ def test_a_broker_that_falls_silent_in_mid_window_is_an_outage_within_the_confir
     assert rabbitmq.count(queue) >= 51
 
 
+@pytest.mark.full
 def test_a_broker_that_is_stopped_for_a_while_is_used_again_without_a_restart(
     rabbitmq, through_proxy
 ):
@@ -214,6 +217,7 @@ def test_a_memory_alarm_is_an_outage_until_it_is_over(on_node):
     assert set(node.broker.ids(queue)) == {message.id for message in sent}
 
 
+@pytest.mark.full
 def test_a_probe_on_a_new_connection_sees_the_alarm_as_well(on_node):
     publisher, queue, node = on_node
     with node.memory_alarm():
@@ -222,6 +226,7 @@ def test_a_probe_on_a_new_connection_sees_the_alarm_as_well(on_node):
     assert node.broker.count(queue) == 0
 
 
+@pytest.mark.full
 def test_a_node_that_is_stopped_and_started_again(on_node):
     publisher, queue, node = on_node
     sent = make_messages(20)
@@ -250,6 +255,7 @@ def test_a_round_never_outlives_its_bound(through_proxy):
     assert outcomes(worker.result()) == {Outcome.BROKER_DOWN: 2_000}
 
 
+@pytest.mark.full
 def test_a_slow_network_charges_nobody_for_what_it_did_not_carry_in_time(rabbitmq, through_proxy):
     proxy, queue, make = through_proxy
     publisher = make()

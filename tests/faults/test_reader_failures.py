@@ -76,6 +76,7 @@ def test_an_outage_for_all_workers_returns_the_messages_only_once(receiver):
     assert not StoredDeadLetter.objects.exists()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("receiver", ["quorum"], indirect=True)
 def test_a_reader_joins_a_lost_consumer_and_reports_its_late_messages(receiver):
     sender = receiver.sender
@@ -111,6 +112,7 @@ def interrupt_waiting(function):
         return cursor.fetchall()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("receiver", ["quorum"], indirect=True)
 def test_a_reader_keeps_its_queue_and_its_lease_while_the_table_is_locked(receiver):
     worker = receiver.worker()
@@ -131,6 +133,7 @@ def test_a_reader_keeps_its_queue_and_its_lease_while_the_table_is_locked(receiv
     assert GAVE_UP not in worker.text
 
 
+@pytest.mark.full
 def test_a_reader_names_a_failing_tenant_and_returns_only_once_it_can_store(receiver):
     worker = receiver.worker(CHILD_SETTINGS=json.dumps({"OUTBOX_TENANTS": OWN_TABLES}))
     worker.wait_for_line(READING)

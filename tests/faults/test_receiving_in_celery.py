@@ -51,6 +51,7 @@ def lives(pid: int) -> bool:
     return False
 
 
+@pytest.mark.full_except("prefork")
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo"])
 def test_a_worker_handles_events_beside_its_tasks_and_stops_in_good_order(
     database: Database, plant: Plant, workers: Workers, pool: str
@@ -74,6 +75,7 @@ def test_a_worker_handles_events_beside_its_tasks_and_stops_in_good_order(
     assert LedgerEntry.objects.count() == 20
 
 
+@pytest.mark.full
 def test_a_stop_waits_for_the_event_at_work(
     database: Database, plant: Plant, workers: Workers, tmp_path: Any
 ) -> None:
@@ -108,6 +110,7 @@ def test_a_killed_receiver_is_started_again_and_nothing_is_lost(
     assert worker.is_alive
 
 
+@pytest.mark.full
 def test_no_pause_before_a_receivers_next_start_is_longer_than_the_setting_says(
     database: Database, plant: Plant, workers: Workers
 ) -> None:
@@ -121,6 +124,7 @@ def test_no_pause_before_a_receivers_next_start_is_longer_than_the_setting_says(
     assert set(pauses) == {"0.0"}
 
 
+@pytest.mark.full
 def test_a_receiver_does_not_outlive_its_worker(
     database: Database, plant: Plant, workers: Workers
 ) -> None:
@@ -133,6 +137,7 @@ def test_a_receiver_does_not_outlive_its_worker(
     wait_until(lambda: not lives(receiver), "the receiver has ended too")
 
 
+@pytest.mark.full
 def test_a_worker_does_not_start_on_a_receiver_that_cannot_work(
     database: Database, plant: Plant, workers: Workers
 ) -> None:

@@ -60,6 +60,7 @@ def all_published():
     return not OutboxMessage.objects.exclude(status="published").exists()
 
 
+@pytest.mark.full_except("refuse")
 @pytest.mark.parametrize("trouble", ["refuse", "stall"])
 def test_the_other_publishers_of_a_route_do_not_wait_for_a_broker(
     database, rabbitmq, settings, running, trouble
@@ -86,6 +87,7 @@ def test_the_other_publishers_of_a_route_do_not_wait_for_a_broker(
     assert set(Delivery.objects.values_list("status", "attempts")) == {("done", 1)}
 
 
+@pytest.mark.full_except("cut")
 @pytest.mark.parametrize("trouble", ["refuse", "stall", "cut"])
 def test_a_broker_that_goes_and_comes_back_costs_no_attempt(
     database, rabbitmq, settings, running, caplog, trouble
@@ -123,6 +125,7 @@ def test_a_broker_that_goes_and_comes_back_costs_no_attempt(
     assert set(rabbitmq.ids(queue)) == {row.message_id for row in rows}
 
 
+@pytest.mark.full
 def test_a_memory_alarm_blocks_the_relay_and_charges_nothing(
     database, rabbitmq_node, settings, running, caplog
 ):
@@ -305,6 +308,7 @@ def test_a_bad_message_does_not_hold_up_its_neighbours(database, rabbitmq, setti
     assert (bad.topic, bad.attempts) == ("bad.message", 1)
 
 
+@pytest.mark.full
 def test_memory_stays_bounded_by_the_batch_and_not_by_the_backlog(database, outbox_settings):
     outbox_settings(BATCH_BYTES=1024 * 1024)
     with transaction.atomic():

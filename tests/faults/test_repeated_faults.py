@@ -6,6 +6,7 @@ import json
 from datetime import timedelta
 from typing import Any
 
+import pytest
 from django.db import transaction
 from django.db.models.functions import Now
 
@@ -34,6 +35,7 @@ def lines(process: Process, text: str) -> list[str]:
     return [line for line in found if "Task ledger." not in line]
 
 
+@pytest.mark.full
 def test_a_broken_handler_of_outbox_consume_is_told_once_and_counted(
     database: Database, plant: Plant, workers: Workers
 ) -> None:
@@ -49,6 +51,7 @@ def test_a_broken_handler_of_outbox_consume_is_told_once_and_counted(
     assert lines(consumer, "its account is closed"), "the second fault shows behind the first"
 
 
+@pytest.mark.full
 def test_a_topic_without_a_queue_is_told_once_and_goes_out_once_it_has_one(
     database: Database, rabbitmq: Broker, workers: Workers
 ) -> None:
@@ -86,6 +89,7 @@ def test_a_broken_task_is_told_once_by_each_process_and_counted(
     assert len(lines(worker, "ledger.book: ")) < 40
 
 
+@pytest.mark.full
 def test_a_broken_handler_of_the_local_publisher_is_told_once_and_counted(
     database: Database, workers: Workers
 ) -> None:

@@ -44,6 +44,7 @@ def run_series(folder, server, arguments, **options):
     return results
 
 
+@pytest.mark.full_except("postgresql")
 @pytest.mark.parametrize(
     ("server", "seed", "options"),
     [
@@ -100,6 +101,7 @@ def test_celerys_workers_keep_the_guarantees_of_events_and_durable_tasks(tmp_pat
     assert result["most_rounds"] > 0
 
 
+@pytest.mark.full
 def test_durable_tasks_on_redis_survive_kills_flushes_duplicates_and_backend_outages(tmp_path):
     kinds = "celery.kill celery.child broker.purge broker.duplicate backend.unreachable"
     options = {"woken": True, "broker": False, "redis": True, "gevent": True, "results": True}
@@ -113,6 +115,7 @@ def test_durable_tasks_on_redis_survive_kills_flushes_duplicates_and_backend_out
     assert result["durable_calls"] > 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "options",
     [

@@ -58,6 +58,7 @@ def wait_for(project, aliases, count, kind="shipped"):
     wait_until(has_all, f"{count} orders are {kind} in {aliases}", every=0.1, patience=90)
 
 
+@pytest.mark.full_except("celery")
 @pytest.mark.parametrize("runner", ["outbox_consume", "celery"])
 def test_committed_events_take_effect_once_through_kills_and_an_outage(
     project, north, runner, request
@@ -93,6 +94,7 @@ def test_committed_events_take_effect_once_through_kills_and_an_outage(
         wait_until(partial(project.query, alias, workers), f"{alias} has a heartbeat")
 
 
+@pytest.mark.full
 def test_commands_finish_the_other_databases_and_name_the_one_that_is_down(project, north):
     project.python(PLACE.format(first=0, aliases=ALIASES))
     north.reject()
@@ -105,6 +107,7 @@ def test_commands_finish_the_other_databases_and_name_the_one_that_is_down(proje
     assert "counts" in status["databases"]["south"]
 
 
+@pytest.mark.full
 def test_a_schedule_fires_in_one_database(project):
     project.env["SCHEDULE"] = "1"
     project.start("django outbox_relay")

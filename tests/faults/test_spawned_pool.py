@@ -34,6 +34,7 @@ def test_a_tasks_own_calls_and_revokes_are_stored_and_roll_back(project):
     assert OutboxMessage.objects.get(correlation_id="later").payload["revoked"]
 
 
+@pytest.mark.full
 def test_attempts_reach_the_dashboard_and_a_cold_shutdown_counts_none(woken):
     def handled():
         rows = ConsumerProcess.objects.all()

@@ -47,6 +47,7 @@ def test_the_failure_is_recorded_and_the_process_exits(workers):
     assert not LedgerEntry.objects.exists()
 
 
+@pytest.mark.full
 @on_postgresql
 @pytest.mark.usefixtures("project")
 def test_a_stuck_task_has_the_error_in_its_result(workers, settings, outbox_settings):
@@ -92,6 +93,7 @@ def test_a_batch_that_is_stuck_is_tried_one_by_one(workers):
     wait_until(lambda: states("bulk") == [("dead", 3), ("done", 1), ("done", 1)], "all have ended")
 
 
+@pytest.mark.full
 @on_postgresql
 def test_a_process_that_a_handler_has_frozen_ends(workers):
     order(do="freeze")
@@ -101,6 +103,7 @@ def test_a_process_that_a_handler_has_frozen_ends(workers):
     assert states() == [("pending", 1)]
 
 
+@pytest.mark.full
 @on_postgresql
 def test_without_a_limit_a_handler_that_is_taken_over_uses_up_its_attempts(workers):
     order(do="sleep", seconds=600)
@@ -111,6 +114,7 @@ def test_without_a_limit_a_handler_that_is_taken_over_uses_up_its_attempts(worke
     assert LedgerEntry.objects.count() == 1
 
 
+@pytest.mark.full
 @on_postgresql
 def test_a_last_attempt_that_is_taken_over_is_not_reported_as_a_crash(workers):
     order(do="sleep", seconds=600)
@@ -123,6 +127,7 @@ def test_a_last_attempt_that_is_taken_over_is_not_reported_as_a_crash(workers):
     assert Delivery.objects.dead().get().last_cause == "timed_out"
 
 
+@pytest.mark.full
 @on_postgresql
 def test_on_rabbitmq_interruptions_do_not_use_up_the_deliveries_of_prefetched_messages(
     workers, rabbitmq
@@ -145,6 +150,7 @@ def test_on_rabbitmq_interruptions_do_not_use_up_the_deliveries_of_prefetched_me
     assert len({each["pid"] for each in workers.diary.entries("handling")}) > 6
 
 
+@pytest.mark.full
 @on_postgresql
 def test_a_time_limit_above_consumer_timeout_keeps_the_lease(workers):
     order("patient.work", do="sleep", seconds=4)
@@ -177,6 +183,7 @@ def test_on_rabbitmq_a_stuck_message_uses_up_its_attempts_and_no_other(
     assert [each["attempt"] for each in workers.diary.entries("handled")] == [1, 1]
 
 
+@pytest.mark.full
 @on_postgresql
 def test_a_lone_thread_runs_on_and_is_reported(workers, tmp_path):
     order(do="wait", file=str(tmp_path / "go on"))

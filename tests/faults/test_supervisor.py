@@ -70,6 +70,7 @@ def test_children_work_in_parallel_and_finish_their_handlers_after_sigterm(worke
     assert not alive.exists()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("arguments", [(), ("--processes=1", "--concurrency=2")])
 def test_a_stopped_handler_is_not_retried_and_costs_no_other_an_attempt(
     workers, tmp_path, arguments
@@ -119,6 +120,7 @@ def test_recycling_waits_for_no_handler_abandons_none_and_keeps_the_counts(worke
     assert states() == [("done", 1)] * 8
 
 
+@pytest.mark.full
 def test_a_child_is_recycled_above_the_memory_limit(workers):
     order(2)
     start(workers, "--processes=1", "--max-memory=300")
@@ -132,6 +134,7 @@ def test_a_child_is_recycled_above_the_memory_limit(workers):
     assert after not in before
 
 
+@pytest.mark.full_except("9")
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGINT])
 def test_no_child_outlives_the_supervisor(workers, number):
     order(do="sleep", seconds=600)
@@ -168,6 +171,7 @@ def test_an_interrupted_process_is_replaced_and_its_programs_end_after_its_healt
     assert supervisor.stop() == 0
 
 
+@pytest.mark.full
 def test_programs_end_with_a_worker_that_dies_but_not_with_one_that_is_recycled(workers):
     order(do="start a program")
     start(workers, "--processes=1", "--max-messages=1")
@@ -180,6 +184,7 @@ def test_programs_end_with_a_worker_that_dies_but_not_with_one_that_is_recycled(
     os.killpg(healthy, signal.SIGKILL)
 
 
+@pytest.mark.full
 def test_a_recycled_process_ends_its_pools(workers):
     order(do="keep pools")
     start(workers, "--processes=1", "--max-messages=1")
@@ -187,6 +192,7 @@ def test_a_recycled_process_ends_its_pools(workers):
     wait_until(lambda: all(map(has_ended, pids(workers, "program"))), "both have ended")
 
 
+@pytest.mark.full
 def test_a_forked_child_does_not_keep_the_transaction_of_a_killed_worker_open(workers):
     order(do="fork a detached child", then="die", until=2)
     start(workers, "--processes=1")
@@ -197,6 +203,7 @@ def test_a_forked_child_does_not_keep_the_transaction_of_a_killed_worker_open(wo
         os.kill(pids(workers, "program")[0], signal.SIGKILL)
 
 
+@pytest.mark.full
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux can signal a group for a pipe")
 def test_programs_end_if_the_supervisor_and_their_worker_are_both_killed(workers):
     order(do="start a program", then="sleep", seconds=600, same_group=True)
@@ -210,6 +217,7 @@ def test_programs_end_if_the_supervisor_and_their_worker_are_both_killed(workers
     wait_until(lambda: has_ended(program), "the program has ended", patience=20)
 
 
+@pytest.mark.full
 def test_a_process_that_is_deadlocked_after_an_interruption_is_killed(workers):
     order(do="break logging", until=2)
     supervisor = impatient(workers, "--processes=1", TIMEOUT=1.5)
@@ -221,6 +229,7 @@ def test_a_process_that_is_deadlocked_after_an_interruption_is_killed(workers):
     assert has_ended(pids(workers)[0])
 
 
+@pytest.mark.full
 def test_a_lone_long_handler_runs_on_beside_a_new_process_but_two_are_interrupted(workers):
     order(do="sleep", seconds=600, until=2)
     supervisor = impatient(workers, "--processes=1", CONSUMER_TIMEOUT=1)
@@ -237,6 +246,7 @@ def test_a_lone_long_handler_runs_on_beside_a_new_process_but_two_are_interrupte
     wait_until(lambda: states() == [("done", 2), ("done", 1), ("done", 2)], "both were retried")
 
 
+@pytest.mark.full
 def test_a_process_writes_its_buffered_log_records_when_it_is_recycled(workers, tmp_path):
     log = tmp_path / "shop.txt"
     order(do="log in batches", file=str(log))
@@ -244,6 +254,7 @@ def test_a_process_writes_its_buffered_log_records_when_it_is_recycled(workers, 
     wait_until(lambda: log.exists() and log.read_text() == "booked\n", "the record is written")
 
 
+@pytest.mark.full
 def test_the_supervisor_reaps_children_that_it_has_not_started(workers, tmp_path):
     (tmp_path / "with_a_child.py").write_text(
         "from tests.transports.settings import *\n"
@@ -255,6 +266,7 @@ def test_the_supervisor_reaps_children_that_it_has_not_started(workers, tmp_path
     wait_until(lambda: not zombie.exists(), "it has been reaped")
 
 
+@pytest.mark.full
 def test_reload_ends_the_programs_of_a_handler_that_it_kills(workers):
     order(do="start a program", then="sleep", seconds=600)
     reloader = start(workers, "--reload")
@@ -264,6 +276,7 @@ def test_reload_ends_the_programs_of_a_handler_that_it_kills(workers):
     wait_until(lambda: has_ended(pids(workers, "program")[0]), "it has ended", patience=20)
 
 
+@pytest.mark.full
 def test_reload_survives_a_syntax_error_at_the_start(workers, tmp_path):
     broken = tmp_path / "broken" / "models.py"
     broken.parent.mkdir()
@@ -286,6 +299,7 @@ def test_a_mistake_in_the_setup_ends_the_supervisor(workers, tmp_path):
     assert "migrate" in supervisor.text
 
 
+@pytest.mark.full
 def test_only_a_signal_that_comes_a_second_after_the_first_ends_the_process(monkeypatch):
     exits = []
     monkeypatch.setattr(os, "_exit", exits.append)

@@ -51,6 +51,7 @@ def tour(project: str, **environment: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.full_except("naive times", "autocommit off", "a replica that lags")
 @pytest.mark.parametrize("project", PROJECTS)
 def test_every_command_page_and_probe_works_with(project: str) -> None:
     tour(project)

@@ -28,6 +28,7 @@ class Product(models.Model):
 """
 
 
+@pytest.mark.full_except("apps0")
 @pytest.mark.parametrize("cache", ["cacheops", "cachalot"])
 @pytest.mark.parametrize(
     "apps",

@@ -8,6 +8,16 @@ from tests.support.databases import WITH_MONGODB
 
 #: Whole processes that are started and killed, browsers, and projects that are built from nothing.
 THOROUGH_FOLDERS = {"acceptance", "browser", "deploy", "faults"}
+#: The files that test each database's own SQL. They run on every database for every change.
+CORE_CONTRACT = (
+    "contract/test_conflicts.py",
+    "contract/test_database_*.py",
+    "contract/test_deliveries.py",
+    "contract/test_durable_inbox.py",
+    "contract/test_early_commits.py",
+    "contract/test_fences.py",
+    "contract/test_numbers.py",
+)
 #: The arguments through which a test chooses its database.
 _PARAMETERS = ("database", "vendor", "project")
 _ROOT = f"{Path(__file__).parents[1].as_posix()}/"
@@ -26,7 +36,7 @@ def has_no_quick_test(path):
 
 
 def mark_levels(items, default_database):
-    """Add the markers ``slow``, ``thorough``, ``deep`` and ``other_database``."""
+    """Add the markers ``slow``, ``thorough``, ``deep``, ``full`` and ``other_database``."""
     variants = defaultdict(list)
     for item in items:
         folder = item.path.as_posix().removeprefix(_ROOT).partition("/")[0]
@@ -39,8 +49,10 @@ def mark_levels(items, default_database):
         # .ci/run has a step for Debezium's tests, which installs it.
         if folder == "debezium" or any(alias in each.args for each in item.iter_markers("deep_on")):
             item.add_marker("deep")
+        if any(not _is_one_of(item, each.args) for each in item.iter_markers("full_except")):
+            item.add_marker("full")
         name = next((each for each in _PARAMETERS if params.get(each) in WITH_MONGODB), None)
-        if name and folder != "contract" and not _is_never_a_repeat(item):
+        if name and not _is_never_a_repeat(item):
             # The variants share their other arguments, of which some cannot be compared or hashed.
             others = (id(value) for key, value in params.items() if key != name)
             variants[item.parent, item.originalname, *others].append((params[name], item))
@@ -52,5 +64,12 @@ def mark_levels(items, default_database):
                 item.add_marker("other_database")
 
 
+def _is_one_of(item, cases):
+    """Return whether the id of the test's parameters has one of these parts, which hyphens separate."""
+    return any(f"-{each}-" in f"-{item.callspec.id}-" for each in cases)
+
+
 def _is_never_a_repeat(item):
+    if any(item.path.match(each) for each in CORE_CONTRACT):
+        return True
     return any(mark.name in {"deep", "canary"} for mark in item.iter_markers())

@@ -30,7 +30,7 @@ from tests.contract.model.reference import (
     OUTBOX,
 )
 from tests.contract.model.sequences import SEED, SEQUENCES, THEMES, run_sequence
-from tests.support.databases import on_databases, on_postgresql
+from tests.support.databases import on_databases, on_mysql, on_postgresql
 
 
 @pytest.fixture(autouse=True)
@@ -39,20 +39,19 @@ def in_project(database, monkeypatch):
         yield
 
 
-IN_FULL_RUN = [pytest.mark.thorough, pytest.mark.other_database]
-
-
 @pytest.mark.thorough
 @pytest.mark.timeout(900)
-@on_databases("mysql", "sqlite")
-def test_every_fifth_sequence_holds_on_the_other_databases():
+@on_mysql
+def test_every_fifth_sequence_holds_on_mysql():
     for number in {*range(0, SEQUENCES, 5), SEQUENCES - 1}:  # The last has received events.
         run_sequence(SEED, number, Counter())
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@on_databases("postgresql", *(pytest.param(it, marks=IN_FULL_RUN) for it in ("mysql", "sqlite")))
+@on_databases(
+    "postgresql", *(pytest.param(it, marks=pytest.mark.thorough) for it in ("mysql", "sqlite"))
+)
 def test_the_features_keep_their_promises_together():
     seen, only = Counter(), os.environ.get("TEST_SEQUENCE")
     for number in [int(only)] if only else range(SEQUENCES):

@@ -227,6 +227,7 @@ def test_behind_a_pooler_only_a_silent_statement_fails(database):
             execute("SELECT 1")
 
 
+@pytest.mark.full_except("None")
 @pytest.mark.thorough
 @on_postgresql
 @pytest.mark.parametrize("batch", [None, 2])
@@ -252,6 +253,7 @@ def test_behind_a_pooler_a_silent_handler_releases_its_message(database, batch):
         wait_until(lambda: sorted(booked()) == [1, 2], "the old session has released the inbox row")
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 @on_postgresql
 def test_behind_a_pooler_slow_statements_in_and_after_a_handler_are_left_alone(database):

@@ -104,6 +104,7 @@ def python(tmp_path):
     return run
 
 
+@pytest.mark.full_except("0.11.0")
 @pytest.mark.thorough
 @pytest.mark.parametrize("version", ["0.6.1", "0.7.0", "0.8.1", "0.9.0", "0.11.0"])
 def test_the_versions_that_wagtail_installs_work_on_the_lts_release(python, version):

@@ -95,6 +95,7 @@ def test_a_renamed_field_keeps_its_values_and_its_index(project: SmallProject):
     project.run("$ makemigrations crm", "$ migrate", CHANGED, read, answers="y")
 
 
+@pytest.mark.full
 @with_every_project_database
 def test_a_model_and_its_field_can_be_renamed_at_once_under_an_index_that_keeps_its_name(
     project: SmallProject,
@@ -125,6 +126,7 @@ class Customer(models.Model):
     project.run("$ migrate", CHANGED, read, "$ migrate crm 0001", "$ migrate", read)
 
 
+@pytest.mark.full
 def test_fields_of_a_history_table_and_of_an_abstract_parent_are_renamed_with_one_context(
     project: SmallProject,
 ):
@@ -207,6 +209,7 @@ class Customer(models.Model):
     project.run("$ makemigrations crm", "$ migrate", CHANGED, read)
 
 
+@pytest.mark.full
 def test_two_indexes_can_swap_their_names(project: SmallProject):
     models = (
         HEAD
@@ -227,6 +230,7 @@ class Customer(models.Model):
     project.run("$ makemigrations crm", "$ migrate", CHANGED, read)
 
 
+@pytest.mark.full_except("crm_customer")
 @pytest.mark.parametrize("table", ["crm_customer", "billing_customer"])
 def test_moving_a_model_to_another_app_fails_with_the_context_to_declare(
     project: SmallProject, table: str
@@ -267,6 +271,7 @@ assert state.apps.get_model("billing", "Customer").objects.get().tax_id == "123-
     project.run("$ makemigrations billing", "$ migrate", CHANGED, read, historical)
 
 
+@pytest.mark.full
 def test_squashed_migrations_and_data_migrations_use_the_context_of_a_renamed_field(
     project: SmallProject,
 ):
@@ -337,6 +342,7 @@ class Migration(migrations.Migration):
 """
 
 
+@pytest.mark.full
 def test_a_column_that_was_written_under_both_names_is_repaired(project: SmallProject):
     project.write("crm/models.py", HEAD + CUSTOMER)
     project.run("$ makemigrations crm", "$ migrate", STORE.format(model="Customer", field="tax_id"))
@@ -362,6 +368,7 @@ executor.migrate(executor.loader.graph.leaf_nodes())
     assert "W285" not in project.run("$ outbox_reencrypt crm", "$ migrate", CHANGED, read)
 
 
+@pytest.mark.full
 def test_a_database_that_missed_a_conversion_is_told_to_convert(project: SmallProject):
     project.write("crm/models.py", HEAD + CUSTOMER)
     project.run("$ makemigrations crm", "$ migrate", STORE.format(model="Customer", field="tax_id"))
@@ -374,6 +381,7 @@ def test_a_database_that_missed_a_conversion_is_told_to_convert(project: SmallPr
     project.run(f"$ {command[1]}", "$ migrate", OPEN.format(model="Customer", field="tax_id"))
 
 
+@pytest.mark.full
 def test_commands_and_settings_name_the_parent_of_an_inherited_column(project: SmallProject):
     child = "class Member(Customer):\n    card = EncryptedCharField(max_length=20)\n"
     project.write("crm/models.py", HEAD + CUSTOMER + child)
@@ -393,6 +401,7 @@ with override_settings(OUTBOX_ENCRYPTION=listed):
     assert "List 'crm.customer.tax_id' instead." in project.run(check, fails=True)
 
 
+@pytest.mark.full
 @with_every_project_database
 def test_a_second_column_can_take_the_name_of_the_first(project: SmallProject):
     models = (

@@ -90,6 +90,7 @@ def relay() -> None:
     Relay().drain()
 
 
+@pytest.mark.full_except("rabbitmq")
 @pytest.mark.slow
 def test_every_kind_of_call_inside_a_transaction_is_run_after_its_commit(app: Any) -> None:
     add, total = app.tasks["calls.add"], app.tasks["calls.total"]
@@ -114,6 +115,7 @@ def test_every_kind_of_call_inside_a_transaction_is_run_after_its_commit(app: An
         assert result.get(timeout=PATIENCE) == value, kind
 
 
+@pytest.mark.full_except("redis")
 @pytest.mark.slow
 def test_what_a_running_task_calls_is_run_and_what_it_is_replaced_or_retried_by_too(
     app: Any,

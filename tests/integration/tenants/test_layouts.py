@@ -30,6 +30,7 @@ def commands(heading):
     return [f"$ {line} --once" if "outbox_relay" in line else f"$ {line}" for line in lines]
 
 
+@pytest.mark.full_except("SHARED_APPS")
 @pytest.mark.parametrize("outbox_in", ["SHARED_APPS", "TENANT_APPS"])
 @pytest.mark.thorough
 def test_a_schema_for_each_tenant(schemas, outbox_in):
@@ -79,6 +80,7 @@ def test_without_the_hook_the_inbox_follows_the_relay_into_its_database(database
     databases.run(*MIGRATE[:2], "$ migrate --database acme", *scenarios("relay_without_hook"))
 
 
+@pytest.mark.full_except("TENANT_APPS")
 @pytest.mark.thorough
 @pytest.mark.parametrize("outbox_in", ["SHARED_APPS", "TENANT_APPS"])
 def test_dead_letters_with_a_schema_for_each_tenant(schemas, rabbitmq, outbox_in):
@@ -91,6 +93,7 @@ def test_dead_letters_with_a_schema_for_each_tenant(schemas, rabbitmq, outbox_in
     schemas.run(*migrate, *scenarios("create_schemas", "dead_letters"))
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 def test_dead_letters_with_a_database_for_each_tenant(databases, rabbitmq):
     write_shop(databases, DATABASES + EXAMPLES["settings.py, with a database for each tenant"])
@@ -165,6 +168,7 @@ def live(project, settings, *steps):
     project.run(*steps, "from tests.integration.tenants import life; life.live()")
 
 
+@pytest.mark.full_except("both")
 @pytest.mark.thorough
 @pytest.mark.parametrize("outbox_in", ["SHARED_APPS", "TENANT_APPS", "both"])
 def test_the_life_of_tenants_with_a_schema_each(schemas, outbox_in):
@@ -184,6 +188,7 @@ def test_migrate_stores_the_consumers_topics_in_the_tenants_database(databases):
     databases.run(*MIGRATE, *scenarios("stored_topics"))
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 def test_the_life_of_tenants_with_a_database_each(databases):
     databases.write("tenancy.py", EXAMPLES["tenancy.py"] + TENANTS_WITH_FILES)
@@ -208,6 +213,7 @@ def test_restores_with_the_keys_in_each_schema(schemas):
     restore_a_tenant(schemas, settings, *migrate, *scenarios("create_schemas"))
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 def test_restores_with_the_keys_in_each_database(databases):
     settings = DATABASES + EXAMPLES["settings.py, with a database for each tenant"]
