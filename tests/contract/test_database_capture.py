@@ -21,6 +21,9 @@ from tests.support.databases import (
 )
 from tests.support.threads import PATIENCE, elsewhere
 
+pytestmark = pytest.mark.slow
+
+
 BY_DEBEZIUM = [("invoice.*", {"published_by": "debezium"}), ("#", {})]
 
 

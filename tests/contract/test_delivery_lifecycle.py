@@ -45,6 +45,9 @@ from tests.support.databases import on_every_database, on_postgresql_and_mysql
 from tests.support.deliveries import SETTINGS, book, booked, consume, make_due, send, states
 from tests.support.threads import Worker, wait_for, wait_until
 
+pytestmark = pytest.mark.slow
+
+
 HOUR = timedelta(hours=1)
 
 

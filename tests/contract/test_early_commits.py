@@ -19,6 +19,8 @@ from tests.support.messages import received
 from tests.support.threads import Worker
 from tests.testapp.models import LedgerEntry
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def transport(database, outbox_settings):

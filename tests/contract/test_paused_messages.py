@@ -2,6 +2,7 @@
 
 from datetime import timedelta
 
+import pytest
 from django.core.management import call_command
 from django.db import connection, transaction
 
@@ -25,6 +26,9 @@ from tests.support.rows import LIMITS
 from tests.support.threads import elsewhere
 
 __all__ = ["project"]
+
+pytestmark = pytest.mark.slow
+
 
 messages = OutboxMessage.objects.order_by("id")
 

@@ -28,7 +28,7 @@ from tests.support.threads import Worker, elsewhere, wait_until
 
 __all__ = ["project"]
 
-pytestmark = on_every_database_and_mongodb
+pytestmark = [pytest.mark.slow, on_every_database_and_mongodb]
 
 HOUR = timedelta(hours=1)
 

@@ -21,7 +21,7 @@ from django_outbox.operations.pauses import pause, resume
 from tests.support.databases import on_every_database
 from tests.support.deliveries import SETTINGS, book, booked, consume, make_due, send, states
 
-pytestmark = on_every_database
+pytestmark = [pytest.mark.slow, on_every_database]
 HOUR = timedelta(hours=1)
 
 

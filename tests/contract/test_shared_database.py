@@ -20,6 +20,8 @@ from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
 from tests.support.databases import on_every_database_and_mongodb
 
+pytestmark = pytest.mark.slow
+
 
 def migrate(using="default"):
     output = StringIO()

@@ -19,6 +19,9 @@ from django_outbox.publishers.base import unexpected_error
 from tests.support.journeys import produce, relay_all
 from tests.support.messages import received
 
+pytestmark = pytest.mark.slow
+
+
 LOCAL = {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}}
 VALUE, CAUSE = "Zyxwvut", "Qponmlk"
 FORGED = "x\nFORGED\x1b[2J\x9b\u202e\u2028"

@@ -25,12 +25,13 @@ from tests.support.threads import wait_until
 
 __all__ = ["letters", "plant"]
 
+pytestmark = pytest.mark.slow
+
 
 def counted(client):
     return {row.group.name: row.group.number for row in client.get(PAGE).context["rows"]}
 
 
-@pytest.mark.slow
 def test_a_queue_that_is_too_long_to_list_is_confirmed_with_its_length(
     browse, plant, letters, monkeypatch
 ):
@@ -42,7 +43,6 @@ def test_a_queue_that_is_too_long_to_list_is_confirmed_with_its_length(
     assert client.post(f"{address}&topic=%23", form).status_code == 400
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("place", ["broker", "table"])
 def test_a_letter_links_to_its_event_which_says_who_requeued_it(
     browse, plant, person, outbox_settings, place
@@ -59,7 +59,6 @@ def test_a_letter_links_to_its_event_which_says_who_requeued_it(
     assert "by grace" in browse("view").get(event).text
 
 
-@pytest.mark.slow
 def test_letters_are_counted_listed_and_shown_without_what_is_personal(browse, plant, letters):
     client = browse("view")
     panel = client.get(f"{LIST}dashboard/panel/").content.decode()
@@ -78,7 +77,6 @@ def test_letters_are_counted_listed_and_shown_without_what_is_personal(browse, p
     assert letters[1] not in filtered
 
 
-@pytest.mark.slow
 def test_one_is_requeued_and_the_rest_discarded_each_with_a_reason_in_the_log(
     browse, plant, letters
 ):
@@ -118,7 +116,6 @@ def test_each_action_needs_its_permission_and_looking_its_own(browse, plant, let
     assert plant.broker.count(plant.dead_letter_queue) == 2
 
 
-@pytest.mark.slow
 def test_what_is_personal_in_a_letter_is_revealed_to_who_may_see_it_and_noted(
     browse, plant, person
 ):
@@ -144,7 +141,6 @@ def test_what_is_personal_in_a_letter_is_revealed_to_who_may_see_it_and_noted(
     assert NAME not in allowed.get(page).content.decode()
 
 
-@pytest.mark.slow
 def test_a_dead_letter_queue_that_others_declared_is_reached_once_the_settings_name_it(
     browse, plant, outbox_settings
 ):
@@ -173,7 +169,6 @@ def test_queues_of_other_services_and_what_is_no_letter_are_refused(browse, plan
     assert client.get(PAGE, {"id": "x", "topic": "a..b"}).status_code == 200
 
 
-@pytest.mark.slow
 def test_from_a_queue_that_cannot_be_looked_at_the_others_are_reached(
     browse, plant, letters, outbox_settings
 ):
@@ -193,7 +188,6 @@ def test_without_rabbitmq_the_page_says_so(browse):
     assert browse("view").get(PAGE).status_code == 200
 
 
-@pytest.mark.slow
 def test_a_request_reads_only_the_start_of_a_queue_and_says_so(browse, plant, letters, monkeypatch):
     monkeypatch.setattr("django_outbox.operations.dead_letters.stores.REACH", 1)
     client = browse("view", "discard")
@@ -205,7 +199,6 @@ def test_a_request_reads_only_the_start_of_a_queue_and_says_so(browse, plant, le
     assert len(plant.dead_letters(2)) == 2
 
 
-@pytest.mark.slow
 def test_moved_letters_are_listed_and_shown_without_what_is_personal(
     browse, plant, letters, outbox_settings
 ):
@@ -220,7 +213,6 @@ def test_moved_letters_are_listed_and_shown_without_what_is_personal(
     assert NAME not in shown
 
 
-@pytest.mark.slow
 def test_a_long_list_is_summarised_and_a_letter_shows_its_cause(
     browse, plant, outbox_settings, monkeypatch
 ):
@@ -241,7 +233,6 @@ def test_a_long_list_is_summarised_and_a_letter_shows_its_cause(
     assert escape(advice_for("missing_key")) in client.get(PAGE, {"id": rare.id}).text
 
 
-@pytest.mark.slow
 @on_every_database
 def test_all_matching_leaves_letters_that_were_moved_after_the_count(
     browse, plant, outbox_settings, monkeypatch
@@ -270,7 +261,6 @@ def test_all_matching_leaves_letters_that_were_moved_after_the_count(
     assert set(left) == {failed_again.id, late.id}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("place", ["broker", "table"])
 def test_resolving_a_call_requeues_its_dead_letter_for_those_who_may(
     browse, plant, letters, outbox_settings, place
@@ -290,7 +280,6 @@ def test_resolving_a_call_requeues_its_dead_letter_for_those_who_may(
     assert plant.broker.channel.basic_get(plant.queue, auto_ack=True)[1].message_id == letters[1]
 
 
-@pytest.mark.slow
 def test_the_search_finds_a_stored_dead_letter_without_an_outbox_row(
     browse, plant, outbox_settings
 ):

@@ -14,6 +14,9 @@ import django_outbox.admin
 from django_outbox.models import AuditEntry, RelayProcess
 from tests.integration.admin.conftest import LIST, make
 
+pytestmark = pytest.mark.slow
+
+
 MAIN = ["Dashboard", "Consumers and tasks", "Messages", "Dead letters", "Pauses"]
 OVERRIDE = "\u202e"
 
@@ -39,7 +42,6 @@ def owner(database, client):
     return client
 
 
-@pytest.mark.slow
 def test_the_index_has_the_main_pages_and_the_dashboard_links_to_the_others(owner):
     main = entries(owner.get("/admin/"))
     assert list(main)[: len(MAIN)] == MAIN
@@ -110,7 +112,6 @@ def test_stored_text_cannot_reverse_a_page(owner):
     assert f'value="{error}"' in unescape(filtered.text)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(django.VERSION < (6, 1), reason="the admin has nonces from Django 6.1")
 def test_every_script_and_style_has_the_nonce(owner, settings):
     settings.MIDDLEWARE = [

@@ -23,6 +23,9 @@ from tests.integration.admin.conftest import (
 )
 from tests.support.databases import on_every_database
 
+pytestmark = pytest.mark.slow
+
+
 OLD = "2026a:{state}:{key}"
 KEY = "ViH1cIZhaByRskHXdEwbcC/ihLuaMwu7j3wdF3W6uYs="
 NEW = "2027a:primary:o1dJz1bJ4bNq9RkXwzKD8l8Xrme4S8s0mAKK5s0q2Wc="
@@ -42,7 +45,6 @@ def life(page: str) -> list[str]:
     return re.findall(r'<li class="outbox-event[^"]*"><strong>(.*?)</strong>', page)
 
 
-@pytest.mark.slow
 @on_every_database
 def test_a_page_tells_the_life_of_a_message_in_any_state(browse):
     messages = one_in_every_state()
@@ -85,7 +87,6 @@ def test_the_permission_to_reveal_does_not_include_the_arguments_of_a_task(brows
         assert f"{LIST}{call.pk}/reveal/" not in page
 
 
-@pytest.mark.slow
 @on_every_database
 def test_a_blocked_message_names_the_one_that_blocks_it_and_that_one_what_waits(browse):
     mine = {"aggregate_type": "invoice", "aggregate_id": "7"}
@@ -128,7 +129,6 @@ def test_the_last_error_is_explained(browse):
     assert "outbox_topology" in page
 
 
-@pytest.mark.slow
 def test_advice_to_requeue_stands_only_where_that_can_be_done(browse):
     client = browse("view", "requeue")
     for message in one_in_every_state().values():
@@ -151,7 +151,6 @@ def test_a_message_that_is_gone_leads_back_to_the_list(browse):
         assert [told.level_tag for told in answer.context["messages"]] == ["warning"]
 
 
-@pytest.mark.slow
 def test_an_act_that_a_message_cannot_take_is_not_offered(browse):
     client = browse("view", "requeue", "discard", "replay")
     offered = {

@@ -34,6 +34,8 @@ from tests.support import services
 from tests.support.databases import needs_postgresql, on_every_database
 from tests.support.threads import Worker, wait_for
 
+pytestmark = pytest.mark.slow
+
 
 def shown(client: Any, query: str = "") -> set[str]:
     """The topics of the rows that the list shows."""
@@ -63,7 +65,6 @@ def test_a_row_says_what_state_its_message_is_in(browse):
     assert all(topic == state for topic, state in rows)
 
 
-@pytest.mark.slow
 @on_every_database
 def test_topic_error_and_time_of_creation_narrow_the_list(browse):
     old = timezone.now() - hours(48)
@@ -216,7 +217,6 @@ def test_a_message_is_found_by_its_id(browse):
     assert answer["Location"] == f"{LIST}{wanted.pk}/change/"
 
 
-@pytest.mark.slow
 @on_every_database
 @pytest.mark.parametrize("status", [Status.PENDING, Status.PUBLISHED])
 def test_messages_are_found_by_aggregate_and_correlation_id(status, browse):
@@ -339,7 +339,6 @@ def test_who_may_not_see_messages_does_not(browse):
             assert client.get(f"{LIST}{path}").status_code == 403
 
 
-@pytest.mark.slow
 def test_what_a_message_says_is_escaped(browse):
     message = make(topic="<b>t</b>", last_error="<script>e</script>", aggregate_id="<i>a</i>")
     make(Status.PENDING, payload={"<u>k</u>": "</pre><script>"}, correlation_id="<s>c</s>")

@@ -21,6 +21,9 @@ from tests.support.status import health
 
 __all__ = ["shop"]
 
+pytestmark = pytest.mark.slow
+
+
 NOON = 1_798_718_400
 
 

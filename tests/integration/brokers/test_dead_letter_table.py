@@ -45,6 +45,9 @@ from tests.support.threads import wait_until
 
 __all__ = ["plant", "rings"]
 
+pytestmark = pytest.mark.slow
+
+
 rows = StoredDeadLetter.objects.order_by("id")
 
 
@@ -58,7 +61,6 @@ def statuses():
     return list(rows.values_list("status", flat=True))
 
 
-@pytest.mark.slow
 @on_every_database_and_mongodb
 def test_letters_are_moved_searched_counted_requeued_discarded_and_pruned(plant, monkeypatch):
     monkeypatch.setattr(dead_letter_table, "STEP", 2)
@@ -174,7 +176,6 @@ def test_a_letter_that_is_too_large_stays_on_the_broker_and_blocks_no_other(plan
     assert f"{plant.dead_letter_queue}@broker" in run()
 
 
-@pytest.mark.slow
 def test_any_bytes_are_kept_encrypted_and_follow_a_key_rotation(plant, rings):
     body, at = b"Ada Lovelace \xff\0", {"x-outbox-dead-at": "0001-01-01T00:00:00+14:00"}
     properties = pika.BasicProperties(headers={"name": b"\xfe", **at}, type="t" * 255)
@@ -204,7 +205,6 @@ def store(plant, body):
     move(plant)
 
 
-@pytest.mark.slow
 def test_a_field_inside_a_letter_holds_its_key_until_it_is_reencrypted(plant, rings):
     body = encrypted_body()
     rings(default=[entry("longer"), entry("a", "retired")])
@@ -275,7 +275,6 @@ def test_dead_rows_expire_only_if_the_retention_says_so(plant, outbox_settings):
     assert statuses() == ["dead"]
 
 
-@pytest.mark.slow
 def test_outbox_consume_moves_what_it_has_dead_lettered(plant):
     plant.send_to_queue(b"not an event", pika.BasicProperties(message_id=str(uuid4())))
     wait_for(plant, plant.queue, 1)
@@ -298,7 +297,6 @@ def test_a_running_mover_notices_new_dead_letters(plant, monkeypatch):
     stop.close()
 
 
-@pytest.mark.slow
 def test_a_message_that_fails_again_during_a_requeue_is_not_requeued_twice(plant, monkeypatch):
     stored, unmoved = make_messages(2)
     give_up(plant, stored)

@@ -33,6 +33,9 @@ from tests.support.rabbitmq import Broker
 from tests.support.registries import forget_event_type
 from tests.support.threads import elsewhere, wait_until
 
+pytestmark = pytest.mark.slow
+
+
 Settings = Callable[..., None]
 
 
@@ -87,7 +90,6 @@ def test_a_reason_forges_no_line_and_controls_no_terminal(plant):
         assert r"x\nFORGED\u001b[2J\u202e" in text
 
 
-@pytest.mark.slow
 def test_however_often_people_look_no_letter_is_lost(plant):
     give_up(plant, *make_messages(3))
     for _ in range(25):  # more often than the default limit of RabbitMQ 4 allows
@@ -95,7 +97,6 @@ def test_however_often_people_look_no_letter_is_lost(plant):
     assert len(plant.dead_letters(3)) == 3
 
 
-@pytest.mark.slow
 @quorum
 @pytest.mark.parametrize("arguments", [{}, {"x-max-length": 1000}])
 def test_a_queue_that_counts_looks_is_left_alone(plant, arguments):
@@ -133,7 +134,6 @@ def test_a_policy_s_delivery_limit_is_seen_through_the_management_api(
         plant.remove()
 
 
-@pytest.mark.slow
 @quorum
 def test_a_quorum_queue_without_a_limit_of_its_own_has_one_from_rabbitmq_4_on(plant):
     """Seen on 4.3: a letter that came with the count of its work queue was gone after one look."""
@@ -163,7 +163,6 @@ def test_a_quorum_queue_without_a_limit_of_its_own_has_one_from_rabbitmq_4_on(pl
     channel.queue_delete(dead)
 
 
-@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 def test_what_is_requeued_is_handled_as_if_for_the_first_time(plant):
     bad = make_message()
@@ -244,7 +243,6 @@ def test_the_arguments_of_a_django_task_are_not_shown(plant):
     assert "Friederike" not in text
 
 
-@pytest.mark.slow
 def test_what_is_no_event_is_listed_and_its_content_not_shown(plant):
     plant.send_to_queue(b"Friederike \xff", pika.BasicProperties(), plant.dead_letter_queue)
     plant.wait_for_dead(1)
@@ -255,7 +253,6 @@ def test_what_is_no_event_is_listed_and_its_content_not_shown(plant):
     assert "not shown" in run("--id", letter)
 
 
-@pytest.mark.slow
 def test_a_task_that_celery_gave_up_is_shown_and_has_all_its_attempts_again(plant):
     message = make_message(17)
     notes = {"x-outbox-reason": "ValueError", "x-outbox-queue": plant.queue, "retries": 9}
@@ -270,7 +267,6 @@ def test_a_task_that_celery_gave_up_is_shown_and_has_all_its_attempts_again(plan
     assert json.loads(body)[0][0]["id"] == str(message.id)
 
 
-@pytest.mark.slow
 def test_letters_of_a_queue_that_others_declared_go_back_to_where_rabbitmq_took_them_from(plant):
     """As Celery's own queues are, with a dead-letter exchange by a policy or an argument."""
     work, dead = f"{plant.queue}.celery", f"{plant.queue}.celery.failed"
@@ -318,7 +314,6 @@ def test_a_missing_permission_is_told_and_nothing_is_touched(plant, outbox_setti
     assert len(plant.dead_letters(1)) == 1
 
 
-@pytest.mark.slow
 def test_two_people_who_look_at_the_same_time_both_see_every_letter(plant):
     give_up(plant, *make_messages(150))
     looks = [elsewhere(run) for _ in range(4)]
@@ -340,7 +335,6 @@ def test_who_waits_too_long_for_another_visit_is_told(plant, monkeypatch):
     assert "Another process" in told[0]
 
 
-@pytest.mark.slow
 def test_a_broker_that_goes_away_amid_a_requeue_loses_nothing(plant, outbox_settings):
     messages = make_messages(300)
     give_up(plant, *messages)
@@ -371,7 +365,6 @@ def test_a_broker_that_goes_away_amid_a_requeue_loses_nothing(plant, outbox_sett
     assert there == {each.id for each in messages}
 
 
-@pytest.mark.slow
 def test_of_a_long_queue_the_first_thousand_and_the_number_are_shown(plant):
     messages = make_messages(1_050)
     give_up(plant, *messages)
@@ -382,7 +375,6 @@ def test_of_a_long_queue_the_first_thousand_and_the_number_are_shown(plant):
     assert plant.broker.count(plant.dead_letter_queue) == 1_049
 
 
-@pytest.mark.slow
 @quorum
 def test_stats_and_metrics_count_them_and_live_without_a_broker(database, plant, outbox_settings):
     def scraped() -> dict[str, float]:

@@ -21,6 +21,9 @@ from tests.support.registries import forget_event_type
 
 __all__ = ["shop"]
 
+pytestmark = pytest.mark.slow
+
+
 RELAY = "django_outbox.tasks.relay"
 
 

@@ -17,6 +17,8 @@ from tests.support.durable_shop import book, durable
 
 __all__ = ["durable", "no_app_stays", "shop"]
 
+pytestmark = pytest.mark.slow
+
 
 def reported(code=""):
     """Return the messages of the check with this id, or of all the package's ordinary checks."""

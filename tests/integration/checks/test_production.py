@@ -23,6 +23,9 @@ from tests.support.registries import forget_event_type
 from tests.support.services import session_name
 from tests.support.threads import wait_until
 
+pytestmark = pytest.mark.slow
+
+
 RUNNING = {"deploy": True, "databases": ["default"]}
 
 
@@ -147,7 +150,6 @@ def test_an_outbox_that_works_is_reported_for_nothing(database, only):
     assert not only("W020", "W021", "W022", "W023", "W028", **RUNNING)
 
 
-@pytest.mark.slow
 def test_a_relay_that_was_never_seen_or_long_ago_is_reported(database, only):
     (message,) = only("W020", **RUNNING)
     assert message.id == "django_outbox.W020"
@@ -189,7 +191,6 @@ def test_a_table_that_is_rarely_vacuumed_is_reported(database, only, change, bac
     assert OutboxMessage._meta.db_table in message.msg
 
 
-@pytest.mark.slow
 @on_postgresql
 def test_a_server_that_vacuums_nothing_is_reported(database, only):
     with connections["default"].cursor() as cursor:
@@ -204,7 +205,6 @@ def test_a_server_that_vacuums_nothing_is_reported(database, only):
     assert message.id == "django_outbox.W027"
 
 
-@pytest.mark.slow
 @on_postgresql
 def test_a_session_that_holds_back_vacuum_is_named_with_its_age(database, only, outbox_settings):
     outbox_settings(ALERT_AGE=0.001)
@@ -220,7 +220,6 @@ def test_a_session_that_holds_back_vacuum_is_named_with_its_age(database, only, 
     assert not only("W023", **RUNNING)
 
 
-@pytest.mark.slow
 @on_postgresql
 def test_a_long_query_that_holds_back_vacuum_is_named_without_its_text(
     database, only, outbox_settings
@@ -248,7 +247,6 @@ def test_a_long_query_that_holds_back_vacuum_is_named_without_its_text(
     assert "Jane" not in f"{message.msg} {message.hint}"
 
 
-@pytest.mark.slow
 @on_postgresql
 def test_a_session_that_holds_nothing_back_is_not_reported(database, only, outbox_settings):
     outbox_settings(ALERT_AGE=0.001)
@@ -258,7 +256,6 @@ def test_a_session_that_holds_nothing_back_is_not_reported(database, only, outbo
     connections["postgresql"].close()
 
 
-@pytest.mark.slow
 @on_postgresql
 def test_tables_that_may_not_be_read_are_said_so_and_no_error(database, only):
     connection = connections["default"]
@@ -275,7 +272,6 @@ def test_tables_that_may_not_be_read_are_said_so_and_no_error(database, only):
     assert message.id == "django_outbox.W028"
 
 
-@pytest.mark.slow
 def test_nothing_is_asked_of_a_database_that_is_not_named(database, only):
     assert not only("W020", deploy=True)
     assert not only("W020", databases=["default"])

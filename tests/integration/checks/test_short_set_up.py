@@ -26,6 +26,9 @@ from django_outbox.messages.routing import DJANGO_TASKS, matches
 from tests.support.pages import section
 from tests.support.small_project import SETTINGS, small_project
 
+pytestmark = pytest.mark.slow
+
+
 APP = f"{__name__}:shop"
 SEND_TO = {"invoices": {"invoice.*": "ledger.book"}}
 LOCAL = {"BACKEND": conf.LOCAL_PUBLISHER}
@@ -271,7 +274,6 @@ class A:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "declaration",
     [

@@ -28,6 +28,8 @@ from tests.support.messages import received
 
 __all__ = ["no_app_stays", "shop"]
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def mail(shop, monkeypatch):

@@ -38,7 +38,7 @@ from tests.support.strategies import nested
 from tests.support.threads import Worker, wait_for
 from tests.testapp.models import LedgerEntry
 
-pytestmark = on_every_database
+pytestmark = [pytest.mark.slow, on_every_database]
 
 
 class Timeout(Exception):

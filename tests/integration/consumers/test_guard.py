@@ -37,7 +37,7 @@ from tests.support.messages import received
 from tests.support.threads import PATIENCE, elsewhere, wait_until
 from tests.testapp.models import LedgerEntry
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 forks = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 
 
@@ -272,7 +272,6 @@ def test_an_idle_in_transaction_timeout_counts_as_an_attempt(then):
     assert_only_the_next_one_succeeds()
 
 
-@pytest.mark.slow
 @on_postgresql_and_mysql
 def test_an_idle_timeout_counts_as_an_attempt_even_if_the_server_gives_no_reason(monkeypatch):
     options = connection.settings_dict.setdefault("OPTIONS", {})

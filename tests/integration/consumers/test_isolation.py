@@ -28,6 +28,9 @@ from tests.support.key_service import key_provider_down
 from tests.support.messages import received
 from tests.support.ports import free_port
 
+pytestmark = pytest.mark.slow
+
+
 HANDLED = Ack(Processed.HANDLED)
 ESCAPING = [
     SystemExit(1),

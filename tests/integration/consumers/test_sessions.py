@@ -23,6 +23,9 @@ from tests.testapp.models import LedgerEntry
 
 __all__ = ["shop"]
 
+pytestmark = pytest.mark.slow
+
+
 SQL = {
     "postgresql": {
         "session": "SELECT pg_backend_pid()",

@@ -24,6 +24,9 @@ from tests.support.journeys import produce
 from tests.support.outages import database_away
 from tests.support.threads import elsewhere
 
+pytestmark = pytest.mark.slow
+
+
 urlpatterns = [path("health/", HealthView.as_view())]
 
 

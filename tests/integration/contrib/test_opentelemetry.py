@@ -32,6 +32,8 @@ from tests.testapp.models import LedgerEntry
 
 __all__ = ["plant"]
 
+pytestmark = pytest.mark.slow
+
 
 class Traces:
     """The spans that were ended, by the first word of their name."""
@@ -147,7 +149,6 @@ def test_inside_another_span_the_process_span_is_its_child_and_stays_linked(data
     assert linked(processed) == {traces.only("create").context.span_id}
 
 
-@pytest.mark.slow
 def test_a_round_larger_than_the_sdks_limit_keeps_every_link(database, plant, settings, traces):
     settings.OUTBOX = plant.outbox
     count = LINKS_PER_SPAN + 5

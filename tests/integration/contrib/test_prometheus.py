@@ -37,6 +37,8 @@ from tests.support.threads import elsewhere
 
 __all__ = ["plant"]
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def registry() -> Iterator[CollectorRegistry]:
@@ -51,7 +53,6 @@ def value(registry: CollectorRegistry, name: str, **labels: str) -> float | None
     return registry.get_sample_value(f"django_outbox_{name}", labels)
 
 
-@pytest.mark.slow
 def test_the_way_of_a_message_through_a_broker_is_counted_and_timed(
     database, plant, settings, registry
 ):

@@ -36,6 +36,9 @@ from tests.support.databases import (
 )
 from tests.support.rows import new_message, write
 
+pytestmark = pytest.mark.slow
+
+
 OUTBOX = OutboxMessage._meta.db_table
 
 
@@ -239,7 +242,6 @@ def schema():
         }
 
 
-@pytest.mark.slow
 @on_postgresql_and_mysql
 def test_a_migration_behind_a_backup_holds_no_lock_and_is_not_half_applied(database, monkeypatch):
     """0014 creates a table and alters the deliveries before it needs the outbox."""
@@ -330,7 +332,6 @@ def zero_downtime_backend(database, monkeypatch, settings):
     monkeypatch.setattr(connection.features, "supports_combined_alters", False)
 
 
-@pytest.mark.slow
 @on_postgresql
 def test_the_zero_downtime_backend_gets_the_same_schema_even_behind_a_backup(
     zero_downtime_backend, monkeypatch
@@ -350,7 +351,6 @@ def test_the_zero_downtime_backend_gets_the_same_schema_even_behind_a_backup(
     assert schema() == before
 
 
-@pytest.mark.slow
 @on_postgresql
 def test_a_migration_that_is_stopped_on_the_zero_downtime_backend_can_be_finished(
     zero_downtime_backend,

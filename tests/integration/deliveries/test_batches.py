@@ -22,6 +22,7 @@ from tests.support.databases import on_postgresql
 from tests.support.deliveries import book, booked, consume, send, states
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.usefixtures("transport"),
     on_postgresql,
 ]

@@ -13,7 +13,7 @@ from tests.support.databases import on_every_database
 from tests.support.deliveries import book, booked, consume, send
 from tests.support.tables import empty_tables
 
-pytestmark = pytest.mark.usefixtures("transport")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("transport")]
 APPS = ["django_outbox", "django_outbox_encryption", "django_outbox_webhooks"]
 
 

@@ -24,6 +24,7 @@ from tests.support.deliveries import send
 from tests.support.threads import elsewhere, wait_until
 
 pytestmark = [
+    pytest.mark.slow,
     on_postgresql,
     pytest.mark.usefixtures("transport"),
 ]
@@ -100,7 +101,6 @@ def pages_for_an_event(dispatcher, **options):
     return pages[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dispatcher", [("auto", 0), ("poll", 0)], indirect=True)
 @pytest.mark.parametrize("aggregate", [None, "a"])
 def test_an_event_reads_few_pages_even_if_an_old_snapshot_keeps_many_dead_rows(
@@ -131,7 +131,6 @@ def test_no_other_index_offers_an_incremental_sort_for_the_next_delivery_of_an_a
         transaction.set_rollback(True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dispatcher", [("auto", 300)], indirect=True)
 def test_idle_consumers_do_not_increase_the_pages_read_for_an_event(dispatcher):
     assert pages_for_an_event(dispatcher) < 150

@@ -46,7 +46,7 @@ from tests.support.deliveries import (
 from tests.support.proxy import TcpProxy
 from tests.support.threads import PATIENCE, elsewhere, wait_for, wait_until
 
-pytestmark = pytest.mark.usefixtures("transport")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("transport")]
 
 
 @pytest.fixture
@@ -59,7 +59,6 @@ def fan_out():
     Relay().drain()
 
 
-@pytest.mark.slow
 @on_postgresql_and_mysql
 def test_threads_run_one_consumer_at_the_same_time():
     barrier = threading.Barrier(3, timeout=PATIENCE)
@@ -74,7 +73,6 @@ def test_threads_run_one_consumer_at_the_same_time():
         wait_until(lambda: sorted(booked()) == [1, 2, 3], "all three have run")
 
 
-@pytest.mark.slow
 @on_every_database
 def test_threads_keep_the_order_of_each_aggregate():
     consumer("order.#", name="ledger")(lambda message: book(message, message.aggregate_id))
@@ -86,7 +84,6 @@ def test_threads_keep_the_order_of_each_aggregate():
     assert [booked(each) for each in "abc"] == [list(range(12))] * 3
 
 
-@pytest.mark.slow
 @on_postgresql_and_mysql
 def test_a_consumer_that_hangs_in_every_thread_does_not_stop_another(monkeypatch):
     monkeypatch.setattr(workers, "OCCUPIED_AFTER", 0.05)
@@ -102,7 +99,6 @@ def test_a_consumer_that_hangs_in_every_thread_does_not_stop_another(monkeypatch
         go_on.set()
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("large_claims")
 def test_a_consumer_with_a_backlog_does_not_starve_another_consumer():
     calls = []
@@ -114,7 +110,6 @@ def test_a_consumer_with_a_backlog_does_not_starve_another_consumer():
     assert calls.index("ledger") <= 10
 
 
-@pytest.mark.slow
 @on_postgresql_and_mysql
 @pytest.mark.usefixtures("large_claims")
 def test_a_slow_handlers_lease_is_extended_and_the_other_claimed_deliveries_are_released(
@@ -175,7 +170,6 @@ def test_the_process_ends_after_max_messages():
     assert states("mail") == [("pending", 0)] * 3
 
 
-@pytest.mark.slow
 @on_postgresql
 def test_free_threads_keep_working_while_a_long_handler_delays_recycling(monkeypatch):
     monkeypatch.setattr(recycling, "PATIENCE", 0.05)
@@ -192,7 +186,6 @@ def test_free_threads_keep_working_while_a_long_handler_delays_recycling(monkeyp
     assert states("slow") == [("done", 1)]
 
 
-@pytest.mark.slow
 @on_postgresql
 def test_a_commit_wakes_the_worker_which_otherwise_sleeps(outbox_settings, monkeypatch):
     def counted(store, *arguments, survey=PostgreSQLStore.survey):
@@ -210,7 +203,6 @@ def test_a_commit_wakes_the_worker_which_otherwise_sleeps(outbox_settings, monke
     assert len(surveys) <= 20
 
 
-@pytest.mark.slow
 @on_postgresql_and_mysql
 @pytest.mark.usefixtures("large_claims")
 def test_a_claimed_delivery_that_a_request_has_locked_waits_without_delaying_others():
@@ -255,7 +247,6 @@ def test_an_outage_of_one_consumers_database_leaves_its_deliveries_pending_and_o
     assert states("elsewhere") == [("pending", 0), ("pending", 0)]
 
 
-@pytest.mark.slow
 @on_postgresql_and_mysql
 @pytest.mark.usefixtures("large_claims")
 def test_the_worker_waits_out_an_outage_and_counts_no_attempt(outbox_settings):
@@ -354,7 +345,6 @@ def test_a_crash_in_another_thread_does_not_use_up_a_last_attempt():
     assert states() == [("dead", 1)] * 2
 
 
-@pytest.mark.slow
 @on_postgresql_and_mysql
 def test_the_last_attempt_of_an_interrupted_delivery_runs_alone_and_is_counted():
     @consumer("order.#", name="ledger", max_attempts=1)

@@ -35,7 +35,7 @@ from .tasks import FAILED, READY, SUCCESSFUL, Refused
 
 __all__ = ["plant"]
 
-pytestmark = pytest.mark.usefixtures("project")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project")]
 
 
 @task
@@ -82,7 +82,6 @@ def slow():
     time.sleep(0.3)
 
 
-@pytest.mark.slow
 @on_every_database
 def test_each_task_has_its_own_number_of_attempts(run):
     results = [once.enqueue(), tasks.book_and_fail.enqueue("ledger"), patient.enqueue()]
@@ -94,7 +93,6 @@ def test_each_task_has_its_own_number_of_attempts(run):
     assert [*map(outcome, results)] == [(FAILED, 1), (FAILED, 2), (FAILED, 4)]
 
 
-@pytest.mark.slow
 def test_a_task_waits_for_its_own_delays_and_repeats_the_last(run):
     patient.enqueue()
     for delay in (timedelta(minutes=10), timedelta(hours=5), timedelta(hours=5)):
@@ -143,7 +141,6 @@ def test_a_tasks_time_limit_may_be_longer_than_that_of_the_settings(outbox_setti
     assert outcome(result) == (SUCCESSFUL, 1)
 
 
-@pytest.mark.slow
 def test_the_settings_override_single_options_even_of_waiting_tasks(run, project):
     results = [patient.enqueue(), tasks.book_and_fail.enqueue("ledger")]
     project(
@@ -157,7 +154,6 @@ def test_the_settings_override_single_options_even_of_waiting_tasks(run, project
     assert [*map(outcome, results)] == [(FAILED, 4), (FAILED, 1)]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("run")
 def test_drain_makes_one_attempt_at_a_time_and_knows_the_last():
     result, outbox, seen = impatient.enqueue(), Outbox(), []
@@ -168,7 +164,6 @@ def test_drain_makes_one_attempt_at_a_time_and_knows_the_last():
     assert seen == [(READY, 1), (READY, 2), (FAILED, 3), (FAILED, 3)]
 
 
-@pytest.mark.slow
 def test_the_options_apply_on_rabbitmq(plant, settings):
     settings.OUTBOX = {**plant.outbox, "CONSUMERS": TWO}
     results = [impatient.enqueue(), hang.enqueue()]

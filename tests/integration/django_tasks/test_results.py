@@ -28,7 +28,7 @@ from tests.support.tasks import (
     task_started,
 )
 
-pytestmark = pytest.mark.usefixtures("project")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project")]
 
 SECRET = "Zyxwvut-Qrstu"
 
@@ -156,7 +156,6 @@ def test_a_task_that_is_discarded_before_it_has_run_has_failed_and_says_why():
     assert "discarded: merged into 43" in result.errors[0].traceback
 
 
-@pytest.mark.slow
 def test_a_result_is_pruned_after_its_message(outbox_settings):
     result, kept = tasks.book.enqueue("ledger"), tasks.book.enqueue("ledger")
     relay_all()

@@ -40,6 +40,9 @@ from .tasks import FAILED, SUCCESSFUL
 
 __all__ = ["browse"]
 
+pytestmark = pytest.mark.slow
+
+
 begun, released = threading.Semaphore(0), threading.Event()
 
 
@@ -100,7 +103,6 @@ def as_killed():
     Delivery.objects.update(lease_expires_at=now + timedelta(hours=1))
 
 
-@pytest.mark.slow
 @on_postgresql_and_mysql
 def test_a_stopped_task_is_rolled_back_and_its_neighbour_loses_nothing(caplog):
     mistake, other = export.enqueue(1), export.enqueue(2)
@@ -121,7 +123,6 @@ def test_a_stopped_task_is_rolled_back_and_its_neighbour_loses_nothing(caplog):
     ]
 
 
-@pytest.mark.slow
 @on_every_database
 def test_a_task_without_a_transaction_may_be_partly_done():
     result = export_in_parts.enqueue(1)
@@ -132,7 +133,6 @@ def test_a_task_without_a_transaction_may_be_partly_done():
     assert (result.status, booked()) == (FAILED, [1])
 
 
-@pytest.mark.slow
 @on_postgresql
 def test_the_command_cancels_a_running_query():
     result, output = query.enqueue(), StringIO()
@@ -141,7 +141,6 @@ def test_the_command_cancels_a_running_query():
     assert "rolled back" in output.getvalue()
 
 
-@pytest.mark.slow
 @on_postgresql
 def test_a_task_that_is_faster_than_the_interruption_has_finished(monkeypatch):
     monkeypatch.setattr(leases, "_check", lambda alias, kept: None)
@@ -152,7 +151,6 @@ def test_a_task_that_is_faster_than_the_interruption_has_finished(monkeypatch):
     assert (stopped(result.id), booked()) == (StopOutcome.FINISHED, [1])
 
 
-@pytest.mark.slow
 @on_postgresql
 @pytest.mark.parametrize("aggregate", [None, "17"])
 def test_only_the_chosen_message_of_a_batch_is_stopped(monkeypatch, aggregate):

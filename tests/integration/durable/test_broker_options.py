@@ -14,6 +14,8 @@ from django_outbox.models import OutboxMessage
 from tests.support.databases import on_every_database
 from tests.support.durable_shop import book, booked
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def pay(durable):

@@ -44,6 +44,9 @@ from tests.support.threads import wait_until
 
 __all__ = ["no_app_stays"]
 
+pytestmark = pytest.mark.slow
+
+
 MIB = 1024 * 1024
 
 
@@ -112,7 +115,6 @@ def read_only():
 
 
 @on_every_database
-@pytest.mark.slow
 def test_eight_mebibytes_are_stored_encrypted_and_more_are_refused(durable, measure):
     durable.app.conf.accept_content = ["json", "pickle"]
     measure.apply_async([os.urandom(8 * MIB - 200)], serializer="pickle")
@@ -258,7 +260,6 @@ def test_a_name_is_looked_up_beside_a_failed_transaction(durable, task):
 
 
 @on_postgresql_and_mysql
-@pytest.mark.slow
 def test_a_call_does_not_wait_forever_for_its_callers_lock(durable, task, caplog):
     earlier, other = task.delay(0), task.delay(0)
     with transaction.atomic():

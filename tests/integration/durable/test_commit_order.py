@@ -9,6 +9,8 @@ from django.db import transaction
 
 from django_outbox.durable.calls import commit_order
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def task(durable):

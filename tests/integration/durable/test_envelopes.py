@@ -33,6 +33,9 @@ from tests.support.databases import on_every_database, on_postgresql_and_mysql
 from tests.support.durable_shop import book, booked, outcomes
 from tests.support.inline_worker import InlineWorker
 
+pytestmark = pytest.mark.slow
+
+
 TICK = 5
 
 
@@ -135,7 +138,6 @@ def test_a_flushed_queue_gets_each_envelope_once(durable, pay):
     assert kinds(durable.shop.take()).count(ENVELOPE) == 3
 
 
-@pytest.mark.slow
 def test_a_standing_backlog_gets_no_duplicates_and_ever_fewer_markers(durable, pay):
     with transaction.atomic():
         for amount in range(300):

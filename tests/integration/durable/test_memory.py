@@ -16,6 +16,9 @@ from django_outbox.durable.calls import storing
 from django_outbox.exceptions import MessageTooLarge, PostponeMessage, RejectMessage
 from tests.support.durable_shop import outcomes
 
+pytestmark = pytest.mark.slow
+
+
 SIZE = 40_000
 
 

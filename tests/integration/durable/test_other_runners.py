@@ -17,6 +17,9 @@ from django_outbox.testing import Outbox, ScriptedPublisher
 from tests.support.databases import on_every_database
 from tests.support.durable_shop import book, booked, outcomes
 
+pytestmark = pytest.mark.slow
+
+
 BROKER = {
     "BACKEND": "django_outbox.publishers.rabbitmq.RabbitMQPublisher",
     "URL": "amqp://127.0.0.1:1/",

@@ -22,7 +22,7 @@ from django_outbox.encryption.admin import BlindSearchMixin
 from tests.encryptionapp.models import Customer, Everything, Order
 from tests.integration.encryption.conftest import put_stored, stored
 
-pytestmark = pytest.mark.usefixtures("closed_cursors")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("closed_cursors")]
 
 SECRET = "98765432109"
 

@@ -27,6 +27,9 @@ from django_outbox.encryption.masking import MASK
 from tests.encryptionapp.models import Customer, Everything
 from tests.support.databases import on_every_database, on_postgresql
 
+pytestmark = pytest.mark.slow
+
+
 #: A value. It stands up here since pages show the lines around those that raise.
 SECRET = "Zyxwvu-Qrstuv"
 KEY = os.urandom(32)

@@ -15,7 +15,7 @@ from tests.encryptionapp.models import Customer, Everything
 from tests.integration.encryption.conftest import put_stored, stored
 from tests.support.databases import on_every_database
 
-pytestmark = [on_every_database, pytest.mark.usefixtures("database")]
+pytestmark = [pytest.mark.slow, on_every_database, pytest.mark.usefixtures("database")]
 
 COLUMN = "encryptionapp.customer.tax_id"
 

@@ -31,7 +31,10 @@ from tests.support.wrapped_keys import WRAPPED_KEYS, keys, service, start
 __all__ = ["service", "start"]
 
 # Google's libraries warn on import from a year before a Python version's end of life.
-pytestmark = pytest.mark.filterwarnings("ignore:You are using a .*Python version:FutureWarning")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:You are using a .*Python version:FutureWarning"),
+]
 
 OTHERS = [pytest.param(name, marks=pytest.mark.thorough) for name in ("aws", "google", "azure")]
 every_service = pytest.mark.parametrize("service", ["vault", *OTHERS], indirect=True)
@@ -74,7 +77,6 @@ def count_requests(monkeypatch):
     return requests
 
 
-@pytest.mark.slow
 @every_service
 def test_a_key_is_unwrapped_once_for_all_values_checks_and_reloads(database, kms_key, monkeypatch):
     requests = count_requests(monkeypatch)

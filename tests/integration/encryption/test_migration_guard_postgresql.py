@@ -20,7 +20,7 @@ from tests.integration.encryption.history import (
 from tests.support import services
 from tests.support.databases import on_postgresql
 
-pytestmark = [on_postgresql, pytest.mark.usefixtures("database")]
+pytestmark = [pytest.mark.slow, on_postgresql, pytest.mark.usefixtures("database")]
 
 PLAIN = models.CharField(max_length=20, null=True)
 WIDE = models.TextField(null=True)

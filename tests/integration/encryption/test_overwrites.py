@@ -15,6 +15,9 @@ from tests.encryptionapp.models import Everything
 from tests.integration.encryption.conftest import entry
 from tests.support.small_project import small_project
 
+pytestmark = pytest.mark.slow
+
+
 VALUES = {"text": "notes", "integer": 7, "boolean": True, "json": {"a": 1}, "binary": b"x"}
 
 

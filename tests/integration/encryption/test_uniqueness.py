@@ -18,6 +18,7 @@ from tests.encryptionapp.models import Branch, Customer
 from tests.support.databases import on_every_database
 
 pytestmark = [
+    pytest.mark.slow,
     on_every_database,
     pytest.mark.usefixtures("database"),
 ]

@@ -38,7 +38,7 @@ from tests.support.databases import (
 )
 from tests.support.plans import queries
 
-pytestmark = pytest.mark.usefixtures("clinic")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clinic")]
 
 
 @on_every_database

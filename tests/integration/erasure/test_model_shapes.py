@@ -16,7 +16,7 @@ from tests.integration.erasure.conftest import patient, refused, run, subject
 from tests.integration.erasure.models import Patient
 from tests.support.databases import on_every_database, on_postgresql
 
-pytestmark = pytest.mark.usefixtures("clinic")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clinic")]
 
 
 @pytest.fixture
@@ -53,7 +53,6 @@ def shown_fields(named=("member", "uid")):
     return {"uid": models.UUIDField(default=uuid4), "text": text}
 
 
-@pytest.mark.slow
 @on_every_database
 @pytest.mark.parametrize("named", [("member", "uid"), None])
 def test_a_view_that_cannot_be_updated_is_erased_through_its_table(define, unmanaged, named):
@@ -78,7 +77,6 @@ def test_the_report_names_a_materialised_view(define, unmanaged):
         assert texts(shown) == ["", "Bob"]
 
 
-@pytest.mark.slow
 def test_a_second_model_of_a_table_does_not_take_values_from_their_persons(define, unmanaged):
     member, ada, _ = members(define)
     unmanaged("clinic_member", **shown_fields(None))

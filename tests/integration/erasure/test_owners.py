@@ -15,7 +15,7 @@ from tests.integration.erasure.conftest import patient, subject
 from tests.integration.erasure.models import Patient, Visit
 from tests.support.databases import on_every_database
 
-pytestmark = pytest.mark.usefixtures("clinic")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clinic")]
 
 
 def owner(row, name):

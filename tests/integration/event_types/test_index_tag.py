@@ -40,6 +40,9 @@ from tests.support.threads import Worker
 
 __all__ = ["isolation"]
 
+pytestmark = pytest.mark.slow
+
+
 TOPIC = "person.registered"
 OLD_INDEX_KEY = "i1:retired:hxNjGcXajVDc/A5wP1bluaoJpkdkfMCqMZK6Lp0Ep1U="
 
@@ -114,7 +117,6 @@ def test_a_persons_messages_are_found_without_reading_any(database):
     assert tag.startswith("i1:")
 
 
-@pytest.mark.slow
 def test_a_key_that_messages_still_need_is_missed(database, settings):
     """Published ones are kept without it, because nothing waits for them."""
     row = enqueued()
@@ -164,7 +166,6 @@ def test_payloads_get_another_key_and_still_open(database, settings):
     assert handled(travelled(row)).payload["person"] == {"tax_id": "123 456"}
 
 
-@pytest.mark.slow
 @on_every_database_and_mongodb
 def test_a_message_whose_event_type_is_gone_holds_its_key_and_gets_another(database, settings):
     row = enqueued()
@@ -202,7 +203,6 @@ def test_what_was_sealed_for_other_events_holds_up_no_rotation(database, setting
     assert open_member(row.payload["own"]["$jwe"], keyring=keyring(), **own) == '"x"'
 
 
-@pytest.mark.slow
 def test_an_index_tag_whose_event_type_is_gone_is_left_and_says_what_to_do(database, settings):
     row = enqueued()
     forget_event_type(TOPIC, 1)
@@ -349,7 +349,6 @@ def test_a_number_that_is_stored_with_letters_is_found_with_and_without_them(dat
     assert found("FR123456") == set()
 
 
-@pytest.mark.slow
 @on_every_database_and_mongodb
 def test_messages_are_indexed_again_after_the_normalisers_have_changed(database):
     pending, published = enqueued("AB-12").pk, enqueued("AB-12").pk

@@ -28,6 +28,9 @@ from tests.integration.event_types.receiving import handled, stored_text, travel
 from tests.support.databases import on_every_database_and_mongodb
 from tests.support.registries import forget_event_type, forget_upcaster
 
+pytestmark = pytest.mark.slow
+
+
 TOPIC = "customer.registered"
 RARE = "Zyxwvut-Qrstu"
 KEY = "ViH1cIZhaByRskHXdEwbcC/ihLuaMwu7j3wdF3W6uYs="

@@ -23,6 +23,9 @@ from django_outbox.webhooks.incoming.testing import post_webhook
 from django_outbox.webhooks.models import ReceivedWebhook
 from tests.integration.incoming_webhooks.conftest import OLD_SECRET, SECRET, SENDERS
 
+pytestmark = pytest.mark.slow
+
+
 BODY = '{"id": "evt_1",  "type": "invoice.paid", "name": "Zoë"}'
 
 

@@ -27,6 +27,9 @@ from django_outbox.webhooks.incoming.senders import read_sender
 from django_outbox.webhooks.incoming.testing import post_webhook
 from tests.integration.incoming_webhooks.conftest import PACKAGE, SECRET
 
+pytestmark = pytest.mark.slow
+
+
 FORM, JSON = "application/x-www-form-urlencoded", "application/json"
 SMS = "MessageSid=SM1&SmsStatus=received&Body=Gr%C3%BC%C3%9Fe+%26+a%2Bb&To=&Media=b&Media=a"
 MENTION = json.dumps(

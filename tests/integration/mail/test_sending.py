@@ -48,9 +48,10 @@ from tests.support.tenants import HOOK, active, tenant
 from tests.support.threads import Worker, wait_until
 from tests.support.transactions import managed_by_hand
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore::PendingDeprecationWarning", "ignore::DeprecationWarning"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::PendingDeprecationWarning", "ignore::DeprecationWarning"),
+]
 
 
 @contextmanager
@@ -357,7 +358,6 @@ def test_refused_recipients_never_cause_a_second_mail_to_the_others(smtp):
     assert rows.last().causation_id == str(rows.first().message_id)
 
 
-@pytest.mark.slow
 def test_a_hanging_server_delays_no_event_and_gets_the_mail_once(smtp, outbox_settings):
     outbox_settings(LEASE=2, CONFIRM_TIMEOUT=1)
     smtp.may_answer.clear()
@@ -489,7 +489,6 @@ def test_reencryption_covers_mail_from_before_the_keyring(smtp, settings):
     assert relay().published == 1
 
 
-@pytest.mark.slow
 def test_key_rotation_covers_waiting_mail(smtp):
     old = django_settings.OUTBOX_ENCRYPTION["KEYRINGS"]["default"]
     new = "mail:primary:8Yl8zn+4Wk3sQ7YxqJq1sPpF0nM3l0Jv9aB2yS5xTtA="

@@ -17,6 +17,9 @@ from tests.support.bulk_rows import fill
 from tests.support.databases import on_postgresql_and_mysql
 from tests.support.stored import AN_HOUR, backing_off, in_flight, scheduled, stored
 
+pytestmark = pytest.mark.slow
+
+
 COMMANDS = ["outbox_requeue", "outbox_discard", "outbox_replay"]
 
 

@@ -38,6 +38,8 @@ from tests.support.stored_calls import delivered, in_outbox, run, running
 
 __all__ = ["durable", "plant", "shop"]
 
+pytestmark = pytest.mark.slow
+
 
 def at_ledger(status="dead"):
     event = stored(Status.PUBLISHED, topic="invoice.paid")
@@ -142,7 +144,6 @@ def test_external_calls_take_a_short_id_only_if_it_is_unique(database, is_in_out
     assert list(unresolved) == [TWINS[0]]
 
 
-@pytest.mark.slow
 @on_postgresql_and_mysql
 @pytest.mark.parametrize("is_moved", [False, True])
 def test_an_id_finds_a_dead_letter_that_has_no_outbox_row(plant, is_moved):
@@ -173,7 +174,6 @@ def test_a_filter_keeps_its_scope_and_one_line_reaches_the_rest(durable, name, f
     assert dead() == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("filters", "counted"),
     [(["--all"], "not included: 2 messages"), (["--topic", "#"], "Not searched: 2 messages")],
@@ -268,7 +268,6 @@ def test_the_deliveries_of_one_event_are_not_counted_as_messages(durable):
     assert "Requeued 2 deliveries" in run("outbox_requeue", "--id", event.message_id)
 
 
-@pytest.mark.slow
 def test_a_stopped_broker_does_not_fail_a_requeue_by_id(plant, outbox_settings, capsys):
     event = at_ledger()
     stopped = {**plant.settings, "URL": f"amqp://127.0.0.1:{free_port()}/"}

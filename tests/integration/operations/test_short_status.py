@@ -29,6 +29,9 @@ from tests.support.stored_calls import run
 
 __all__ = ["browse"]
 
+pytestmark = pytest.mark.slow
+
+
 REFUSED = "127.0.0.1:5672: connection refused"
 QUEUES = ("invoices", "replies")
 
@@ -273,7 +276,6 @@ def test_a_missed_topic_is_not_replayed_as_if_its_consumer_were_new(kind):
     assert "outbox_replay --consumer " in cause.advice
 
 
-@pytest.mark.slow
 def test_the_dashboard_leaves_out_what_says_nothing(browse):
     client = browse("view")
     page = client.get(f"{LIST}dashboard/").text

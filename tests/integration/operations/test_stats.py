@@ -17,6 +17,8 @@ from tests.support.databases import on_every_database, on_every_database_and_mon
 from tests.support.plans import explained
 from tests.support.stored import AN_HOUR, backing_off, lapsed, stored
 
+pytestmark = pytest.mark.slow
+
 
 @on_every_database
 def test_an_empty_outbox_has_nothing_to_say(database):
@@ -169,7 +171,6 @@ def test_where_published_rows_are_deleted_no_rate_is_known(database, outbox_sett
     assert collect_stats().published_per_minute is None
 
 
-@pytest.mark.slow
 @on_every_database
 def test_latency_counts_from_when_a_message_was_due(database):
     now = timezone.now()

@@ -20,6 +20,7 @@ from django_outbox.operations.pauses import pause
 from tests.support.databases import on_every_database
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.usefixtures("database"),
     on_every_database,
 ]
@@ -131,7 +132,6 @@ def test_blocked_deliveries_hide_no_other_blocked_consumer(monkeypatch):
     assert {it.subject for it in found if it.code == "consumer_blocked"} == {"first", "second"}
 
 
-@pytest.mark.slow
 def test_the_status_of_a_thousand_consumers_takes_no_more_queries_than_that_of_one():
     deliver(status="done")
     collect_status()

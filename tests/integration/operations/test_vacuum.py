@@ -16,6 +16,7 @@ from tests.support.databases import on_postgresql
 from tests.support.status import deliver, running
 
 pytestmark = [
+    pytest.mark.slow,
     on_postgresql,
     pytest.mark.usefixtures("database"),
 ]

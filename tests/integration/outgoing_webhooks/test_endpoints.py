@@ -32,6 +32,8 @@ from tests.support.tenants import HOOK, tenant
 from tests.support.transactions import managed_by_hand
 from tests.support.webhooks import event_types, place, send
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("name", "value"),
@@ -162,7 +164,6 @@ def test_an_endpoint_is_created_in_the_callers_transaction(endpoint):
     assert not Destination.objects.exists()
 
 
-@pytest.mark.slow
 def test_urls_and_secrets_are_encrypted_and_follow_a_key_rotation(endpoint, settings):
     made = endpoint("/private")
     secrets = [made.secret, webhooks.rotate_secret(made)]
@@ -191,7 +192,6 @@ def test_only_ten_old_secrets_are_kept(endpoint):
     assert len(Endpoint.objects.get().old_secrets) == 10
 
 
-@pytest.mark.slow
 def test_resend_reaches_only_events_that_were_meant_for_the_endpoint(endpoint, receiver):
     mine, theirs, receiver.answers["/"] = endpoint(), endpoint(owner="b"), 500
     message_id = place()

@@ -14,6 +14,9 @@ from django_outbox.webhooks.models import Attempt, Endpoint
 from tests.support.webhook_receiver import Receiver
 from tests.support.webhooks import place, send
 
+pytestmark = pytest.mark.slow
+
+
 OK = b"HTTP/1.1 200 OK\r\n"
 ANSWERS = {
     "/long-header": (OK + b"X: " + b"x" * 100_000 + b"\r\n\r\n", 200),

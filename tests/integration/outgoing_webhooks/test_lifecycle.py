@@ -4,6 +4,7 @@ from contextlib import closing
 from datetime import timedelta
 from time import monotonic
 
+import pytest
 from django.core.management import call_command
 
 from django_outbox import Cancellation, KeyOutcome, Unique, cancel, enqueue
@@ -22,6 +23,8 @@ from django_outbox.webhooks.outgoing.targets import read_targets
 from django_outbox.webhooks.outgoing.turns import Turn
 from tests.support.threads import Worker, wait_until
 from tests.support.webhooks import place, send
+
+pytestmark = pytest.mark.slow
 
 
 def turn_of_the_endpoint():

@@ -33,6 +33,9 @@ from tests.support.publishing import make_messages
 from tests.support.tenants import HOOK, SharedTables, tenant
 from tests.support.threads import wait_until
 
+pytestmark = pytest.mark.slow
+
+
 WHO = {"by": "ada", "reason": "wrong prices"}
 LOCMEM = {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"}
 LOCAL = {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}
@@ -96,7 +99,6 @@ def test_a_paused_consumer_waits_and_is_not_late_while_the_others_go_on():
     assert (booked(), states()) == ([1, 2], [("done", 1)] * 2)
 
 
-@pytest.mark.slow
 def test_a_running_worker_notices_a_pause_and_its_end(caplog):
     declare("ledger")
     declare("mailer")
@@ -116,7 +118,6 @@ def test_a_running_worker_notices_a_pause_and_its_end(caplog):
         wait_until(lambda: booked() == [1, 2], "the consumer has caught up")
 
 
-@pytest.mark.slow
 @on_every_database
 def test_existing_deliveries_of_a_paused_topic_wait_and_keep_their_order():
     declare("ledger")
@@ -223,7 +224,6 @@ def attached(plant, queue=None):
     return found.method.consumer_count
 
 
-@pytest.mark.slow
 def test_a_worker_leaves_a_paused_rabbitmq_queue_and_keeps_its_other_one(plant, outbox_settings):
     other, handled = Plant(plant.broker), []
     consumer("#", name="ledger")(lambda message: handled.append((message.id, message.attempt)))

@@ -20,7 +20,7 @@ from django_outbox.relay.loop import Relay
 from tests.integration.admin.conftest import make
 from tests.support.deliveries import send
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 WHO = {"by": "ada", "reason": "wrong prices"}
 

@@ -16,6 +16,8 @@ from tests.support.databases import on_every_database
 from tests.support.rows import statements
 from tests.testapp.models import Invoice
 
+pytestmark = pytest.mark.slow
+
 
 def numbers():
     return [
@@ -24,7 +26,6 @@ def numbers():
     ]
 
 
-@pytest.mark.slow
 @on_every_database
 def test_ten_thousand_events_take_ten_statements_and_a_savepoint(
     database, django_assert_num_queries
@@ -46,7 +47,6 @@ def test_events_with_explicit_message_ids_are_inserted_in_bulk_inside_one_savepo
     assert len(numbers()) == 2_500
 
 
-@pytest.mark.slow
 @on_every_database
 def test_row_ids_follow_the_order_of_the_events(database):
     with transaction.atomic():
@@ -224,7 +224,6 @@ def test_message_enqueued_is_sent_once_with_all_messages(database):
     assert heard == [written]
 
 
-@pytest.mark.slow
 @on_every_database
 def test_many_large_events_do_not_exceed_the_servers_statement_size_limit(database):
     """MariaDB would end the connection over 16 MiB, and with it the business transaction."""

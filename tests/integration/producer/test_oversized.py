@@ -19,6 +19,9 @@ from django_outbox.exceptions import InvalidHeader, InvalidPayload, InvalidTopic
 from django_outbox.producer.validation import _topic_problem
 from tests.support.registries import forget_event_type
 
+pytestmark = pytest.mark.slow
+
+
 TOPIC = "report.made"
 LIMIT = 10_000
 LONG = "x" * (10 * LIMIT)

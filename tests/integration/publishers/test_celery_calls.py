@@ -63,7 +63,7 @@ TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 NOBODY = "amqp://127.0.0.1:1/"
 
 
-pytestmark = pytest.mark.usefixtures("no_app_stays")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_app_stays")]
 
 
 @pytest.fixture
@@ -91,7 +91,6 @@ def relay() -> None:
 
 
 @pytest.mark.full_except("rabbitmq")
-@pytest.mark.slow
 def test_every_kind_of_call_inside_a_transaction_is_run_after_its_commit(app: Any) -> None:
     add, total = app.tasks["calls.add"], app.tasks["calls.total"]
     with transaction.atomic():
@@ -116,7 +115,6 @@ def test_every_kind_of_call_inside_a_transaction_is_run_after_its_commit(app: An
 
 
 @pytest.mark.full_except("redis")
-@pytest.mark.slow
 def test_what_a_running_task_calls_is_run_and_what_it_is_replaced_or_retried_by_too(
     app: Any,
 ) -> None:
@@ -424,7 +422,6 @@ def test_a_refused_declaration_does_not_block_calls(
     assert len(rabbitmq.take(name)) == 2
 
 
-@pytest.mark.slow
 def test_an_outage_during_a_declaration_counts_no_attempt(app_on: Callable[..., Any]) -> None:
     with transaction.atomic():
         app_on().send_task("calls.add", queue=Queue("own", Exchange("own"), "own"))
@@ -476,7 +473,6 @@ def test_calls_are_stored_inside_djangos_atomic_on_mongodb(app_on, database, out
     assert len(calls_in_table()) == 3
 
 
-@pytest.mark.slow
 def test_outside_of_a_transaction_a_setting_chooses(
     app_on: Callable[..., Any], outbox_settings: Callable[..., None]
 ) -> None:
@@ -535,7 +531,6 @@ def test_a_call_that_needs_no_transaction_needs_no_database(
     assert json.loads(body)[0] == [3, 4]
 
 
-@pytest.mark.slow
 def test_where_django_has_loaded_no_apps_celery_sends_as_ever() -> None:
     program = """
 from tests.transports.callsapp import make_app
@@ -653,7 +648,6 @@ def test_an_app_whose_module_is_loaded_once_more_or_that_is_pickled_is_no_other(
     assert len(calls_in_table()) == 3
 
 
-@pytest.mark.slow
 def test_what_rabbitmq_was_to_delay_waits_in_the_table(
     rabbitmq: Broker, app_on: Callable[..., Any]
 ) -> None:

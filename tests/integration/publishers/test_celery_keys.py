@@ -21,7 +21,7 @@ from tests.transports.callsapp import make_app
 
 __all__ = ["no_app_stays"]
 
-pytestmark = pytest.mark.usefixtures("no_app_stays", "database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_app_stays", "database")]
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ from tests.support.celery_apps import no_app_stays
 
 __all__ = ["no_app_stays"]
 
-pytestmark = pytest.mark.usefixtures("no_app_stays", "database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_app_stays", "database")]
 
 
 def nothing(*args, **kwargs):
@@ -237,7 +237,6 @@ print(len(queries))
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("outside", "atomic"), [("enqueue", True), ("error", False)])
 def test_a_data_migration_can_call_tasks_whatever_the_state_of_the_table(tmp_path, outside, atomic):
     folder = tmp_path / "billing" / "migrations"

@@ -22,6 +22,8 @@ from tests.support.databases import on_every_database
 from tests.support.history import recorded
 from tests.support.threads import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 def send(count=1):
     with transaction.atomic():

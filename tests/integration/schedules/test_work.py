@@ -23,6 +23,9 @@ from tests.support.threads import wait_until
 
 __all__ = ["person_registered"]
 
+pytestmark = pytest.mark.slow
+
+
 BACKEND = "django_outbox.django_tasks.OutboxBackend"
 LOCAL = {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}}
 
@@ -74,7 +77,6 @@ def test_a_malformed_header_from_another_service_means_no_time(value):
     assert received(headers={"outbox-scheduled-for": value}).scheduled_for is None
 
 
-@pytest.mark.slow
 def test_the_worker_with_a_relay_runs_schedules(outbox_settings):
     outbox_settings(**deliveries.SETTINGS)
     tick(task=tasks.report, args=["sales"], every=1)
@@ -91,7 +93,6 @@ def test_a_relay_that_runs_once_enqueues_what_is_due(outbox_settings):
     assert len(tasks.seen) == 1
 
 
-@pytest.mark.slow
 def test_an_event_for_debezium_is_captured_when_a_relay_enqueues_it(outbox_settings):
     outbox_settings(ROUTES=[("#", {"published_by": "debezium"})])
     tick(every=1, skip_if_unfinished=True)
@@ -103,7 +104,6 @@ def test_an_event_for_debezium_is_captured_when_a_relay_enqueues_it(outbox_setti
 # skip_if_unfinished
 
 
-@pytest.mark.slow
 def test_an_occurrence_is_skipped_until_the_previous_delivery_has_ended(outbox_settings):
     outbox_settings(**deliveries.SETTINGS)
     deliveries.consume()

@@ -18,6 +18,9 @@ from tests.testapp.models import LedgerEntry
 
 __all__ = ["shop"]
 
+pytestmark = pytest.mark.slow
+
+
 app = Celery("project", broker="amqp://127.0.0.1:1", set_as_current=False, fixups=[])
 CELERY = {
     "BACKEND": "django_outbox.publishers.celery.CeleryPublisher",

@@ -16,7 +16,7 @@ from tests.support.databases import on_every_database
 from tests.support.deliveries import SETTINGS, book, booked, send
 from tests.testapp.models import LedgerEntry
 
-pytestmark = on_every_database
+pytestmark = [pytest.mark.slow, on_every_database]
 
 
 @pytest.fixture

@@ -16,7 +16,11 @@ from tests.support.tables import empty_tables
 from tests.testapp.models import LedgerEntry
 
 OTHER = "sqlite"
-pytestmark = [needs_postgresql, pytest.mark.django_db(databases=["default", OTHER])]
+pytestmark = [
+    pytest.mark.slow,
+    needs_postgresql,
+    pytest.mark.django_db(databases=["default", OTHER]),
+]
 FAULTS = [
     {},
     {"twice": True},

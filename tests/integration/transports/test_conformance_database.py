@@ -22,6 +22,8 @@ from tests.support.deliveries import SETTINGS
 from tests.support.ports import free_port
 from tests.support.threads import PATIENCE
 
+pytestmark = pytest.mark.slow
+
 
 @on_every_database
 class TestDatabase(TransportConformance):

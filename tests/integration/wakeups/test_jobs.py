@@ -36,6 +36,9 @@ from tests.support.threads import wait_until
 
 __all__ = ["no_app_stays"]
 
+pytestmark = pytest.mark.slow
+
+
 RELAY = "django_outbox.tasks.relay"
 WAKE_UP = "django_outbox.tasks.wake_up"
 
@@ -244,7 +247,6 @@ def test_migrate_stores_only_tasks_that_have_topics_as_consumers(shop):
     assert list(Destination.objects.values_list("name", "patterns")) == [("books", ["order.*"])]
 
 
-@pytest.mark.slow
 def test_enqueuing_does_not_import_the_task_modules(tmp_path):
     (tmp_path / "shop.py").write_text(
         "from celery import Celery\n"
