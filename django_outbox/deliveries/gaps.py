@@ -10,7 +10,7 @@ from time import time
 from typing import Final, NamedTuple
 
 from django_outbox.context import fitted
-from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases import database_for
 from django_outbox.messages.counts import Count
 from django_outbox.models import WakeUpCount
 
@@ -18,6 +18,8 @@ from django_outbox.models import WakeUpCount
 MOST_RUNS: Final = 48
 #: The seconds for which a loss is reported. This is the default retention of the sender's events.
 SHOWN_FOR: Final = 7 * 86_400
+# The ORM would need longer to build this than the database needs to run it.
+_UPDATE: Final = "UPDATE {table} SET sent = %s, arrived = %s, details = %s, sent_at = {now} WHERE job = %s AND sent = %s"
 
 
 class Gap(NamedTuple):
@@ -147,12 +149,20 @@ class SeenRow:
             text = seen.text()
             version = secrets.randbits(62)
             open_gaps = len(seen.gaps) + len(seen.losses)
-            row = self._rows.filter(job=self._name, sent=self._version)
-            if row.update(sent=version, arrived=open_gaps, details=text, sent_at=DatabaseNow()):
+            if self._update([version, open_gaps, text, self._name, self._version]):
                 self._version = version
                 self._text = text
                 return seen
             self._load()
+
+    def _update(self, params: list[str | int]) -> bool:
+        database = database_for(self._rows.db)
+        sql = _UPDATE.format(
+            table=database.quote(WakeUpCount._meta.db_table), now=database.dialect.now
+        )
+        with database.connection.cursor() as cursor:
+            cursor.execute(sql, params)
+            return bool(cursor.rowcount)
 
     def _load(self) -> None:
         stored, _ = self._rows.get_or_create(job=self._name)
