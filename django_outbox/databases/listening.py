@@ -178,7 +178,8 @@ class PostgreSQLListener(WorkListener):
             if connection is None:
                 return False
             # The query also shows whether a firewall has silently dropped the idle connection.
-            if is_read_only(connection):
+            # A notification proves both just as well.
+            if not self._heard and is_read_only(connection):
                 raise ReadOnlyServer
             self._heard = False  # The caller is about to look for the announced rows.
             if not self._announces:

@@ -222,11 +222,18 @@ class MessageClaimer:
             return
         until_due = partial(self._database.seconds_until_due, limits)
         is_worthwhile = wakeup.sleep(stop, until_due, at_most)
-        # seconds_until_due() knows nothing of pauses, and misses the rows before a cursor. In these
-        # cases, claim again whatever it has returned.
-        is_limited = limits.due_since is not None or bool(self.gate.watch.paused.topic_pauses)
-        self._may_find_more = is_worthwhile or is_limited
+        self._may_find_more = is_worthwhile or self._sleep_misses_rows()
         self._database.refresh_connection()
+
+    def skip_empty_claim(self) -> None:
+        """Go to sleep without another claim, unless that could find more than the sleep's own query."""
+        if not (self.has_backlog or self._sleep_misses_rows() or self._unroutable.is_search_due):
+            self._may_find_more = False
+
+    def _sleep_misses_rows(self) -> bool:
+        # seconds_until_due() knows nothing of pauses, and misses the rows before a cursor.
+        has_cursor = bool(self._cursor.due_since or self.since)
+        return has_cursor or bool(self.gate.watch.paused.topic_pauses)
 
     # Where a claim starts to scan.
 

@@ -340,6 +340,8 @@ class Relay:
             self._breakers.probe()
             if self._iterate():
                 wakeup.had_work()
+                if wakeup.is_listening and not self._in_flight:
+                    self._claimer.skip_empty_claim()
             else:
                 self._sleep(stop, wakeup)
         except DatabaseError as error:

@@ -60,6 +60,8 @@ class Wakeup:
         rng: random.Random = _random,
         clock: Callable[[], float] = monotonic,
     ) -> None:
+        self.is_listening = False
+        """Whether producers still notify this relay, so that its next sleep begins by looking for due rows."""
         shortest, longest = poll_interval
         self._shortest = shortest.total_seconds()
         self._longest = longest.total_seconds()
@@ -79,8 +81,8 @@ class Wakeup:
         self._interval = self._shortest
         self._worked_at = self._clock()
         self._has_skipped_sleep = False
-        if self._listener is not None and self._clock() > self._woke_at + _LONG_WORK:
-            self._listener.cancel()
+        if self._clock() > self._woke_at + _LONG_WORK:
+            self._stop_listening()
 
     def next_wait(self) -> float:
         """Return the seconds until the next poll.
@@ -114,6 +116,7 @@ class Wakeup:
             return True
         interval = self.next_wait()
         is_announced = self._listener is not None and self._listener.prepare()
+        self.is_listening = is_announced
         usual_wait = listening_interval(self._longest, idle) if is_announced else interval
         wait = usual_wait
         due = None
@@ -158,14 +161,17 @@ class Wakeup:
         self._wakeups.clear()
         self._busy_time = min(seconds, _LONGEST_BUSY_TIME)
         self._busy_until = self._clock() + self._busy_time
-        if self._listener is not None:
-            self._listener.cancel()
+        self._stop_listening()
 
     def pause(self, stop: StopFlag, seconds: float) -> None:
         """Sleep without being woken by new rows. This is used while all brokers are down."""
+        self._stop_listening()
+        stop.wait(seconds)
+
+    def _stop_listening(self) -> None:
+        self.is_listening = False
         if self._listener is not None:
             self._listener.cancel()
-        stop.wait(seconds)
 
     def close(self) -> None:
         """Close the database connection on which the relay listens for new messages, if it has one."""

@@ -55,6 +55,11 @@ class UnroutableMessages:
         """
         return monotonic() < self._expected_until
 
+    @property
+    def is_search_due(self) -> bool:
+        """Return whether ``search()`` would query the outbox."""
+        return monotonic() >= self._search_at
+
     def record(self, claimed: Sequence[Claimed], decided: Mapping[int, Settlement]) -> None:
         """Record which messages of a settled batch were unroutable, and which became routable."""
         if any(
@@ -73,7 +78,7 @@ class UnroutableMessages:
         If the last query was recent, return False without a query. The query is
         needed because this relay does not see the results for other relays' topics.
         """
-        if monotonic() < self._search_at:
+        if not self.is_search_due:
             return False
         began = monotonic()
         has_any = self._database.has_any(self._rows.pending().filter(attempts__gt=0))
