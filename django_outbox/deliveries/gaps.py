@@ -15,7 +15,7 @@ from django_outbox.messages.counts import Count
 from django_outbox.models import WakeUpCount
 
 #: The most runs that a row remembers, so that its JSON stays under 2 kB.
-MOST_RUNS: Final = 48
+MOST_RUNS: Final = 40
 #: The seconds for which a loss is reported. This is the default retention of the sender's events.
 SHOWN_FOR: Final = 7 * 86_400
 # The ORM would need longer to build this than the database needs to run it.
@@ -29,9 +29,9 @@ class Gap(NamedTuple):
     source: str
     first: int
     last: int
-    noticed: int = 0
-    """When a message said that the broker had confirmed them. Until then, they may never have been sent."""
-    enqueued_since: int = 0
+    noticed: int
+    """When a message said that the broker had confirmed them. While it is 0, they may never have been sent."""
+    enqueued_since: int
 
     def after(self, count: Count, now: float) -> Iterator[Gap]:
         """Yield the parts that this message leaves of the gap. Some of them are empty."""
@@ -41,7 +41,7 @@ class Gap(NamedTuple):
         rest = self
         if not self.noticed:
             confirmed = min(self.last, count.confirmed)
-            since = count.enqueued_since(self.first)
+            since = min(self.enqueued_since, count.enqueued_since(self.first))
             yield self._replace(last=confirmed, noticed=int(now), enqueued_since=since)
             rest = self._replace(first=max(self.first, confirmed + 1))
         yield rest._replace(last=min(rest.last, count.number - 1))
@@ -65,7 +65,7 @@ class Seen:
         self.complete_from: dict[str, int] = complete_from
         """For each source, the time after which a run that starts must arrive from its first number."""
         self.runs: dict[str, list[int]] = runs
-        """The highest number and the start of each run. The latest to arrive is the last."""
+        """Each run's highest number, start, and time of a recent event. The latest to arrive is the last."""
         self.gaps = [Gap(*gap) for gap in gaps]
         self.losses = [Loss(*loss) for loss in losses]
         self.losses = [loss for loss in self.losses if time() < loss.noticed + SHOWN_FOR]
@@ -78,29 +78,36 @@ class Seen:
     def add(self, counts: Iterable[Count], now: float) -> None:
         """Record that these messages have arrived. A repeat changes nothing."""
         for count in counts:
-            highest, _ = self.runs.pop(count.run, None) or (self._start_of(count), 0)
-            if highest is None:
+            known = self.runs.pop(count.run, None) or self._new_run(count)
+            if known is None:
                 continue
-            self.runs[count.run] = [max(highest, count.number), count.started]
+            highest, started, since = known
+            recent = count.enqueued_since(count.number - 1) or started // 1000
+            self.runs[count.run] = [max(highest, count.number), started, recent]
             if count.number > highest + 1:
-                self.gaps.append(Gap(count.run, count.source, highest + 1, count.number - 1))
+                # Runs that have ended may have lost events too, so go back to the last one that arrived.
+                self.gaps.append(
+                    Gap(count.run, count.source, highest + 1, count.number - 1, 0, since)
+                )
             parts = (part for gap in self.gaps for part in gap.after(count, now))
             self.gaps = [part for part in parts if part.first <= part.last]
         while len(self.runs) > MOST_RUNS:
             self._forget_run(next(iter(self.runs)))
 
-    def _start_of(self, count: Count) -> int | None:
-        """Return the number after which an unknown run must be complete, or None if that is unclear."""
-        if count.started > self.complete_from.get(count.source, count.started):
-            return 0
+    def _new_run(self, count: Count) -> list[int] | None:
+        """Return the entry that an unknown run had before this message, or None if that is unclear."""
+        complete_from = self.complete_from.get(count.source, count.started)
+        if count.started > complete_from:
+            earlier = (time for _, _, time in self.runs.values() if time * 1000 <= count.started)
+            return [0, count.started, max(earlier, default=complete_from // 1000)]
         # Somebody else may have got other messages, unless they must come after this one.
         if count.is_redelivered:
             return None
         self.complete_from.setdefault(count.source, count.sent)
-        return count.number if count.is_in_turn else None
+        return [count.number, count.started, 0] if count.is_in_turn else None
 
     def _forget_run(self, run: str) -> None:
-        _, started = self.runs.pop(run)
+        _, started, _ = self.runs.pop(run)
         self.gaps = [gap for gap in self.gaps if gap.noticed or gap.run != run]
         for source, earlier in self.complete_from.items():
             self.complete_from[source] = max(earlier, started)

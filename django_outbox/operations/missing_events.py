@@ -11,6 +11,7 @@ from django.utils.translation import gettext as _
 from django_outbox.conf import outbox_settings
 from django_outbox.deliveries.gaps import Loss, SeenRow, merged, rows_with_gaps
 from django_outbox.operations.audit import Actor, audited
+from django_outbox.tenants import current_tenant
 
 
 def missing_events(alias: str) -> dict[str, list[Loss]]:
@@ -36,7 +37,7 @@ def dismiss(queue: str, alias: str, by: Actor | None = None) -> list[str]:
 
 def summary_of(queue: str, loss: Loss) -> str:
     """Return the sentence that says which events are missing."""
-    summary = _("Events from %(source)s are missing in the queue '%(queue)s': %(number)s so far.")
+    summary = _("Events from %(source)s are missing in the queue '%(queue)s', at least %(number)s.")
     return summary % {"source": loss.source, "queue": queue, "number": loss.number}
 
 
@@ -47,9 +48,12 @@ def advice_for(queue: str, loss: Loss) -> str:
         " In the sender, run manage.py %(replay)s and then repeat it without --dry-run. If its tenants"
         " have their own outboxes, put outbox_tenant --all before the command. A replay also resends"
         " discarded events, and arrives after newer ones. It does not end this problem, so afterwards"
-        " run manage.py outbox_consumers --dismiss-missing %(queue)s"
+        " run this here: manage.py %(dismissal)s"
     )
-    return advice % {"replay": _replay_of(queue, loss), "queue": shlex.quote(queue)}
+    dismissal = ["outbox_consumers", "--dismiss-missing", queue]
+    if tenant := current_tenant():
+        dismissal = ["outbox_tenant", "--name", tenant, *dismissal]
+    return advice % {"replay": _replay_of(queue, loss), "dismissal": shlex.join(dismissal)}
 
 
 def _replay_of(queue: str, loss: Loss) -> str:

@@ -129,7 +129,7 @@ class Pair(Services):
 
     def cure(self, number):
         """Wait for the report of this many events, and follow its advice."""
-        summary = f"{ALARM} '{self.queue}': {number} so far."
+        summary = f"{ALARM} '{self.queue}', at least {number}."
         self.wait(lambda: summary in self.worker.text, "the log reports them")
         [alarm] = self.alarms()
         assert alarm["summary"] == summary

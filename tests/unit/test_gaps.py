@@ -126,6 +126,21 @@ def test_the_start_of_a_gap_covers_a_delayed_event():
     assert gap.enqueued_since == NOW - 3 * DAY
 
 
+@pytest.mark.parametrize("is_known", [True, False])
+def test_the_start_of_a_gap_covers_the_losses_of_a_relay_that_has_ended(is_known):
+    retired = Run()
+    ended = Run()
+    running = Run()
+    arrived = send(retired, at=NOW - 9 * DAY)
+    arrived += send(running, at=NOW - 60) if is_known else []
+    arrived += send(ended, at=NOW)
+    send(ended, 3, at=NOW + 1)
+    send(running, 3, at=NOW + 3 * 3600)
+    after_restore = send(Run(), at=NOW + DAY) + send(running, at=NOW + DAY)
+    [gap] = noticed(arrive(arrived, after_restore))
+    assert NOW - 60 <= gap.enqueued_since <= NOW + 1
+
+
 @pytest.mark.parametrize("age", [60, 3600, DAY])
 def test_the_start_of_a_gap_is_not_that_of_a_relay_which_has_run_for_a_month(age):
     run = Run()

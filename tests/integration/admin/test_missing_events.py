@@ -18,6 +18,7 @@ from tests.support.celery_shop import PATH, shop
 from tests.support.databases import on_every_database
 from tests.support.receiving import QUEUE, STORING
 from tests.support.status import health
+from tests.support.tenants import OWN_TABLES, tenant
 
 __all__ = ["shop"]
 
@@ -59,11 +60,11 @@ def test_losses_add_up_and_the_command_covers_the_earliest():
     lose(4, NOON + 3600)
     lose(1, source="/Billing")
     other, billing = sorted(alarms(), key=lambda each: each.summary)
-    assert billing.summary == "Events from /billing are missing in the queue 'orders': 7 so far."
+    assert billing.summary == "Events from /billing are missing in the queue 'orders', at least 7."
     assert (
         "outbox_replay --consumer orders --since 2026-12-31T11:00:00Z --dry-run" in billing.advice
     )
-    assert other.summary.endswith(": 1 so far.")
+    assert other.summary.endswith(", at least 1.")
 
 
 def test_the_health_view_fails():
@@ -77,7 +78,7 @@ def test_a_report_ends_after_a_week_and_the_next_one_starts_afresh():
     assert alarms() == []
     lose(3, days_ago=6)
     [alarm] = alarms()
-    assert alarm.summary.endswith(": 3 so far.")
+    assert alarm.summary.endswith(", at least 3.")
     assert "T12:00:00Z" in alarm.advice
 
 
@@ -104,7 +105,7 @@ def test_the_button_does_not_dismiss_a_loss_that_the_operator_has_not_seen(brows
     operator = browse("view", "discard")
     [address] = button(operator)
     lose(1)
-    assert "3 so far" in operator.post(address, {"total": 2}).text
+    assert "at least 3" in operator.post(address, {"total": 2}).text
     assert len(alarms()) == 1
 
 
@@ -118,3 +119,15 @@ def test_the_flag_dismisses_every_source_of_its_queue():
     call_command("outbox_consumers", "--dismiss-missing", QUEUE, stdout=output)
     assert output.getvalue().count("outbox_replay --consumer orders") == 2
     assert alarms() == []
+
+
+def test_the_dismissal_names_a_tenant_that_has_its_own_outbox(settings):
+    settings.OUTBOX_TENANTS = OWN_TABLES
+    with tenant("acme"):
+        lose(2, tenant="acme")
+        [alarm] = alarms()
+    command = alarm.advice.rpartition("manage.py ")[2]
+    assert command == "outbox_tenant --name acme outbox_consumers --dismiss-missing orders"
+    call_command(*command.split())
+    with tenant("acme"):
+        assert alarms() == []
