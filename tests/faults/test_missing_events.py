@@ -192,6 +192,7 @@ def test_a_purged_queue_is_reported_although_the_worker_stops_before_it_is_sure(
     pair.cure(3)
 
 
+@pytest.mark.full
 def test_a_queue_that_another_tool_has_recreated_is_reported(pair):
     pair.leave_in_queue(2)
     pair.channel.queue_delete(pair.queue)
@@ -204,6 +205,7 @@ def test_a_queue_that_another_tool_has_recreated_is_reported(pair):
     pair.cure(2)
 
 
+@pytest.mark.full
 def test_a_staging_copy_that_takes_the_first_events_of_a_new_relay_is_reported(pair):
     pair.stop(pair.relay)
     pair.stop_worker()

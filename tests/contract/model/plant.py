@@ -49,7 +49,7 @@ def run_recovery(name):
     with redirect_stdout(sys.stderr):
         # To rewrite assertions, pytest would import the package itself, and so without the fault.
         status = pytest.main(
-            [str(path), "--assert=plain", "-x", "-m", "slow", "-k", kind], [Plugin()]
+            [str(path), "--assert=plain", "-x", "-m", "slow and not deep", "-k", kind], [Plugin()]
         )
     if failures and "disagree" in failures[0]:
         sys.stdout.write(f"in sequence {failures[1]}")
