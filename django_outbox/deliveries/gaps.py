@@ -14,7 +14,7 @@ from django_outbox.databases import database_for
 from django_outbox.messages.counts import Count
 from django_outbox.models import WakeUpCount
 
-#: The most runs that a row remembers, so that its JSON stays under 2 kB.
+#: The most runs of one source that a row remembers. Their JSON takes nearly 2 kB.
 MOST_RUNS: Final = 40
 #: The seconds for which a loss is reported. This is the default retention of the sender's events.
 SHOWN_FOR: Final = 7 * 86_400
@@ -64,8 +64,8 @@ class Seen:
         complete_from, runs, gaps, losses = json.loads(text or "[{},{},[],[]]")
         self.complete_from: dict[str, int] = complete_from
         """For each source, the time after which a run that starts must arrive from its first number."""
-        self.runs: dict[str, list[int]] = runs
-        """Each run's highest number, start, and time of a recent event. The latest to arrive is the last."""
+        self.runs: dict[str, dict[str, list[int]]] = runs
+        """By source, each run's highest number, start, and time of a recent event. The latest comes last."""
         self.gaps = [Gap(*gap) for gap in gaps]
         self.losses = [Loss(*loss) for loss in losses]
         self.losses = [loss for loss in self.losses if time() < loss.noticed + SHOWN_FOR]
@@ -78,12 +78,13 @@ class Seen:
     def add(self, counts: Iterable[Count], now: float) -> None:
         """Record that these messages have arrived. A repeat changes nothing."""
         for count in counts:
-            known = self.runs.pop(count.run, None) or self._new_run(count)
+            runs = self.runs.setdefault(count.source, {})
+            known = runs.pop(count.run, None) or self._new_run(count)
             if known is None:
                 continue
             highest, started, since = known
             recent = count.enqueued_since(count.number - 1) or started // 1000
-            self.runs[count.run] = [max(highest, count.number), started, recent]
+            runs[count.run] = [max(highest, count.number), started, recent]
             if count.number > highest + 1:
                 # Runs that have ended may have lost events too, so go back to the last one that arrived.
                 self.gaps.append(
@@ -91,14 +92,15 @@ class Seen:
                 )
             parts = (part for gap in self.gaps for part in gap.after(count, now))
             self.gaps = [part for part in parts if part.first <= part.last]
-        while len(self.runs) > MOST_RUNS:
-            self._forget_run(next(iter(self.runs)))
+            if len(runs) > MOST_RUNS:
+                self._forget_run(count.source, next(iter(runs)))
 
     def _new_run(self, count: Count) -> list[int] | None:
         """Return the entry that an unknown run had before this message, or None if that is unclear."""
         complete_from = self.complete_from.get(count.source, count.started)
         if count.started > complete_from:
-            earlier = (time for _, _, time in self.runs.values() if time * 1000 <= count.started)
+            times = (recent for _, _, recent in self.runs[count.source].values())
+            earlier = (recent for recent in times if recent * 1000 <= count.started)
             return [0, count.started, max(earlier, default=complete_from // 1000)]
         # Somebody else may have got other messages, unless they must come after this one.
         if count.is_redelivered:
@@ -106,11 +108,10 @@ class Seen:
         self.complete_from.setdefault(count.source, count.sent)
         return [count.number, count.started, 0] if count.is_in_turn else None
 
-    def _forget_run(self, run: str) -> None:
-        _, started, _ = self.runs.pop(run)
+    def _forget_run(self, source: str, run: str) -> None:
+        _, started, _ = self.runs[source].pop(run)
         self.gaps = [gap for gap in self.gaps if gap.noticed or gap.run != run]
-        for source, earlier in self.complete_from.items():
-            self.complete_from[source] = max(earlier, started)
+        self.complete_from[source] = max(self.complete_from[source], started)
 
     def close(self, gap: Gap, *, is_lost: bool) -> None:
         """Stop waiting for the gap's messages, unless some have just arrived."""

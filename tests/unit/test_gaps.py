@@ -110,6 +110,22 @@ def test_a_run_that_was_forgotten_is_not_missed_when_it_returns():
     assert len(seen.text()) < 1800
 
 
+def test_the_relays_of_one_source_do_not_push_out_that_of_another():
+    shop = Run()
+    first, _, last = (send(shop, source="/shop") for _ in range(3))
+    others = [send(Run(), at=NOW + number) for number in range(2 * MOST_RUNS)]
+    assert missing(arrive(first, *others, last)) == 1
+
+
+def test_the_start_of_a_gap_does_not_depend_on_another_source():
+    second = Run()
+    arrived = send(Run(), at=NOW) + send(Run(), at=NOW + 500, source="/shop")
+    send(Run(), at=NOW + 600, enqueued=NOW + 100)
+    send(second, at=NOW + 700)
+    [gap] = noticed(arrive(arrived, send(second, at=NOW + 800)))
+    assert gap.enqueued_since <= NOW + 100
+
+
 def test_a_gap_outlasts_its_run():
     run = Run()
     first, _, last = send(run), send(run), send(run)
