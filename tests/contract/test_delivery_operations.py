@@ -50,7 +50,10 @@ def statuses(name):
 
 
 def age_messages(days=10):
-    OutboxMessage.objects.published().update(published_at=DatabaseNow() - timedelta(days=days))
+    # Pruning goes by this time, so equal times would leave its order to the database.
+    for number, message in enumerate(OutboxMessage.objects.published().order_by("-id")):
+        age = timedelta(days=days, seconds=number)
+        OutboxMessage.objects.filter(pk=message.pk).update(published_at=DatabaseNow() - age)
 
 
 # Dead letters.
