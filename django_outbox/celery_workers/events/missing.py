@@ -62,11 +62,16 @@ class GapWatch:
         if any(each.redelivered for each in got):
             self._disturbed_at = monotonic()  # Further ones may follow in any order.
         counts = [count_in(each.headers, is_redelivered=each.redelivered) for each in got]
-        if any(counts):
-            new = SeenRow(outbox.database, row_name(self._queue, tenant), self._uncounted_at)
-            row = self._rows.setdefault((outbox, tenant), new)
-            if row.write(lambda seen: seen.add(filter(None, counts), time())).gaps:
-                self._suspects.add(outbox)
+        if not any(counts):
+            return
+        if (outbox, tenant) not in self._rows:
+            name = row_name(self._queue, tenant)
+            self._rows[outbox, tenant] = SeenRow(outbox.database, name, self._uncounted_at)
+        written = self._rows[outbox, tenant].write(
+            lambda seen: seen.add(filter(None, counts), time())
+        )
+        if written.gaps:
+            self._suspects.add(outbox)
 
     def _run(self) -> float | None:
         if self._subscription.is_closed:
