@@ -2,143 +2,41 @@
 
 import json
 import re
-from contextlib import ExitStack
-from uuid import uuid4
 
 import pytest
 
-from tests.support import services
+from tests.support.invoicing import REJECTED, RETRIED, invoicing
 from tests.support.previous_release import BEFORE_DURABLE_INBOX, ROOT, commands, shared_release
-from tests.support.service_pair import CELERY_APP, SHARED_SETTINGS, WORKER, Services, use
-from tests.support.small_project import SETTINGS, small_project
+from tests.support.service_pair import WORKER, use
 
 # The test starts many processes one after another, which takes long on a busy machine.
 pytestmark = pytest.mark.timeout(900)
 
-#: The numbers of the events that are retried, or rejected, until the handler is repaired.
-RETRIED, REJECTED = {1, 2, 3}, {4, 5, 6}
 #: The commit of version 0.9.0, whose durable inbox created retry queues.
 FIRST_DURABLE_INBOX = "b23fa2a8"
 
 SENDER_SETTINGS = """
-DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE", "init_command": "PRAGMA journal_mode=WAL;"}
-CELERY_TASK_DEFAULT_QUEUE = f"{QUEUE}-billing"
-OUTBOX = {
-    "SOURCE": "/billing",
-    "CELERY": {"APP": "shop.celery:app", "SEND_TO": {QUEUE: {"invoice.*": "ledger.book_invoice"}}},
-}
 if env("RELEASE") == "list":
     OUTBOX["CELERY"]["SEND_TO"] = {QUEUE: ["invoice.*"]}
 """
 RECEIVER_SETTINGS = """
-CELERY_TASK_DEFAULT_QUEUE = f"{QUEUE}-ledger"
-OUTBOX = {
-    "SOURCE": "/ledger",
-    "CELERY": {"APP": "shop.celery:app", "RECEIVE_FROM": [QUEUE], "TICK": 1},
-    "CONSUMERS": {"MAX_ATTEMPTS": 1000, "BACKOFF_CAP": 1},
-    "TOPOLOGY": {"EXCHANGE": QUEUE, "QUEUES": {QUEUE: {"TYPE": env("TYPE"), "RETRY_DELAYS": [1]}}},
-}
 if env("RELEASE") == "new":
     OUTBOX["CELERY"]["DURABLE_INBOX"] = True
-OUTBOX_ENCRYPTION["KEYRINGS"]["default"] = "a:primary:1aMqUOFKmlgCQ/ktgDRnO9IBOzXoUu/t+TTwOemqeIM="
-OUTBOX_ENCRYPTION["TOPIC_KEYS"] = {
-    "invoice.issued": {"BACKEND": "django_outbox.encryption.providers.EnvironmentKeys", "VARIABLE": "KEY"},
-}
-"""
-EVENTS = """
-from django_outbox.event_types import event_type
-
-@event_type("invoice.issued")
-class InvoiceIssued:
-    schema = {
-        "type": "object",
-        "properties": {
-            "number": {"type": "integer"},
-            "tax_number": {"type": "string", "x-gdpr-sensitive": True},
-        },
-    }
-"""
-PRODUCER = f"""
-import itertools, time
-import django
-
-django.setup()
-from django.db import transaction
-from django_outbox import enqueue
-from django_outbox.models import OutboxMessage
-
-for number in itertools.count(OutboxMessage.objects.count() + 1):
-    # An event that keeps failing would hold up its customer's later ones.
-    customer = -number if number in {RETRIED | REJECTED} else number % 3
-    with transaction.atomic():
-        payload = {{"number": number, "tax_number": f"tax #{{number}}"}}
-        enqueue("invoice.issued", payload, aggregate=("customer", customer))
-    time.sleep(0.1 if number < 300 else 0.5)  # A busy machine must be able to catch up.
-"""
-MODELS = """
-from django.db import models
-
-class Entry(models.Model):
-    number = models.IntegerField()
-    tax_number = models.TextField()
-    source = models.TextField()
-    release = models.TextField()
-"""
-TASKS = f"""
-import os
-from pathlib import Path
-from celery import Task, shared_task
-from django_outbox.contrib.celery import ConsumerMixin
-from django_outbox.exceptions import RejectMessage
-from shop.models import Entry
-
-class EventTask(ConsumerMixin, Task): ...
-
-options = {{"topics": [os.environ["TOPIC"]]}} if "TOPIC" in os.environ else {{}}
-
-@shared_task(base=EventTask, name="ledger.book_invoice", **options)
-def book_invoice(message):
-    Entry.objects.create(**message.payload, source=message.source, release=os.environ["RELEASE"])
-    number = message.payload["number"]
-    is_broken = not Path("repaired").exists()
-    if is_broken and number in {REJECTED}:
-        raise RejectMessage("This event is rejected on purpose.")
-    if (is_broken and number in {RETRIED}) or (number % 10 == 0 and message.attempt == 1):
-        raise RuntimeError("This attempt fails on purpose.")
 """
 STATS = "$ outbox_stats --json"
+TO_OLD_SCHEMA = "$ migrate django_outbox 0032"
 
 
 @pytest.fixture
 def pair(request, tmp_path, tmp_path_factory, rabbitmq, django_db_blocker):
     """Both services, installed with 0.8.0. The parameter is the type of the queue between them."""
-    services.require(services.POSTGRESQL_URL, "PostgreSQL")
     old = shared_release(tmp_path_factory, BEFORE_DURABLE_INBOX)
-    queue, apps = f"invoices-{uuid4().hex[:8]}", ("django_outbox", "shop")
-    with django_db_blocker.unblock(), ExitStack() as stack:
-        billing = stack.enter_context(small_project(tmp_path / "billing", "sqlite", *apps))
-        ledger = stack.enter_context(small_project(tmp_path / "ledger", "postgresql", *apps))
-        for end in ("", ".dead", ".retry.1s", "-billing", "-ledger"):
-            stack.callback(rabbitmq.remove, queue + end, queue + end)
-        for project, settings in [(billing, SENDER_SETTINGS), (ledger, RECEIVER_SETTINGS)]:
-            project.write("settings.py", SETTINGS + SHARED_SETTINGS + settings)
-            project.write("shop/celery.py", CELERY_APP)
-            project.write("shop/__init__.py", "from shop.celery import app as celery_app")
-            project.env |= {"BROKER": rabbitmq.url, "QUEUE": queue, "TYPE": request.param}
-            del project.env[
-                "PYTHONDONTWRITEBYTECODE"
-            ]  # Each process would compile the old release.
-            use(project, "old", old)
-        billing.write("shop/events.py", EVENTS)
-        billing.write("producer.py", PRODUCER)
-        ledger.write("shop/models.py", MODELS)
-        ledger.write("shop/tasks.py", TASKS)
-        output = billing.run(
-            "$ migrate", "$ outbox_keys export --topic invoice.issued --for ledger"
-        )
-        [ledger.env["KEY"]] = [line for line in output.splitlines() if line.startswith("{")]
-        ledger.run("$ makemigrations shop", "$ migrate", "$ outbox_topology")
-        yield Services(billing, ledger, stack)
+    settings = {"sender": SENDER_SETTINGS, "receiver": RECEIVER_SETTINGS}
+    with (
+        django_db_blocker.unblock(),
+        invoicing(tmp_path, rabbitmq, old, request.param, **settings) as pair,
+    ):
+        yield pair
 
 
 @pytest.mark.full
@@ -277,7 +175,7 @@ def test_both_services_upgrade_use_the_durable_inbox_and_roll_back(pair, tmp_pat
     pair.wait_for_traffic("new")  # The queue has no event from the list any more.
     deploy_receiver("turned off", ROOT)
     assert left_over() >= len(RETRIED | REJECTED)
-    assert "received events with waiting or dead" in ledger.run(*commands("Roll back"), fails=True)
+    assert "received events with waiting or dead" in ledger.run(TO_OLD_SCHEMA, fails=True)
     (ledger.directory / "repaired").touch()
     ledger.run("$ outbox_requeue --consumer ledger.book_invoice --all")
     pair.wait(lambda: not left_over(), "the stored events are finished")
@@ -287,7 +185,7 @@ def test_both_services_upgrade_use_the_durable_inbox_and_roll_back(pair, tmp_pat
     deploy_receiver("old again", old)
     ledger.run("$ check --database default", STATS, "$ outbox_prune")
     use(ledger, "turned off", ROOT)
-    ledger.run(*commands("Roll back"))
+    ledger.run(TO_OLD_SCHEMA)
     # Version 0.8.0 must recognise the events that were handled in the durable inbox.
     output = billing.run("$ outbox_replay --all")
     replayed = re.search(r"Replayed (\d+)", output.replace(",", ""))
