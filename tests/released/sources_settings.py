@@ -1,0 +1,3 @@
+"""The settings of received.py."""
+
+from received_settings import *  # noqa: F403
