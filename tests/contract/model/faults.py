@@ -116,7 +116,7 @@ FAULTS = {
     ),
     # Locks and deadlines of tasks.
     "dead-tasks-keep-their-lock": Fault(
-        "worker", "None if message.topic.startswith(_TASKS) else routes", "routes"
+        "operator", "None if message.topic.startswith(_TASKS) else routes", "routes"
     ),
     "late-tasks-run": Fault("worker", "_first_start(message, delivery) <= deadline", "True"),
     # The inbox.

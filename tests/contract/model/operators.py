@@ -7,11 +7,12 @@ message of an aggregate into one state, applies actions until one has an effect,
 from copy import copy
 
 from django_outbox.models import Delivery, OutboxMessage
-from tests.contract.model.machine import HOUR, Outbox
-from tests.contract.model.reference import CONSUMER, FAIL, OUTAGE, OUTBOX, REJECT
+from tests.contract.model.machine import HAS_TASKS, HOUR, TASK, Outbox
+from tests.contract.model.reference import CONSUMER, FAIL, OUTAGE, OUTBOX, REJECT, TASKS
 
 RELAY, WORKER = ("relay", 0), ("worker", 0)
 ACCOUNT, INVOICE = (("commit", "enqueue", f"{it}.paid", "a") for it in ("account", "invoice"))
+LOCKED = ("commit", "enqueue", TASK, "a")
 LOOSE = ("commit", "enqueue", "account.placed")
 DUE = [ACCOUNT, ("run", RELAY)]
 STARTED = [*DUE, ("step", WORKER), ("step", WORKER)]
@@ -48,11 +49,16 @@ STATES = {
         "cancelled": [INVOICE, ("commit", "cancel", 1)],
     },
 }
+if HAS_TASKS:  # A dead task gives up its lock, whatever its route says.
+    STATES[TASKS] = {"dead": [LOCKED, ("run", RELAY), ("run", WORKER, lambda: REJECT)]}
+#: The steps that add a later message of the same aggregate.
+LATER = {OUTBOX: [INVOICE], CONSUMER: DUE, TASKS: [LOCKED, ("run", RELAY), ("run", WORKER)]}
 #: The actions are taken from the end, so time passes last.
 _ON_BOTH = [("prune later",), ("prune",), ("requeue",), ("discard",), ("replay",)]
 _CHANGES = ("retry_now", "requeue", "reset", "discard", "mark_dead", "stop_blocking", "delete")
 ACTIONS = {
     OUTBOX: _ON_BOTH,
+    TASKS: [("requeue",), ("discard",)],
     CONSUMER: [*_ON_BOTH, ("stop",), ("replay_to",), *(("change", each) for each in _CHANGES)],
 }
 
@@ -71,13 +77,12 @@ def _predicted(outbox):
 
 
 def _reach(outbox, place, state):
-    """Return the number of a message that is in the state, and for which a later one waits."""
+    """Return the number of a message that is in the state, and that has a later one behind it."""
     for step in STATES[place][state]:
         outbox.do(*step)
     number = max(outbox.ids)
-    outbox.do(*(ACCOUNT if place == CONSUMER else INVOICE))
-    if place == CONSUMER:
-        outbox.do("run", RELAY)
+    for step in LATER[place]:
+        outbox.do(*step)
     return number
 
 
