@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 from uuid import UUID
 
-from django_outbox.conf import has_receive_setting, outbox_settings
+from django_outbox.conf import has_durable_inbox, has_receive_setting, outbox_settings
 from django_outbox.context import fitted
 from django_outbox.databases import outbox_alias
 from django_outbox.foundation.logs.safety import get_logger
@@ -25,10 +25,14 @@ def source_of(message: Message) -> str | None:
     """Return the source whose sequences the message's is compared with.
 
     It is None for another service's event at a direct receiver, which does not tell sources apart.
+    That service may have this project's ``SOURCE``.
     """
     if message.is_received:
         return fitted(message.source)
-    return OWN_SOURCE if message.source == outbox_settings().source else None
+    if message.source != outbox_settings().source:
+        return None
+    may_be_foreign = not message.is_own and has_receive_setting() and not has_durable_inbox()
+    return None if may_be_foreign else OWN_SOURCE
 
 
 def log_stale(alias: str, consumer: str, dropped: Sequence[tuple[Message, int]]) -> None:

@@ -97,6 +97,22 @@ def test_a_direct_receiver_shares_the_cursor_of_the_first_source(view):
     assert view.gets((NORTH, 8)) == []
 
 
+def test_the_move_to_the_durable_inbox_keeps_the_cursor_of_a_sender_with_the_same_source(
+    view, outbox_settings
+):
+    outbox_settings(SOURCE="/shop", CELERY={"APP": PATH, **STORING, "DURABLE_INBOX": False})
+    directly(5, "/shop")
+    outbox_settings(SOURCE="/shop", CELERY={"APP": PATH, **STORING})
+    assert view.gets((Received("/shop"), 4), (Received("/shop"), 6)) == [6]
+
+
+def test_the_move_gives_no_sender_the_cursor_of_the_projects_own_events(view, outbox_settings):
+    outbox_settings(SOURCE="/shop", CELERY={"APP": PATH, **STORING, "DURABLE_INBOX": False})
+    assert view.gets((Own(), 5)) == [5]
+    outbox_settings(SOURCE="/shop", CELERY={"APP": PATH, **STORING})
+    assert view.gets((NORTH, 1), (Own(), 4)) == [1]
+
+
 def test_a_known_aggregate_takes_one_statement_for_each_source(view):
     view.gets((NORTH, 1), (SOUTH, 1))
     for source in ("/north", "/south"):
