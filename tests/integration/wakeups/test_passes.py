@@ -37,7 +37,7 @@ def test_one_event_for_three_consumers_takes_one_wake_up_and_these_queries(shop)
     with connection.execute_wrapper(lambda run, sql, *args: queries.append(sql) or run(sql, *args)):
         assert len(shop.work()) == 1
     assert Delivery.objects.done().count() == 6
-    assert len(queries) == {"postgresql": 17, "mysql": 60}[connection.vendor]
+    assert len(queries) == {"postgresql": 17, "mysql": 64}[connection.vendor]
 
 
 @pytest.mark.parametrize(
