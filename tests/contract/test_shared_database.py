@@ -7,7 +7,6 @@ import pytest
 from django.apps import apps
 from django.core.management import call_command
 from django.db import connection
-from django.db.models.signals import post_migrate
 from django.test import RequestFactory
 
 from django_outbox.consumers.activity import Activity
@@ -19,17 +18,16 @@ from django_outbox.models import WakeUpCount
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
 from tests.support.databases import on_every_database_and_mongodb
+from tests.support.end_migrate import end_migrate
 
 pytestmark = pytest.mark.slow
 
 
 def migrate(using="default"):
+    if connection.vendor != "mongodb":  # Django's own receivers need another project there.
+        return end_migrate(using)
     output = StringIO()
-    if connection.vendor == "mongodb":  # Django's own receivers need another project there.
-        record_after_migrate(using=using, apps=apps, stdout=output)
-    else:
-        config = apps.get_app_config("django_outbox")
-        post_migrate.send(config, app_config=config, using=using, apps=apps, stdout=output)
+    record_after_migrate(using=using, apps=apps, stdout=output)
     return output.getvalue()
 
 

@@ -1,0 +1,14 @@
+"""What happens at the end of ``migrate``, without the time that the command needs to read all migrations."""
+
+from io import StringIO
+
+from django.apps import apps
+from django.db.models.signals import post_migrate
+
+
+def end_migrate(using="default"):
+    """Send ``post_migrate``, and return what its receivers have printed."""
+    output = StringIO()
+    config = apps.get_app_config("django_outbox")
+    post_migrate.send(config, app_config=config, using=using, apps=apps, stdout=output)
+    return output.getvalue()
