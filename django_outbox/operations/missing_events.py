@@ -46,8 +46,8 @@ def advice_for(queue: str, loss: Loss) -> str:
     advice = _(
         "The queue was purged, recreated or read by another program, or this database was restored."
         " In the sender, run manage.py %(replay)s and then repeat it without --dry-run. If its tenants"
-        " have their own outboxes, put outbox_tenant --all before the command. If a relay has ended since"
-        " that time, start before any delayed or requeued event that it sent. A replay also resends"
+        " have their own outboxes, put outbox_tenant --all before the command. If it suggests an earlier"
+        " start, use that. A replay also resends"
         " discarded events, and arrives after newer ones. It does not end this problem, so afterwards"
         " run this here: manage.py %(dismissal)s"
     )

@@ -11,6 +11,7 @@ from django.core.management.base import CommandError
 
 from django_outbox.conf import has_durable_setting, outbox_settings
 from django_outbox.consumers.registry import consumer_named, is_registered
+from django_outbox.foundation.logs import message_count_text
 from django_outbox.foundation.logs.names import shown_name
 from django_outbox.management.actions import ActionCommand, Part
 from django_outbox.management.arguments import (
@@ -23,6 +24,7 @@ from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.audit import described
 from django_outbox.operations.messages.changes import REPLAY
 from django_outbox.operations.messages.forgotten import Include
+from django_outbox.operations.messages.published_later import published_later
 from django_outbox.operations.messages.replay_to_consumer import forced_consumer, plain_queue_advice
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import consumer_of_task
@@ -110,6 +112,8 @@ class Command(ActionCommand):
             selection, consent, receiver, self.progress.looked_through
         )
         self.say(warnings)
+        if not self.options["force"]:  # An earlier start would repeat further effects.
+            self.say(_earlier_start(selection))
         self.list_discards(selected.reasons())
         part = Part(selected, f"({selection.describe()})")
         if not self.carry_out([part], selection.message_ids, logged):
@@ -137,6 +141,16 @@ class Command(ActionCommand):
             yield f"To replay events to a consumer task, use --consumer {consumers[0]}."
         elif may_mean_calls and not self.options["force"] and has_durable_setting():
             yield _DURABLE
+
+
+def _earlier_start(selection: Selection) -> Iterator[str]:
+    """Yield a warning if ``--since`` leaves out events that were published after it."""
+    if later := published_later(selection):
+        yield (
+            f"WARNING: --since leaves out {message_count_text(later.number)} enqueued before that time but"
+            " published after it, for example after a delay. To repair a loss, use --since"
+            f" {later.enqueued_since:%Y-%m-%dT%H:%M:%SZ} instead."
+        )
 
 
 def _receiver_in(options: dict[str, Any]) -> Receiver | None:
