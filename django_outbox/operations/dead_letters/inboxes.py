@@ -93,6 +93,8 @@ class Inboxes:
         """
         __traceback_hide__ = True
         messages = [message_in(each) for each in letters]
+        if self._is_stored:  # A requeue would store them, and their topics then count too.
+            messages = [replace(each, is_received=True) for each in messages]
         groups = defaultdict[tuple[Consumer | None, str | None, bool], list[int]](list)
         for position, (letter, message) in enumerate(zip(letters, messages, strict=True)):
             for consumer in self._receivers(letter):

@@ -24,12 +24,14 @@ from django_outbox.exceptions import InvalidReceivedPayload, MalformedMessage
 from django_outbox.messages.amqp import from_amqp
 from django_outbox.models import Delivery, OutboxMessage, StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import content
+from django_outbox.operations.dead_letters.inboxes import Inboxes
 from django_outbox.operations.dead_letters.mover import _keep
 from django_outbox.operations.dead_letters.queues import DeadLetterQueue
+from django_outbox.operations.inbox_retention import Memory
 from django_outbox.testing import Outbox
 from tests.support.celery_shop import PATH, shop
 from tests.support.databases import on_every_database
-from tests.support.receiving import QUEUE, STORING, receive
+from tests.support.receiving import QUEUE, STORING, foreign, receive
 from tests.support.registries import forget_event_type, forget_upcaster
 
 __all__ = ["shop"]
@@ -120,6 +122,21 @@ def test_without_a_keyring_a_dead_letter_with_plaintext_stays_on_the_broker(shop
         assert ["keyring" in each for each in _keep(queue, taken)] == [True, True, True, False]
     assert StoredDeadLetter.objects.count() == 1
     assert not any(_keep(queue, taken))
+
+
+@pytest.mark.parametrize(("topic", "memory"), [(TOPIC, "HANDLED"), ("order.paid", "UNHANDLED")])
+def test_a_dead_letter_is_not_handled_because_another_topic_has_had_its_id(
+    shop, outbox_settings, topic, memory
+):
+    outbox_settings(TOPOLOGY={"QUEUES": {QUEUE: {"BINDINGS": ["#"]}}})
+    handled = declare_task(shop, topics=["#"])
+    message = foreign(topic=topic)
+    receive(message)
+    shop.tick()
+    assert len(handled) == 1
+    letter = _letter(delivery({}, message_id=str(message.id), type=TOPIC))
+    inboxes = Inboxes(f"{QUEUE}.dead", datetime.now(UTC))
+    assert inboxes.recall([letter]) == [Memory[memory]]
 
 
 def test_a_version_has_the_marks_of_the_others_until_it_can_be_read():
