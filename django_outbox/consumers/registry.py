@@ -54,6 +54,7 @@ _ASYNC = (
     "the handler is async, but a Django transaction cannot span an await. Write a regular"
     " function, and use asgiref.sync.async_to_sync to call async code from it."
 )
+_GENERATOR = "the handler is a generator, so its code would never run. Write a regular function."
 
 
 class EarlyReturn(Exception):
@@ -227,7 +228,8 @@ class Consumer:
         """Call the handler with ``argument``, which is a message or, for a batch, a list of them.
 
         If the consumer subscribes to event classes, each message is first converted to a
-        ``TypedMessage``. Raise ``ImproperlyConfiguredOutbox`` if the handler returns a coroutine.
+        ``TypedMessage``. Raise ``ImproperlyConfiguredOutbox`` if the handler returns a coroutine or a
+        generator, which a decorator can hide from the checks.
         """
         if self.event_classes and self.batch:
             argument = [typed_message(message, *self.event_classes) for message in argument]
@@ -237,9 +239,8 @@ class Consumer:
             returned = self.handler(argument)
         except EarlyReturn:
             return
-        if inspect.iscoroutine(returned):
-            returned.close()
-            raise ImproperlyConfiguredOutbox(f"@consumer(name={self.name!r}): {_ASYNC}")
+        if returned is not None and (problem := _why_not_run(returned)):
+            raise ImproperlyConfiguredOutbox(f"@consumer(name={self.name!r}): {problem}")
 
     def options_for(self, message: Message | None) -> AttemptOptions:
         """Return the options that apply to the message, or with None, the consumer's own."""
@@ -267,6 +268,19 @@ class Consumer:
         if is_named and isinstance(message, ReceivedMessage):
             return True
         return self.handles(message.topic)
+
+
+def _why_not_run(returned: object) -> str:
+    """Return the problem if a handler has returned its code instead of running it, or else ""."""
+    if inspect.iscoroutine(returned):
+        returned.close()
+        return _ASYNC
+    if inspect.isasyncgen(returned):
+        return _ASYNC
+    # A handler that returns a generator expression has run.
+    if inspect.isgenerator(returned) and returned.gi_code.co_name != "<genexpr>":
+        return _GENERATOR if inspect.getgeneratorstate(returned) == inspect.GEN_CREATED else ""
+    return ""
 
 
 _registered: dict[str, list[Consumer]] = {}
@@ -715,7 +729,7 @@ def _handler_problems(consumer: Consumer) -> Iterator[str]:
     if inspect.iscoroutinefunction(call) or inspect.isasyncgenfunction(call):
         yield _ASYNC
     elif inspect.isgeneratorfunction(call):
-        yield "the handler is a generator, so its code would never run. Write a regular function."
+        yield _GENERATOR
     try:
         inspect.signature(handler).bind(None)
     except TypeError:

@@ -224,6 +224,23 @@ def test_a_handler_that_returns_a_coroutine_is_refused_and_gets_no_inbox_row(dat
     assert inbox() == []
 
 
+def test_a_generator_under_a_decorator_is_refused_and_gets_no_inbox_row(database):
+    def generator(message):
+        yield book(message)
+
+    async def async_generator(message):
+        yield book(message)
+
+    for handler, problem in [(generator, "generator"), (async_generator, "async")]:
+        with pytest.raises(ImproperlyConfiguredOutbox, match=problem):
+            process_once(LEDGER, received(), transaction.atomic(handler))
+    assert inbox() == []
+
+
+def test_a_handler_may_return_a_generator_expression(database):
+    assert process_once(LEDGER, received(), lambda m: (n for n in [book(m)])) is Processed.HANDLED
+
+
 def test_each_handler_gets_its_own_copy_of_the_payload(database):
     seen = []
 
