@@ -1,8 +1,9 @@
-"""Keep a handler's messages in its transaction, and warn if it writes to another database."""
+"""Keep a handler's messages in its transaction, and warn if it writes to another database or in another thread."""
 
 from __future__ import annotations
 
 import re
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
@@ -14,9 +15,11 @@ from django.db.backends.signals import connection_created
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.history.recorder import task_in
+from django_outbox.context import uncommitted_consumer
 from django_outbox.databases import Choice, chosen, compat, outbox_alias, set_to
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
+from django_outbox.runtime.limits import running_in
 
 logger = get_logger("django_outbox.consumers")
 
@@ -25,7 +28,8 @@ _UNCHANGED: Final = nullcontext()
 _WRITE: Final = re.compile(
     r"\s*(INSERT|UPDATE|DELETE|MERGE|REPLACE)\b(?![\w\s]{0,24}[\"`]?django_outbox_)", re.IGNORECASE
 )
-#: The consumers or tasks that this process has warned about, each with the other database.
+#: The consumers or tasks that this process has warned about, each with the other database, or
+#: with "" for another thread.
 _warned: set[tuple[str, str]] = set()
 
 
@@ -97,6 +101,31 @@ _watch: ContextVar[_Watch | None] = ContextVar("django_outbox_watch", default=No
 def _watch_new(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
     if watch := _watch.get():
         watch.add(connection)
+    # Code under asyncio.run() queries in a thread that gets the handler's context, and keeps its connection.
+    if uncommitted_consumer.get() and running_in(threading.get_ident()) is None:
+        wrappers = compat.execute_wrappers(connection)
+        if _watch_other_thread not in wrappers:
+            wrappers.insert(0, _watch_other_thread)
+
+
+def _watch_other_thread(
+    execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any
+) -> Any:
+    __traceback_hide__ = True
+    handler = uncommitted_consumer.get()
+    is_new = handler and (handler, "") not in _warned
+    is_beside = is_new and running_in(threading.get_ident()) is None
+    if is_beside and isinstance(sql, str) and _WRITE.match(sql):
+        _warned.add((handler, ""))
+        alias = context["connection"].alias
+        logger.warning(
+            "%s writes to the database %r in another thread, so a retry repeats that write. Call async"
+            " code with async_to_sync() instead of asyncio.run(), or make the write idempotent.",
+            handler,
+            alias,
+            extra={"event": "write_beside_inbox", "consumer": handler, "database": alias},
+        )
+    return execute(sql, params, many, context)
 
 
 connection_created.connect(_watch_new)
