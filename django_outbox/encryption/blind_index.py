@@ -34,6 +34,7 @@ from django_outbox.encryption.databases import without_like_index
 from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.keys.fingerprints import verify_for_searching, verify_for_writing
 from django_outbox.encryption.keys.keyrings import Key, blind_tag, format_pae
+from django_outbox.encryption.locking_lookups import warn_if_racy
 from django_outbox.encryption.normalisers import folds_case, normalise, pinned
 from django_outbox.encryption.parts import Part
 
@@ -440,6 +441,7 @@ class BlindExact(Lookup):
         """Return SQL that matches the value's tag under any active index key."""
         __traceback_hide__ = True
         index, tags, plaintexts = self._search_terms(connection.alias)
+        warn_if_racy(index.source, compiler.query, connection)
         name, name_params = compiler.compile(index.get_col(self.lhs.alias))
         sql = f"{name} IN ({_placeholders(tags)})"
         params = [*name_params, *tags]
