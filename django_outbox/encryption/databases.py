@@ -31,6 +31,11 @@ def ignores_case(connection: Any) -> bool:
     return bool(connection.vendor == "mysql")
 
 
+def misses_moved_entries(connection: Any) -> bool:
+    """Return whether a statement that waits for a row loses it if its entry in the scanned index moves."""
+    return bool(connection.vendor == "mysql")
+
+
 def fresh_read_clause(connection: Any) -> str:
     """Return the clause that a ``SELECT`` needs to see a row that made an ``INSERT`` do nothing.
 

@@ -11,10 +11,11 @@ from typing import Any
 from django.db.models.sql import DeleteQuery, UpdateQuery
 
 from django_outbox.encryption.conf import INDEX, keyring
+from django_outbox.encryption.databases import misses_moved_entries
 from django_outbox.encryption.guards.queries import label_of
-from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.libraries.loggers import lasting_logger
 
-logger = get_logger("django_outbox.encryption")
+logger = lasting_logger("django_outbox.encryption")
 
 #: The fields that this process has warned about.
 _warned: set[str] = set()
@@ -22,7 +23,7 @@ _warned: set[str] = set()
 
 def warn_if_racy(field: Any, query: Any, connection: Any) -> None:
     """Log once for each field that such a statement can miss a row."""
-    if connection.vendor != "mysql" or field.seal_context in _warned:
+    if not misses_moved_entries(connection) or field.seal_context in _warned:
         return
     locks = query.select_for_update or isinstance(query, UpdateQuery | DeleteQuery)
     if not locks or len(keyring(INDEX).active) == 1:
