@@ -265,7 +265,8 @@ class Oracle:
 
     def _check_counts(self):
         """Check that the reader has recorded the relays' numbers, and has neither a report nor a gap."""
-        rows = self._query("SELECT details FROM django_outbox_wakeupcount WHERE details <> ''")
+        counts = "SUBSTR(job, 1, 7) = 'counts ' AND details <> ''"
+        rows = self._query(f"SELECT details FROM django_outbox_wakeupcount WHERE {counts}")
         self._blame("false_alarm", [text for (text,) in rows if _has_alarm(text)])
         if self._options.cloud_events and not rows:
             self._blame("not_counted", ["the reader has recorded no numbers"])
