@@ -95,6 +95,8 @@ class CeleryAttempt(Attempt):
         """Whether the task has ended with ``Ignore`` or ``self.replace()``, and so has no result."""
         self.is_out_of_retries = False
         """Whether ``self.retry()`` has raised the handler's error, because no retries are left."""
+        self.requested_retry: Exception | None = None
+        """What ``self.retry()`` has raised in the running handler, unless no retries were left."""
         self.ending: Processed | Retry | None = None
         """The handler's outcome, if it is final: it has committed, or has called ``self.retry()``."""
         self.has_run_elsewhere = False
@@ -158,7 +160,11 @@ class CeleryAttempt(Attempt):
         def handler(message: Message) -> object:
             __traceback_hide__ = True
             self._around_handler = open_transactions()
-            return consumer.handler(message, *args, **kwargs)
+            self.requested_retry = None  # After a deadlock, the handler is called again.
+            returned = consumer.handler(message, *args, **kwargs)
+            if self.requested_retry is not None:  # The handler has caught it.
+                raise self.requested_retry
+            return returned
 
         self.consumer = consumer.with_handler(handler)
         self.is_in_handler = True
@@ -175,6 +181,7 @@ class CeleryAttempt(Attempt):
         finally:
             self.consumer = consumer
             self.is_in_handler = False
+            self.requested_retry = None
         # If the class has opened a transaction of its own, its error can still roll the handler back.
         if open_transactions() > self._transactions and processed is not Processed.DUPLICATE:
             self._uncommitted = processed

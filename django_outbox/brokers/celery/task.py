@@ -312,10 +312,29 @@ class ConsumerMixin:
         message as processed. If ``exc`` is an error that does not count as an ordinary failure,
         such as ``RejectMessage`` or a lost database connection, that error is raised instead of
         ``Retry``. Nothing is sent if the message is already handled, retried or dead-lettered.
+
+        As in Celery, the retry also happens if the task catches the exception.
         """
+        attempt = getattr(self.request, "outbox_attempt", None)
+        try:
+            return self._retry(attempt, args, kwargs, countdown, eta)
+        except (Ignore, MaxRetriesExceededError):
+            raise
+        except Exception as error:
+            if attempt is not None and attempt.is_in_handler and not attempt.is_out_of_retries:
+                attempt.requested_retry = error
+            raise
+
+    def _retry(
+        self,
+        attempt: CeleryAttempt | None,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        countdown: float | None,
+        eta: datetime | None,
+    ) -> Any:
         from django_outbox.brokers.celery.events import republishing
 
-        attempt = getattr(self.request, "outbox_attempt", None)
         ending = ending_of(self.request) if attempt is None else attempt.ending
         if isinstance(ending, Exception):
             raise ending from None

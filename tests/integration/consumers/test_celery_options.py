@@ -1,6 +1,7 @@
 """Celery's options and methods in a consumer task, and its calls of other tasks."""
 
 import warnings
+from contextlib import suppress
 from datetime import timedelta
 from typing import Optional
 
@@ -282,3 +283,16 @@ def test_no_retry_is_sent_after_an_early_commit(database, shop, monkeypatch):
         ledger({"n": 1})
     ledger.pop_request()
     assert shop.take() == []
+
+
+def test_a_delivery_is_rolled_back_and_retried_although_the_handler_catches_the_retry(shop):
+    @shop.task(bind=True)
+    def ledger(self, message):
+        book(message)
+        with suppress(Exception):
+            raise self.retry(countdown=600)
+
+    send(1)
+    shop.work()
+    assert booked() == []
+    assert list(Delivery.objects.values_list("status", "attempts")) == [("pending", 1)]

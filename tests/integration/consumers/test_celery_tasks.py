@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from typing import Any
 from uuid import uuid4
 
@@ -143,6 +144,21 @@ def test_retry_ends_the_attempt_even_with_throw_false(database: Database, app: C
             self.retry(throw=False)
 
     app.conf.task_eager_propagates = False
+    assert book.apply((event(received())[0],)).get() == "handled"
+    assert attempts == [1, 2, 3]
+
+
+def test_a_retry_that_the_handler_catches_still_happens(database: Database, app: Celery) -> None:
+    attempts = []
+
+    @app.task(base=ConsumerTask, bind=True, name="ledger.book", shared=False, max_retries=2)
+    def book(self: Any, message: Message) -> None:
+        attempts.append(message.attempt)
+        with suppress(Exception):
+            raise self.retry(exc=ValueError())
+
+    app.conf.task_eager_propagates = False
+    # Without retries left, the handler may catch its own error and finish.
     assert book.apply((event(received())[0],)).get() == "handled"
     assert attempts == [1, 2, 3]
 
