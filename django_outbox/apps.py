@@ -84,7 +84,7 @@ class OutboxConfig(AppConfig):
         post_migrate.connect(on_use("operations.renamed_consumers.store_and_compare"), sender=self)
         post_migrate.connect(on_use("operations.older_releases.note_after_migrate"), sender=self)
         post_migrate.connect(on_use("consumers.projects.record_after_migrate"), sender=self)
-        post_migrate.connect(on_use("operations.new_topics.warn_after_migrate"), sender=self)
+        post_migrate.connect(on_use("consumers.running_routes.warn_after_migrate"), sender=self)
         pre_save.connect(on_use("operations.loading.make_room"), self.get_model("Destination"))
         pre_save.connect(
             on_use("operations.loading.keep_null_payload"), self.get_model("OutboxMessage")

@@ -21,6 +21,7 @@ from django.db import router
 from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.running_routes import record_routes
 from django_outbox.context import fitted
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow
@@ -82,7 +83,7 @@ def sharing_advice() -> str:
 
 
 class ProjectRecord:
-    """Records the project when a relay or a worker starts, and again while it runs."""
+    """Records the project and its routes when a relay or a worker starts, and again while it runs."""
 
     def __init__(self, alias: str) -> None:
         self._alias = alias
@@ -94,6 +95,7 @@ class ProjectRecord:
         if monotonic() < self._due:
             return
         record_project(self._alias)
+        record_routes(self._alias)
         others = other_projects(self._alias)
         self._due = monotonic() + _INTERVAL
         if others and others != self._logged:
