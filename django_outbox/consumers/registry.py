@@ -569,8 +569,8 @@ def _reaction_of(consumer: Consumer) -> Consumer:
     """Return the consumer that runs ``on_give_up``. It is not registered, so it gets no events."""
     on_give_up: Any = consumer._options.on_give_up
 
-    def react(message: Message, cause: str = "") -> None:
-        on_give_up(message, cause)  # The attempt passes the cause.
+    def react(message: Message, cause: str = "") -> object:
+        return on_give_up(message, cause)  # The attempt passes the cause.
 
     return Consumer(
         name=consumer.name + REACTION_SUFFIX,

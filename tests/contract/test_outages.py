@@ -7,7 +7,7 @@ from uuid import uuid4
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection
+from django.db import connection, transaction
 from django.db.models import F, Q
 
 from django_outbox.causes import Cause
@@ -280,6 +280,19 @@ def test_a_dead_letter_and_its_reaction_commit_together(monkeypatch):
     assert Delivery.objects.get().status == "pending"
     consume()
     assert (len(causes), booked("failed")) == (1, [7])
+
+
+def test_a_reaction_that_only_returns_a_coroutine_is_not_done():
+    async def notify(message, cause):
+        pass
+
+    @consumer("order.#", name="ledger", max_attempts=1, on_give_up=transaction.atomic(notify))
+    def handle(message):
+        raise ValueError
+
+    send(7)
+    consume()
+    assert states(REACTION) == [("pending", 1)]
 
 
 def test_on_give_up_runs_after_a_crash_in_the_last_attempt():
