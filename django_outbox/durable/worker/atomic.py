@@ -11,6 +11,7 @@ from celery.exceptions import Ignore
 from django.db import Error as DatabaseError
 from kombu.exceptions import EncodeError
 
+from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.state import is_worker_or_beat
 from django_outbox.consumers.commit import effect_transaction
 from django_outbox.consumers.early_commits import RefusingEarlyCommit
@@ -56,6 +57,8 @@ class TaskTransaction:
             self.has_begun = True
             with set_to(uncommitted_consumer, run.task.name):
                 returned = function()
+            if run.retry is not None:
+                _warn_of_retry(run)
             if run.owed:
                 rows.CallRow(database, message.id).keep_returned(encoded_result(run, returned))
                 self.has_value = True
@@ -75,6 +78,16 @@ class TaskTransaction:
             raise
         self.is_committed = True
         return returned
+
+
+def _warn_of_retry(run: Run) -> None:
+    # A rollback would break a task that commits one part of its work in each run.
+    logger.warning(
+        "%s has called self.retry() and then returned, so its changes commit and it also runs again."
+        " To roll them back, let the task end with the exception Retry.",
+        run.task.name,
+        extra={"event": "task_commits_and_retries", "task": run.task.name},
+    )
 
 
 def encoded_result(run: Run, value: Any) -> list[str]:

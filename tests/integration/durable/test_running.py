@@ -170,8 +170,9 @@ def test_a_retry_can_move_to_another_queue(durable):
     assert booked() == [1]
 
 
-def test_a_retry_that_does_not_end_the_task_is_a_new_call(durable):
-    @durable.task("shop.book", bind=True)
+@pytest.mark.parametrize("atomic", [False, True])
+def test_a_retry_that_does_not_end_the_task_is_a_new_call(durable, caplog, atomic):
+    @durable.task("shop.book", bind=True, atomic=atomic)
     def again(self):
         book(self.request.retries)
         if not self.request.retries:
@@ -180,6 +181,7 @@ def test_a_retry_that_does_not_end_the_task_is_a_new_call(durable):
     again.delay()
     durable.work(), durable.later()
     assert booked() == [0, 1]
+    assert caplog.text.count("its changes commit and it also runs again") == atomic
 
 
 @on_every_database
