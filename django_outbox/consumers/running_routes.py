@@ -90,6 +90,6 @@ def _warning(added: _Routes, alias: str) -> str:
     return (
         f"WARNING: The settings now send {' and '.join(changes)}, but the workers and relays that ran"
         " last do not know that. They can publish such events without sending them there.\n"
-        "  Stop those processes before the new code enqueues these events. Otherwise, run this after"
-        f" they have stopped: manage.py {shlex.join(replay)}\n"
+        "  Stop those processes before the new code enqueues these events. Otherwise, send them"
+        f" afterwards, although out of order: manage.py {shlex.join(replay)}\n"
     )
