@@ -77,6 +77,7 @@ from django_outbox.operations.personal_data.tokens import (
     census_of,
     imported_key,
     kid_of,
+    may_need_keyring,
     renewed,
 )
 
@@ -422,7 +423,7 @@ def _needed_key(member: Member, row: _Row) -> NeededKey:
 
 def _waits_for_shared_key(token: str, row: _Row) -> bool:
     """Return whether a consumer needs this project's key, because the sender has the same secret."""
-    return row.is_unfinished and can_decrypt(token) and not can_decrypt(token, imported=True)
+    return row.is_unfinished and may_need_keyring(token) and not can_decrypt(token, imported=True)
 
 
 def _keyring_members(row: _Row | OutboxMessage) -> Iterator[Member]:
@@ -442,7 +443,7 @@ def _foreign_topic(member: Member, row: _Row | OutboxMessage) -> str:
     token = member.value[WRAPPER]
     place = binding_of(token)
     if row.kind == Kind.RECEIVED:
-        if (is_erased_member(token) or is_receivers_member(token)) and can_decrypt(token):
+        if (is_erased_member(token) or is_receivers_member(token)) and may_need_keyring(token):
             return ""  # An erasure or a re-encryption in this project has written it.
         return str(place["topic"]) if place else row.topic
     if place is None or place == member.binding(row.topic, row.message_id) or can_decrypt(token):

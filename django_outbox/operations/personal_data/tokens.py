@@ -11,7 +11,12 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from django_outbox.encryption.conf import keyring, topic_keys
-from django_outbox.encryption.exceptions import DecryptionFailed, EncryptionError, SubjectErased
+from django_outbox.encryption.exceptions import (
+    DecryptionFailed,
+    EncryptionError,
+    KeyDisabled,
+    SubjectErased,
+)
 from django_outbox.encryption.jwe import (
     erased_member,
     is_receivers_member,
@@ -86,6 +91,18 @@ def can_decrypt(token: str, *, imported: bool = False) -> bool:
     except EncryptionError as error:
         return isinstance(error, SubjectErased)
     return True
+
+
+def may_need_keyring(token: str) -> bool:
+    """Return whether the keyring decrypts the token, or might do so if one of its keys were not disabled."""
+    __traceback_hide__ = True
+    if can_decrypt(token):
+        return True
+    try:
+        keyring().opening(kid_of(token))
+    except EncryptionError as error:
+        return isinstance(error, KeyDisabled) and not can_decrypt(token, imported=True)
+    return False
 
 
 def can_renew(token: str) -> bool:

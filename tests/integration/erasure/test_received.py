@@ -107,6 +107,25 @@ def test_rotating_the_receivers_key_of_the_same_name_leaves_the_events_alone(sho
     assert [each.payload["name"] for each in handled] == ["Ada"]
 
 
+@pytest.mark.parametrize("encrypted_by", ["the receiver", "a sender with the same keys"])
+def test_a_disabled_key_is_not_destroyed_while_a_received_event_needs_it(rings, encrypted_by):
+    if encrypted_by == "the receiver":
+        receive(foreign({"uid": "7", "name": "Ada"}, SHARED))
+        run("outbox_reencrypt")
+    else:
+        receive(sent(ring=keyring()))
+    rings(default=f"{entry('b')} {entry('a', 'disabled')}", TOPIC_KEYS=imported(BILLING))
+    with pytest.raises(StillInUse):
+        destroy_own_key()
+
+
+def test_a_disabled_key_is_destroyed_although_the_sender_has_one_with_its_id(rings):
+    receive(sent())
+    rings(default=f"{entry('b')} {entry('a', 'disabled')}", TOPIC_KEYS=imported(BILLING))
+    destroy_own_key()
+    assert read_message(*messages_of(OutboxMessage.objects.all())).payload["name"] == "Ada"
+
+
 @on_every_database
 def test_reencrypting_protects_the_plaintext_that_is_stored_and_rotates_it(shop, rings, handled):
     schema = {
