@@ -239,7 +239,7 @@ class Consumer:
             returned = self.handler(argument)
         except EarlyReturn:
             return
-        if returned is not None and (problem := _why_not_run(returned)):
+        if returned is not None and (problem := _why_not_run(returned, argument)):
             raise ImproperlyConfiguredOutbox(f"@consumer(name={self.name!r}): {problem}")
 
     def options_for(self, message: Message | None) -> AttemptOptions:
@@ -270,17 +270,19 @@ class Consumer:
         return self.handles(message.topic)
 
 
-def _why_not_run(returned: object) -> str:
+def _why_not_run(returned: object, argument: object) -> str:
     """Return the problem if a handler has returned its code instead of running it, or else ""."""
     if inspect.iscoroutine(returned):
         returned.close()
         return _ASYNC
     if inspect.isasyncgen(returned):
         return _ASYNC
-    # A handler that returns a generator expression has run.
-    if inspect.isgenerator(returned) and returned.gi_code.co_name != "<genexpr>":
-        return _GENERATOR if inspect.getgeneratorstate(returned) == inspect.GEN_CREATED else ""
-    return ""
+    # A handler that has run can return a generator too, such as an expression or a queryset's iterator.
+    if not inspect.isgenerator(returned) or returned.gi_code.co_name == "<genexpr>":
+        return ""
+    has_message = any(each is argument for each in inspect.getgeneratorlocals(returned).values())
+    is_unstarted = inspect.getgeneratorstate(returned) == inspect.GEN_CREATED
+    return _GENERATOR if has_message and is_unstarted else ""
 
 
 _registered: dict[str, list[Consumer]] = {}

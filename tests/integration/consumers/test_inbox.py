@@ -237,8 +237,9 @@ def test_a_generator_under_a_decorator_is_refused_and_gets_no_inbox_row(database
     assert inbox() == []
 
 
-def test_a_handler_may_return_a_generator_expression(database):
-    assert process_once(LEDGER, received(), lambda m: (n for n in [book(m)])) is Processed.HANDLED
+def test_a_handler_that_has_run_may_return_a_generator(database):
+    for handler in (lambda m: (m for _ in "ab"), lambda m: ProcessedMessage.objects.iterator()):
+        assert process_once(LEDGER, received(), handler) is Processed.HANDLED
 
 
 def test_each_handler_gets_its_own_copy_of_the_payload(database):
