@@ -19,10 +19,10 @@ from django_outbox.consumers.cursors import (
 from django_outbox.consumers.inbox import inbox_alias, inbox_name
 from django_outbox.consumers.registry import Consumer, all_consumers, consumer_named, is_registered
 from django_outbox.context import fitted
-from django_outbox.databases import alias_for, database_for
+from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.rows import ROWS_PER_STATEMENT
 from django_outbox.foundation.orm.tables import has_table, is_configured
-from django_outbox.models import AggregateCursor, ProcessedMessage
+from django_outbox.models import AggregateCursor, OutboxMessage, ProcessedMessage
 from django_outbox.operations.messages.changes import id_chunks
 
 
@@ -68,6 +68,11 @@ def sequences_of_source(source: str) -> list[QuerySet[AggregateCursor]]:
         for alias in sorted(aliases)
         if is_configured(alias) and has_table(AggregateCursor, alias)
     ]
+
+
+def has_stored_events(source: str) -> bool:
+    """Return whether the durable inbox still has an event from this source."""
+    return OutboxMessage.objects.using(outbox_alias()).filter(source=source).exists()
 
 
 def merge_source(former: str, current: str) -> int:

@@ -159,6 +159,18 @@ def test_a_renamed_sender_keeps_the_higher_of_its_cursors(view, earlier):
     assert AggregateCursor.objects.count() == 2
 
 
+def test_a_merge_warns_of_replays_while_events_of_the_former_source_are_stored(view):
+    view.gets((NORTH, 5))
+    assert "WARNING" in command("--merge-source", "/north", "--into", "/west")
+    assert "WARNING" not in command("--merge-source", "/south", "--into", "/west")
+
+
+def test_a_producer_that_moves_out_of_the_project_takes_its_cursors_along(view):
+    view.gets((Own(), 5))
+    command("--merge-source", "(own)", "--into", "/north")
+    assert view.gets((NORTH, 4), (NORTH, 6)) == [6]
+
+
 def test_a_renamed_sender_keeps_the_cursors_of_aggregates_without_a_type(view):
     process_once("view", foreign(aggregate_id="7", sequence=5, source="/north"))
     command("--merge-source", "/north", "--into", "/west")

@@ -193,6 +193,12 @@ class Command(OutboxCommand):
                 number = sequences.merge_source(former, current)
                 entry.count = number
         self.stdout.write(f"{verb} the sequences of {names} (cursors: {number:,}).")
+        if sequences.has_stored_events(former):
+            self.stdout.write(
+                f"WARNING: Stored events keep the source {former}, and drop_stale does not compare them with"
+                " later ones. Until they are pruned, a replay of them can apply an outdated state, so"
+                " start each replay to such a consumer after the rename, with --since."
+            )
 
     def _reset(self, name: str, options: dict[str, Any]) -> None:
         kind, identifier = options["aggregate_type"], options["aggregate_id"]
