@@ -70,16 +70,19 @@ def _added_publishers(former: _Routes, current: _Routes) -> Iterator[tuple[str, 
     """Yield the patterns that have gained publishers, with those. Without a former route, an event waits."""
     if former == current:
         return
-    for (position, pattern), (former_position, former_pattern) in product(
-        enumerate(current), enumerate(former)
-    ):
+    for pattern, former_pattern in product(current, former):
         added = [each for each in current[pattern] if each not in former[former_pattern]]
         if not added:
             continue
-        earlier = [*list(current)[:position], *list(former)[:former_position]]
+        earlier = _patterns_before(pattern, current) + _patterns_before(former_pattern, former)
         for shared in intersection(pattern, former_pattern):
             if not covers(earlier, shared):
                 yield shared, added
+
+
+def _patterns_before(pattern: str, routes: _Routes) -> list[str]:
+    patterns = list(routes)
+    return patterns[: patterns.index(pattern)]
 
 
 def _warning(added: _Routes, alias: str) -> str:
