@@ -11,6 +11,7 @@ from django.core.management.base import CommandError
 
 from django_outbox.conf import has_durable_setting, outbox_settings
 from django_outbox.consumers.registry import consumer_named, is_registered
+from django_outbox.databases.clock import as_utc
 from django_outbox.foundation.logs import message_count_text
 from django_outbox.foundation.logs.names import shown_name
 from django_outbox.management.actions import ActionCommand, Part
@@ -24,7 +25,11 @@ from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.audit import described
 from django_outbox.operations.messages.changes import REPLAY
 from django_outbox.operations.messages.forgotten import Include
-from django_outbox.operations.messages.published_later import published_later
+from django_outbox.operations.messages.published_later import (
+    ONLY_TO,
+    published_later,
+    replays_since,
+)
 from django_outbox.operations.messages.replay_to_consumer import forced_consumer, plain_queue_advice
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import consumer_of_task
@@ -103,7 +108,7 @@ class Command(ActionCommand):
             consent = replace(consent, forgotten=Include.UNSEEN)
         logged = described(selection)
         if receiver:
-            logged += f", only to {shown_name(receiver.name)}"
+            logged += ONLY_TO + shown_name(receiver.name)
         if self.options["force"]:
             logged += ", forced"
         if self.options["include_forgotten"]:
@@ -114,6 +119,7 @@ class Command(ActionCommand):
         self.say(warnings)
         if not self.options["force"]:  # An earlier start would repeat further effects.
             self.say(_earlier_start(selection))
+            self.say(_earlier_replays(selection, receiver))
         self.list_discards(selected.reasons())
         part = Part(selected, f"({selection.describe()})")
         if not self.carry_out([part], selection.message_ids, logged):
@@ -151,6 +157,20 @@ def _earlier_start(selection: Selection) -> Iterator[str]:
             " published after it, for example after a delay. To repair a loss, use --since"
             f" {later.enqueued_since:%Y-%m-%dT%H:%M:%SZ} instead."
         )
+
+
+def _earlier_replays(selection: Selection, receiver: Receiver | None) -> Iterator[str]:
+    """Yield a warning if another service has had replays since the start, which its restore would undo."""
+    if selection.since is None:
+        return
+    replays = replays_since(selection.since, receiver.name if receiver else "")
+    if replays:
+        yield (
+            "WARNING: The following replays ran after that start, and may have sent older events. If their"
+            " receiver has lost data since, repeat them too."
+        )
+    for entry in replays:
+        yield f"  {as_utc(entry.started_at):%Y-%m-%dT%H:%M:%SZ}: {entry.selection}"
 
 
 def _receiver_in(options: dict[str, Any]) -> Receiver | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from datetime import timedelta
 from io import StringIO
 
 import pytest
@@ -10,6 +11,7 @@ from celery import Celery
 from django.core.management import CommandError, call_command
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
+from django.utils import timezone
 
 from django_outbox.brokers.rabbitmq.subscription import Subscription
 from django_outbox.brokers.rabbitmq.topology import declare, read_topology
@@ -19,12 +21,13 @@ from django_outbox.consumers.registry import isolated_registry
 from django_outbox.exceptions import NoQueueOfConsumer, ReplayStopped
 from django_outbox.messages.amqp import from_amqp
 from django_outbox.messages.routing import Kind
-from django_outbox.models import OutboxMessage, Status
+from django_outbox.models import AuditEntry, OutboxMessage, Status
 from django_outbox.operations.messages.replay_to_consumer import replay_to_consumer
 from django_outbox.operations.messages.selection import every_message
 from tests.support.databases import on_every_database
 from tests.support.plants import Plant, plant
 from tests.support.stored import in_flight, stored
+from tests.support.stored_calls import run
 from tests.support.threads import wait_until
 
 pytestmark = pytest.mark.slow
@@ -125,6 +128,33 @@ def test_a_dry_run_promises_no_call_of_a_task_to_a_consumer(
     call_command("outbox_replay", *options)
     assert capsys.readouterr().out.startswith("Replayed 1 message ")
     received(plant, 1)
+
+
+@on_every_database
+def test_a_replay_after_a_restore_lists_the_earlier_replays_to_that_queue(
+    database, plant, outbox_settings
+):
+    def warned_of(*arguments):
+        lines = run("outbox_replay", "--since", "1h", "--dry-run", *arguments).splitlines()
+        return [line.partition("Z: ")[2] for line in lines if "only to" in line]
+
+    outbox_settings(**plant.outbox)
+    long_ago = timezone.now() - timedelta(hours=5)
+    stored(Status.PUBLISHED, topic="invoice.issued", created_at=long_ago, published_at=long_ago)
+    run("outbox_replay", "--topic", "invoice.paid", "--new-consumer", plant.queue)
+    assert warned_of() == []  # That replay has sent nothing.
+
+    run("outbox_replay", "--topic", "invoice.issued", "--new-consumer", plant.queue)
+    received(plant, 1)
+    [listed] = warned_of()
+    assert "invoice.issued" in listed
+    assert warned_of("--consumer", plant.queue) == [listed]
+    declare_consumer()
+    assert warned_of("--consumer", "ledger") == []
+
+    AuditEntry.objects.update(updated_at=long_ago)
+    run("outbox_replay", "--all", "--new-consumer", "ledger")  # Its inbox is in this project.
+    assert warned_of() == []
 
 
 @pytest.mark.slow
