@@ -9,6 +9,7 @@ transaction sees what the previous claim committed.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
@@ -318,6 +319,12 @@ class MySQL(Database):
         with self.connection.cursor() as cursor:
             cursor.execute("SELECT CAST(%s AS UUID) IS NOT NULL", [value.hex])
             return bool(cursor.fetchone()[0])
+
+    committing_statement = re.compile(
+        r"\s*(TRUNCATE|LOCK|ALTER|RENAME|CREATE|DROP|ANALYZE(?=\s+TABLE)|OPTIMIZE)\b"
+        r"(?!\s+(?:OR\s+REPLACE\s+)?TEMPORARY\b|\s+PREPARE\b)",
+        re.IGNORECASE,
+    )
 
     def begin_effect(self) -> str | None:
         # A deadlock rolls back the whole transaction. If the handler catches the error, Django does

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -229,6 +230,9 @@ class Transactions(ABC):
         """
         if self._is_undone:
             raise EffectUndone(self.alias) from self.loss
+
+    committing_statement: ClassVar[re.Pattern[str] | None] = None
+    """Matches the usual statements that commit implicitly, if there are any. Its group is the keyword."""
 
     @contextmanager
     def after_failure(self) -> Iterator[None]:

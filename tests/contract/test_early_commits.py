@@ -1,6 +1,6 @@
 """An attempt whose handler has committed early, and that did not complete, is never counted as handled."""
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from io import StringIO
 
 import pytest
@@ -161,3 +161,39 @@ def test_a_commit_whose_answer_is_lost_keeps_its_row(database, monkeypatch):
         with pytest.raises(OperationalError):
             process_once(Consumer(name="ledger", handler=lambda message: None), received())
     assert ProcessedMessage.objects.count() == 1
+
+
+@on_mysql
+@pytest.mark.parametrize(
+    ("statement", "commits"),
+    [
+        ("TRUNCATE {0}", True),
+        ("\n  lock tables {0} write", True),
+        ("CREATE TABLE IF NOT EXISTS {0} (id int)", True),
+        ("DROP TABLE IF EXISTS no_such_table", True),
+        ("ANALYZE TABLE {0}", True),
+        ("CREATE TEMPORARY TABLE IF NOT EXISTS scratch (id int)", False),
+        ("DROP TEMPORARY TABLE IF EXISTS scratch", False),
+        ("SELECT TRUNCATE(1.5, 0)", False),
+    ],
+)
+def test_a_statement_that_commits_is_logged_before_it_is_sent(database, caplog, statement, commits):
+    """A process that is killed afterwards leaves its inbox row, and nothing but this record."""
+    statement = statement.format(LedgerEntry._meta.db_table)
+    message = received()
+    wrappers = list(connection.execute_wrappers)
+    logged_by_then = []
+
+    def note_log(execute, *arguments):
+        logged_by_then.extend(caplog.records)
+        return execute(*arguments)
+
+    def handler(message):
+        with connection.execute_wrapper(note_log), connection.cursor() as cursor:
+            cursor.execute(statement)
+
+    with pytest.raises(PartlyCommitted) if commits else nullcontext():
+        process_once(Consumer(name="ledger", handler=handler), message)
+    expected = [("handler_commits_early", str(message.id))] if commits else []
+    assert [(each.event, each.message_id) for each in logged_by_then] == expected
+    assert connection.execute_wrappers == wrappers
