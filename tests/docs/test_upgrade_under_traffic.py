@@ -179,7 +179,10 @@ def test_old_and_new_celery_workers_share_one_queue(broker, request, shop, relea
 
 @pytest.mark.parametrize(
     ("broker", "vendor"),
-    [("redis_server", "postgresql"), pytest.param("rabbitmq", "mysql", marks=pytest.mark.deep)],
+    [
+        pytest.param("redis_server", "postgresql", marks=pytest.mark.full),
+        pytest.param("rabbitmq", "mysql", marks=pytest.mark.deep),
+    ],
 )
 def test_each_durable_call_runs_once(broker, request, shop, release):
     url = request.getfixturevalue(broker).url
