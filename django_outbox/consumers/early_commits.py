@@ -12,6 +12,7 @@ before they are sent.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -19,6 +20,7 @@ from typing import Any
 
 from django.db import Error as DatabaseError
 
+from django_outbox.consumers.history.recorder import task_in
 from django_outbox.consumers.inbox import unrecord
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases import Database, compat
@@ -62,20 +64,24 @@ class RefusingEarlyCommit:
         __traceback_hide__ = True
         pattern = self._database.committing_statement
         if pattern and isinstance(sql, str) and (found := pattern.match(sql)):
-            ids = [str(message.id) for message in self._messages]
-            logger.error(
-                "%s runs %s, which commits its transaction early. If its process is killed now, %s will"
-                " count as handled, and need outbox_replay --force. Remove that statement from the handler.",
-                self._consumer.name,
-                found[1].upper(),
-                ", ".join(ids),
-                extra={
-                    "event": "handler_commits_early",
-                    "consumer": self._consumer.name,
-                    "message_id": ids[0],
-                },
-            )
+            self._log(found[1].upper())
         return execute(sql, params, many, context)
+
+    def _log(self, keyword: str) -> None:
+        name = self._consumer.name
+        first = self._messages[0]
+        replay = ["outbox_replay", "--consumer", name, "--force"]
+        for message in self._messages:
+            replay += ["--id", str(message.id)]
+        logger.error(
+            "%s runs %s, which commits its transaction early. Remove that statement. If the process is"
+            " killed now, the unfinished work counts as handled. To run it again, including the part"
+            " that was saved: manage.py %s",
+            task_in(first) or name,
+            keyword,
+            shlex.join(replay),
+            extra={"event": "handler_commits_early", "consumer": name, "message_id": str(first.id)},
+        )
 
     def end(self) -> None:
         """Stop watching before the intended commit, which may succeed although it raises an error."""

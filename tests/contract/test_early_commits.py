@@ -1,11 +1,13 @@
 """An attempt whose handler has committed early, and that did not complete, is never counted as handled."""
 
 from contextlib import nullcontext, suppress
+from datetime import timedelta
 from io import StringIO
 
 import pytest
 from django.core.management import call_command
 from django.db import OperationalError, connection, transaction
+from django.utils import timezone
 
 from django_outbox.consumers import Consumer, Processed, consumer, process_once
 from django_outbox.consumers.early_commits import RefusingEarlyCommit
@@ -197,3 +199,30 @@ def test_a_statement_that_commits_is_logged_before_it_is_sent(database, caplog, 
     expected = [("handler_commits_early", str(message.id))] if commits else []
     assert [(each.event, each.message_id) for each in logged_by_then] == expected
     assert connection.execute_wrappers == wrappers
+
+
+@on_mysql
+def test_the_logged_replay_repairs_an_event_whose_process_was_killed(database, caplog, monkeypatch):
+    is_fixed = False
+
+    @consumer("order.#", name="ledger")
+    def ledger(message):
+        if is_fixed:
+            book(message)
+        else:
+            commit_and_fail(message)
+
+    send(1)
+    with monkeypatch.context() as killed:  # A killed process leaves its inbox row.
+        killed.setattr(RefusingEarlyCommit, "_take_back", lambda self, row: False)
+        consume()
+        Delivery.objects.update(available_at=timezone.now() - timedelta(days=1))
+        consume()
+    assert [status for status, _ in states()] == ["done"]
+    assert booked() == []
+
+    is_fixed = True
+    [record] = [each for each in caplog.records if each.event == "handler_commits_early"]
+    call_command(*record.getMessage().partition("manage.py ")[2].split(), stdout=StringIO())
+    consume()
+    assert booked() == [1]

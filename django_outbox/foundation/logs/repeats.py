@@ -52,6 +52,8 @@ _FIELDS = (
 )
 #: This event is summarised even below the warning level, because it follows every failure.
 _FREQUENT: Final = "delivery_retried"
+#: These events are never summarised, because each is the only record of work that must be repeated.
+_ONLY_RECORDS: Final = {"call_missing", "handler_commits_early"}
 #: Maps each event that ends an outage to the event that starts it.
 _ENDS: Final = {
     "breaker_closed": "breaker_opened",
@@ -190,6 +192,8 @@ class Repeats(logging.Filter):
 
         Otherwise count the record for the next summary, and return False.
         """
+        if getattr(record, "event", "") in _ONLY_RECORDS:
+            return True
         now, kind = self._clock(), _kind_of(record)
         with self._lock:
             if outage := self._series.get((_ENDS.get(kind[0], ""), *kind[1:])):

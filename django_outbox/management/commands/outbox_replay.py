@@ -167,7 +167,7 @@ def _earlier_replays(selection: Selection, receiver: Receiver | None) -> Iterato
     if replays:
         yield (
             "WARNING: The following replays ran after that start, and may have sent older events. If their"
-            " receiver has lost data since, repeat them too."
+            " receiver has lost data since, repeat them too. Leave out any value that is shown as '…'."
         )
     for entry in replays:
         yield f"  {as_utc(entry.started_at):%Y-%m-%dT%H:%M:%SZ}: {entry.selection}"
