@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 import sys
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
@@ -26,6 +27,7 @@ from django.db.models import Expression, QuerySet
 from django.db.models.base import ModelState
 from django.db.models.sql import Query
 
+from django_outbox.databases.event_loops import uses_greenlets
 from django_outbox.foundation.libraries.guards import needs, skip
 from django_outbox.foundation.libraries.names import (
     KEPT_CONNECTIONS,
@@ -245,13 +247,23 @@ _MYSQL_IO = {
 }
 
 
-def awaits_answer(driver: Any, thread: int) -> bool:
+#: The packages in which a driver waits for its socket.
+_SOCKET_IO = {"socket", "ssl", "selectors", "gevent"}
+
+
+def current_thread() -> Any:
+    """Return what ``awaits_answer()`` needs to find this thread's stack: its id, or under gevent its greenlet."""
+    return sys.modules["greenlet"].getcurrent() if uses_greenlets() else threading.get_ident()
+
+
+def awaits_answer(driver: Any, thread: Any) -> bool:
     """Return whether the thread waits for the server, instead of converting parameters or rows.
 
-    Any thread may call this. MySQL's drivers do not tell, so the thread's stack is examined.
+    ``thread`` is a result of ``current_thread()``, and any thread may call this. MySQL's drivers do not
+    tell, so the thread's stack is examined.
     """
-    frame = sys._current_frames().get(thread)
-    while frame and frame.f_globals.get("__name__") in {"socket", "ssl", "selectors"}:
+    frame = sys._current_frames().get(thread) if isinstance(thread, int) else thread.gr_frame
+    while frame and str(frame.f_globals.get("__name__")).partition(".")[0] in _SOCKET_IO:
         frame = frame.f_back
     if frame is None:
         return False

@@ -26,7 +26,6 @@ import selectors
 import socket
 import struct
 import sys
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -212,7 +211,7 @@ class _Wait:
     """A call that is waiting for the server."""
 
     link: _Link
-    thread: int
+    thread: Any
     began: float
     since: float
     """The monotonic time at which it began, or at which the server was last asked about it."""
@@ -313,7 +312,7 @@ class _Watch:
         outer = waits.get(self)
         try:
             now = monotonic()
-            waits[self] = _Wait(link, threading.get_ident(), now, now)
+            waits[self] = _Wait(link, compat.current_thread(), now, now)
             if now > _watchdog.looks_until:
                 _watchdog.start()
             return call(*args)

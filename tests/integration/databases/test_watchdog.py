@@ -1,6 +1,8 @@
 """The watchdog leaves healthy work alone, and a time limit reaches its query behind a proxy."""
 
+import json
 import socket
+import subprocess
 import sys
 import threading
 import time
@@ -202,3 +204,25 @@ def test_the_connection_of_an_abandoned_handler_is_cut_during_its_query(database
         thread.result()
     finally:
         SESSIONS[database.vendor].end(connection.connection, session)
+
+
+@on_postgresql_and_mysql
+def test_under_gevent_a_silent_connection_is_cut_and_a_slow_statement_is_not(database, proxy):
+    names = ("ENGINE", "NAME", "USER", "PASSWORD", "HOST", "PORT")
+    settings = json.dumps({name: connection.settings_dict[name] for name in names})
+    command = [sys.executable, "-m", "tests.support.gevent_client", settings]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+
+    def run(statement):
+        print(statement, file=client.stdin, flush=True)
+        return elsewhere(client.stdout.readline).result().strip()
+
+    with subprocess.Popen(command, **pipes) as client:
+        try:
+            sleep = "pg_sleep" if connection.vendor == "postgresql" else "SLEEP"
+            assert run(f"SELECT {sleep}(3)") == "done"
+            proxy.silence()
+            assert run("SELECT 1") == "lost"
+            assert run("SELECT 1") == "done"
+        finally:
+            client.kill()
