@@ -103,15 +103,19 @@ class Victim:
 
 @contextmanager
 def killed_every_second(processes: list[Process], rng: random.Random) -> Iterator[list[Victim]]:
-    """Kills one of those at work each second and starts it again, until the block ends."""
+    """Kills one of those at work each second and starts it again, until the block ends.
+
+    Each is killed once before any is killed again, because a fast machine has time for only a few kills.
+    """
     victims = [Victim(process) for process in processes]
     over = threading.Event()
 
     def kill() -> None:
         while not over.wait(1):
             at_work = [victim for victim in victims if victim.may_be_killed]
+            unharmed = [victim for victim in at_work if not victim.kills]
             if at_work:
-                rng.choice(at_work).kill()
+                rng.choice(unharmed or at_work).kill()
 
     killer = Worker(kill)
     try:
