@@ -55,6 +55,8 @@ _FIRST_LOOK: Final = _SHORTEST
 _CONNECT_TIMEOUTS: Final = (3, 10)
 #: If connecting takes this many seconds and fails, the server counts as silent.
 _SLOW_FAILURE: Final = 1.5
+#: If this many seconds pass between two looks, the process itself was blocked.
+_BLOCKED: Final = _FIRST_LOOK + 2 * _TICK
 #: The seconds after which a fork ends a statement that is stuck. Only a pool's fork waits that long.
 _FORK_HURRY = 2.5
 #: The seconds after which a fork first ends a statement that is making progress.
@@ -388,6 +390,7 @@ class _Watch:
             return False
         link = wait.link
         is_connected = False
+        began = monotonic()
         try:
             with self._second_connection() as driver:
                 is_stalled = (link.quiet_for() or 0) > self._patience
@@ -398,6 +401,9 @@ class _Watch:
             # Only a timeout while connecting is evidence. A busy server, a proxy that takes no new
             # clients or a failed DNS lookup says nothing about the open connection.
             if is_connected or not self._silence or self._sessions.is_refusal(error):
+                return False
+            # Under gevent, connecting also times out while another handler computes.
+            if _watchdog.was_blocked_since(began):
                 return False
         return self._is_pending(wait)
 
@@ -468,6 +474,12 @@ class _Watchdog:
         self.fork_patience = _FORK_PATIENCE
         self.looks_until = -inf
         """The monotonic time until which a statement can rely on the look that is planned."""
+        self._looked_at = -inf
+        self._resumed_at = -inf
+
+    def was_blocked_since(self, moment: float) -> bool:
+        """Return whether the looks were held up since that time. A statement must have waited throughout."""
+        return self._resumed_at > moment or monotonic() > self._looked_at + _BLOCKED
 
     def start(self) -> None:
         self.looks_until = monotonic() + _FIRST_LOOK - _TICK
@@ -475,6 +487,10 @@ class _Watchdog:
 
     def _look(self) -> float | None:
         self.looks_until = -inf
+        now = monotonic()
+        if now > self._looked_at + _BLOCKED:
+            self._resumed_at = now
+        self._looked_at = now
         waits = self.waits.copy()
         for watched, wait in waits.items():
             if watched.is_overdue(wait):

@@ -6,7 +6,7 @@ import subprocess
 import sys
 import threading
 import time
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 
 import pytest
@@ -20,7 +20,7 @@ from django_outbox.databases import watchdog
 from django_outbox.databases.interrupting import sever
 from django_outbox.databases.sessions import SESSIONS
 from tests.support.aliases import set_up
-from tests.support.databases import on_mysql, on_postgresql_and_mysql
+from tests.support.databases import on_mysql, on_postgresql, on_postgresql_and_mysql
 from tests.support.messages import received
 from tests.support.proxy import TcpProxy
 from tests.support.threads import PATIENCE, elsewhere, wait_until
@@ -206,11 +206,12 @@ def test_the_connection_of_an_abandoned_handler_is_cut_during_its_query(database
         SESSIONS[database.vendor].end(connection.connection, session)
 
 
-@on_postgresql_and_mysql
-def test_under_gevent_a_silent_connection_is_cut_and_a_slow_statement_is_not(database, proxy):
+@contextmanager
+def under_gevent(*arguments):
+    """Yield a function that runs a statement in a process under gevent, and returns how it ended."""
     names = ("ENGINE", "NAME", "USER", "PASSWORD", "HOST", "PORT")
     settings = json.dumps({name: connection.settings_dict[name] for name in names})
-    command = [sys.executable, "-m", "tests.support.gevent_client", settings]
+    command = [sys.executable, "-m", "tests.support.gevent_client", settings, *arguments]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
 
     def run(statement):
@@ -219,10 +220,24 @@ def test_under_gevent_a_silent_connection_is_cut_and_a_slow_statement_is_not(dat
 
     with subprocess.Popen(command, **pipes) as client:
         try:
-            sleep = "pg_sleep" if connection.vendor == "postgresql" else "SLEEP"
-            assert run(f"SELECT {sleep}(3)") == "done"
-            proxy.silence()
-            assert run("SELECT 1") == "lost"
-            assert run("SELECT 1") == "done"
+            yield run
         finally:
             client.kill()
+
+
+@on_postgresql_and_mysql
+def test_under_gevent_a_silent_connection_is_cut_and_a_slow_statement_is_not(database, proxy):
+    sleep = "pg_sleep" if connection.vendor == "postgresql" else "SLEEP"
+    with under_gevent() as run:
+        assert run(f"SELECT {sleep}(3)") == "done"
+        proxy.silence()
+        assert run("SELECT 1") == "lost"
+        assert run("SELECT 1") == "done"
+
+
+@pytest.mark.full
+@on_postgresql
+def test_a_slow_statement_survives_while_another_greenlet_blocks_the_process(database):
+    """The watchdog's own connections then time out, although the server answers."""
+    with under_gevent("1.7") as run:
+        assert run("SELECT pg_sleep(40)") == "done"
