@@ -86,11 +86,15 @@ class RefusingEarlyCommit:
     def end(self) -> None:
         """Stop watching before the intended commit, which may succeed although it raises an error."""
         self._row = None
+        self._stop_announcing()
+
+    def _stop_announcing(self) -> None:
+        if self._announce in self._wrappers:
+            self._wrappers.remove(self._announce)
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         __traceback_hide__ = True
-        if self._announce in self._wrappers:
-            self._wrappers.remove(self._announce)
+        self._stop_announcing()
         if error is None or self._row is None:
             return
         if self._take_back(self._row) and not is_interrupt(error):

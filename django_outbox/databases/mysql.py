@@ -321,9 +321,18 @@ class MySQL(Database):
             return bool(cursor.fetchone()[0])
 
     committing_statement = re.compile(
-        r"\s*(TRUNCATE|LOCK|ALTER|RENAME|CREATE|DROP|ANALYZE(?=\s+TABLE)|OPTIMIZE)\b"
-        r"(?!\s+(?:OR\s+REPLACE\s+)?TEMPORARY\b|\s+PREPARE\b)",
-        re.IGNORECASE,
+        r"""
+        (?: \s
+          | /\*M?!\d*                   # The server runs the text of such a comment.
+          | /\*.*?\*/
+          | (?:--(?=\s)|\#) [^\n]*
+        )*+
+        ( TRUNCATE | LOCK | ALTER | RENAME | CREATE | DROP | OPTIMIZE | REPAIR | FLUSH
+        | (?:ANALYZE|CHECK) (?=\s+TABLE) | COMMIT | START\s+TRANSACTION
+        )\b
+        (?! \s+(?:OR\s+REPLACE\s+)?TEMPORARY\b | \s+PREPARE\b )
+        """,
+        re.IGNORECASE | re.DOTALL | re.VERBOSE,
     )
 
     def begin_effect(self) -> str | None:

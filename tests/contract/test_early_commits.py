@@ -5,18 +5,20 @@ from datetime import timedelta
 from io import StringIO
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import OperationalError, connection, transaction
 from django.utils import timezone
 
+from django_outbox.conf import LOCAL_PUBLISHER
 from django_outbox.consumers import Consumer, Processed, consumer, process_once
 from django_outbox.consumers.early_commits import RefusingEarlyCommit
-from django_outbox.consumers.registry import isolated_registry
+from django_outbox.consumers.registry import consumer_named, isolated_registry
 from django_outbox.exceptions import PartlyCommitted, PostponeMessage
 from django_outbox.models import Delivery, ProcessedMessage
 from tests.support.databases import on_every_database, on_mysql
 from tests.support.deliveries import SETTINGS, book, booked, consume, send, states
 from tests.support.early_commits import commit_early
+from tests.support.journeys import relay_all
 from tests.support.messages import received
 from tests.support.threads import Worker
 from tests.testapp.models import LedgerEntry
@@ -174,6 +176,15 @@ def test_a_commit_whose_answer_is_lost_keeps_its_row(database, monkeypatch):
         ("CREATE TABLE IF NOT EXISTS {0} (id int)", True),
         ("DROP TABLE IF EXISTS no_such_table", True),
         ("ANALYZE TABLE {0}", True),
+        ("CHECK TABLE {0}", True),
+        ("FLUSH TABLES {0}", True),
+        ("COMMIT", True),
+        ("START TRANSACTION", True),
+        ("/* Empty\n the table. */ TRUNCATE {0}", True),
+        ("--\n-- Empty the table.\r\n# Really.\nTRUNCATE {0}", True),
+        ("/*!40000 ALTER TABLE {0} ENABLE KEYS */", True),
+        ("-- TRUNCATE is not used.\nDELETE FROM {0}", False),
+        ("/* Not */ SELECT /* a statement: */ TRUNCATE(1.5, 0)", False),
         ("CREATE TEMPORARY TABLE IF NOT EXISTS scratch (id int)", False),
         ("DROP TEMPORARY TABLE IF EXISTS scratch", False),
         ("SELECT TRUNCATE(1.5, 0)", False),
@@ -202,6 +213,21 @@ def test_a_statement_that_commits_is_logged_before_it_is_sent(database, caplog, 
 
 
 @on_mysql
+def test_a_statement_of_an_on_commit_callback_is_not_logged(database, caplog):
+    def handler(message):
+        LedgerEntry.objects.create(account="ledger", amount=1)
+        transaction.on_commit(empty_the_ledger)
+
+    def empty_the_ledger():
+        with connection.cursor() as cursor:
+            cursor.execute(f"TRUNCATE {LedgerEntry._meta.db_table}")
+
+    assert process_once(Consumer(name="ledger", handler=handler), received()) is Processed.HANDLED
+    assert booked() == []
+    assert caplog.records == []
+
+
+@on_mysql
 def test_the_logged_replay_repairs_an_event_whose_process_was_killed(database, caplog, monkeypatch):
     is_fixed = False
 
@@ -226,3 +252,32 @@ def test_the_logged_replay_repairs_an_event_whose_process_was_killed(database, c
     call_command(*record.getMessage().partition("manage.py ")[2].split(), stdout=StringIO())
     consume()
     assert booked() == [1]
+
+
+@on_every_database
+def test_with_the_local_publisher_a_forced_replay_gives_advice_that_works(outbox_settings):
+    outbox_settings(PUBLISHERS={"default": {"BACKEND": LOCAL_PUBLISHER}})
+    consumer("order.#", name="ledger")(book)
+    [event] = send(1)
+    relay_all()
+    replay = ["outbox_replay", "--id", str(event.message_id)]
+
+    with pytest.raises(CommandError, match=r"Replay to all consumers.*delete its ProcessedMessage"):
+        call_command(*replay, "--consumer", "ledger", "--force", stdout=StringIO())
+    ProcessedMessage.objects.get(message_id=event.message_id).delete()
+    call_command(*replay, stdout=StringIO())
+    relay_all()
+    assert booked() == [1, 1]
+
+
+def test_a_forced_replay_of_an_event_that_only_its_sender_has_says_what_to_do():
+    consumer("order.#", name="ledger")(book)
+    message = received(topic="order.placed")
+    process_once(consumer_named("ledger"), message)
+
+    output = StringIO()
+    call_command(
+        "outbox_replay", "--consumer=ledger", "--force", f"--id={message.id}", stdout=output
+    )
+    assert "replay it there without --force" in output.getvalue()
+    assert "delete its ProcessedMessage" in output.getvalue()

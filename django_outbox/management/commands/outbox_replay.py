@@ -9,7 +9,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_outbox.conf import has_durable_setting, outbox_settings
+from django_outbox.conf import has_durable_inbox, has_durable_setting, outbox_settings
 from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.databases.clock import as_utc
 from django_outbox.foundation.logs import message_count_text
@@ -30,7 +30,11 @@ from django_outbox.operations.messages.published_later import (
     published_later,
     replays_since,
 )
-from django_outbox.operations.messages.replay_to_consumer import forced_consumer, plain_queue_advice
+from django_outbox.operations.messages.replay_to_consumer import (
+    FORGET_BY_HAND,
+    forced_consumer,
+    plain_queue_advice,
+)
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import consumer_of_task
 from django_outbox.operations.selected.base import Consent
@@ -147,6 +151,8 @@ class Command(ActionCommand):
             yield f"To replay events to a consumer task, use --consumer {consumers[0]}."
         elif may_mean_calls and not self.options["force"] and has_durable_setting():
             yield _DURABLE
+        elif self.options["force"] and selection.names_ids and not has_durable_inbox():
+            yield f"If another service sent the event, replay it there without --force. {FORGET_BY_HAND}"
 
 
 def _earlier_start(selection: Selection) -> Iterator[str]:

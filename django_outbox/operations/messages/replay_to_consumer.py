@@ -13,6 +13,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
+from typing import Final
 from uuid import UUID
 
 from django.db.models import Q
@@ -69,12 +70,19 @@ from django_outbox.operations.messages.selection import every_message
 from django_outbox.operations.receivers import (
     broker_queues,
     finishing_consumer,
+    is_local,
     publishers_of,
     sharing_a_queue,
 )
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.publishers.broker import Destination
 from django_outbox.publishers.registry import configured_brokers, publisher_for
+
+#: What to do instead of ``--force``, if one command cannot reach both the inbox and the event.
+FORGET_BY_HAND: Final = (
+    "The consumer skips an event that it has handled, unless you first delete its ProcessedMessage"
+    " row with that message_id, in the consumer's database."
+)
 
 
 def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destination]:
@@ -102,6 +110,7 @@ def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destina
         return nullcontext(Destination(partial(_deliver, name), lambda topic: False))
     if not (queue or is_registered(name) or any(it.name == name for it in broker_queues())):
         _refuse_unless_queue(name)
+    _refuse_local(name)
     return configured_brokers()[0].destination(name, queue)
 
 
@@ -148,6 +157,16 @@ def plain_queue_advice(queues: Sequence[str]) -> str:
 
 def _is_sent_to(queue: str, topic: str) -> bool:
     return queue in publishers_of(topic)
+
+
+def _refuse_local(name: str) -> None:
+    if any(broker.is_configured for broker in configured_brokers()):
+        return
+    if is_registered(name) and all(map(is_local, outbox_settings().publishers)):
+        raise NoQueueOfConsumer(
+            f"{name!r} runs in the relay, because of LocalPublisher, so a replay cannot reach it"
+            f" alone. Replay to all consumers, with only the filters. {FORGET_BY_HAND}"
+        )
 
 
 def _refuse_reaction(name: str) -> None:
@@ -209,7 +228,7 @@ def forced_consumer(name: str, queue: str = "") -> Consumer:
     if task is None:
         hint = (
             "--force needs the task's inbox, but this project's Celery app has no consumer task of"
-            " that name. Replay without --force."
+            f" that name. Replay without --force. {FORGET_BY_HAND}"
         )
         raise UnknownConsumer(name, [], hint=hint)
     return task.outbox_consumer

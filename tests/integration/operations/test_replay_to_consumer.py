@@ -345,5 +345,5 @@ def test_force_runs_a_celery_task_again(database, plant, celery_publisher, monke
 
     stored(Status.PUBLISHED)
     assert [replay(), replay(), replay("--force")] == ["handled", "duplicate", "handled"]
-    with pytest.raises(CommandError, match="without --force"):
+    with pytest.raises(CommandError, match=r"without --force.*delete its ProcessedMessage"):
         call_command("outbox_replay", "--all", "--consumer=audit.note", "--force")
