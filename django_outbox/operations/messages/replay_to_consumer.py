@@ -80,8 +80,8 @@ from django_outbox.publishers.registry import configured_brokers, publisher_for
 
 #: What to do instead of ``--force``, if one command cannot reach both the inbox and the event.
 FORGET_BY_HAND: Final = (
-    "The consumer skips an event that it has handled, unless you first delete its ProcessedMessage"
-    " row with that message_id, in the consumer's database."
+    "A consumer skips the events that it has already handled. To make it handle one again, first"
+    " delete its ProcessedMessage row for that event, in the consumer's database."
 )
 
 
@@ -165,7 +165,8 @@ def _refuse_local(name: str) -> None:
     if is_registered(name) and all(map(is_local, outbox_settings().publishers)):
         raise NoQueueOfConsumer(
             f"{name!r} runs in the relay, because of LocalPublisher, so a replay cannot reach it"
-            f" alone. Replay to all consumers, with only the filters. {FORGET_BY_HAND}"
+            " alone. Replay to all consumers instead, without --consumer, --new-consumer or --force."
+            f" {FORGET_BY_HAND}"
         )
 
 
