@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from django_outbox.producer.cancelling import cancel
     from django_outbox.producer.placement import using_outbox
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 _HOMES = {
     "Cancellation": "django_outbox.keys",

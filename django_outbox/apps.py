@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
+from contextlib import nullcontext
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -12,7 +13,8 @@ from typing import Any
 from django.apps import AppConfig, apps
 from django.conf import settings
 from django.core.signals import setting_changed
-from django.db.models.signals import post_migrate, pre_save
+from django.db.backends.signals import connection_created
+from django.db.models.signals import post_migrate, pre_migrate, pre_save
 from django.utils.module_loading import module_has_submodule
 from django.utils.translation import gettext_lazy as _
 
@@ -28,6 +30,8 @@ from django_outbox.conf import (
     task_backends,
 )
 from django_outbox.consumers.hooks import hooks as consumer_hooks
+from django_outbox.databases.opened import note_connection
+from django_outbox.databases.shared_locks import watch_writes
 from django_outbox.encryption.query_caches import exclude_from_query_caches
 from django_outbox.foundation.libraries.secret_settings import mask_secrets
 from django_outbox.foundation.logs import safety as log_safety
@@ -66,6 +70,7 @@ class OutboxConfig(AppConfig):
         exclude_from_query_caches()
         consumer_hooks.task_consumers = on_use("brokers.celery.wakeups.discovery.task_consumers")
         consumer_hooks.reaction_attempt = on_use("deliveries.reactions.ReactionAttempt")
+        consumer_hooks.storing_calls = _storing_calls
         # Django loads the project before the command, and only runserver survives an error in that.
         if sys.argv[1:2] == ["outbox_consume"] and "--reload" in sys.argv:
             sys.excepthook = on_use("runtime.reloading.reload_after_failed_start")
@@ -81,10 +86,11 @@ class OutboxConfig(AppConfig):
         _register_debezium()
         register_checks()
         install_migration_rules()
-        post_migrate.connect(on_use("operations.renamed_consumers.store_and_compare"), sender=self)
-        post_migrate.connect(on_use("operations.older_releases.note_after_migrate"), sender=self)
-        post_migrate.connect(on_use("consumers.projects.record_after_migrate"), sender=self)
-        post_migrate.connect(on_use("consumers.running_routes.warn_after_migrate"), sender=self)
+        connection_created.connect(note_connection)
+        connection_created.connect(watch_writes)
+        pre_migrate.connect(on_use("operations.upgrading.refuse_earlier_processes"), sender=self)
+        pre_migrate.connect(on_use("operations.deploying.before_migrate"), sender=self)
+        post_migrate.connect(on_use("operations.deploying.after_migrate"), sender=self)
         pre_save.connect(on_use("operations.loading.make_room"), self.get_model("Destination"))
         pre_save.connect(
             on_use("operations.loading.keep_null_payload"), self.get_model("OutboxMessage")
@@ -102,8 +108,8 @@ class OutboxConfig(AppConfig):
         _autodiscover()
         if has_receive_setting() and find_spec("celery"):
             on_use("brokers.celery.events.queues.add_received_queues")()
-        if "celery.app.base" in sys.modules:  # The project has created a Celery app.
-            on_use("brokers.celery.early_calls.watch_calls")()
+        if _has_celery() and not celery_app_path():
+            on_use("brokers.celery.project.note_only_app")()
         _install_durable_tasks()
         _register_task_consumer()
         setting_changed.connect(_follow_tasks_setting)
@@ -188,6 +194,18 @@ def _wake_on_commit(*, setting: str = "OUTBOX", **kwargs: object) -> None:
         (message_enqueued.connect if celery_app_path() else message_enqueued.disconnect)(receiver)
 
 
+def _has_celery() -> bool:
+    """Return whether the project may have created an app with a version of Celery that this package supports."""
+    return "celery.app.base" in sys.modules and sys.modules["celery"].VERSION >= (5, 5)
+
+
+def _storing_calls(database: Any) -> Any:
+    """Return the block that stores a handler's Celery calls. A project without Celery does not import it."""
+    if not _has_celery():
+        return nullcontext()
+    return on_use("durable.calls.handlers.storing_calls")(database)
+
+
 def _install_durable_tasks(*, setting: str = "OUTBOX", **kwargs: object) -> None:
     if setting == "OUTBOX" and "celery.app.base" in sys.modules and has_durable_setting():
         on_use("durable.installing.follow_setting")()
@@ -219,6 +237,7 @@ def _connect_encryption() -> None:
 
     shards.listed = lambda: () if settings_problems() else outbox_settings().databases
     shards.serving = serving
+    shards.repeatable = on_use("databases.guarding.repeatable")
     hooks.messaging.uses_broker = on_use("operations.receivers.uses_broker")
     hooks.messaging.sends_to_others = on_use("operations.receivers.sends_to_others")
     hooks.sources.add_finder(on_use("operations.personal_data.reencryption.sources"))
@@ -232,7 +251,7 @@ def _connect_erasure() -> None:
     from django_outbox.encryption import erasure, hooks
 
     erasure.registered_places.add_finder(on_use("encryption.erasure.outbox.messages.places"))
-    erasure.registered_unreached.add_finder(on_use("encryption.erasure.outbox.messages.unreached"))
+    erasure.registered_unreached.add_finder(on_use("encryption.erasure.outbox.unreached.unreached"))
     hooks.sources.add_finder(_leftover_sources)
     # Parsing caches the settings, which a project without the events may still want to replace.
     given = getattr(settings, "OUTBOX", None)

@@ -28,6 +28,8 @@ class Cause(StrEnum):
     """RabbitMQ returned the message, because no queue is bound to its topic."""
     NO_DESTINATION = auto()
     """The exchange, Kafka topic or Celery task for the message does not exist or is not configured."""
+    WAITS_FOR_EARLIER = auto()
+    """An earlier event of the aggregate must reach the same queue or consumer first. No attempt was made."""
     ACCESS_REFUSED = auto()
     """The broker's user may not publish to the destination."""
     NACKED = auto()
@@ -37,7 +39,7 @@ class Cause(StrEnum):
     PARTITION_DOWN = auto()
     """The message's Kafka partition is unavailable, although the cluster answers."""
     TOO_LARGE = auto()
-    """The message exceeds a size limit of the broker."""
+    """The message exceeds a size limit of the broker or of its receiver."""
     ABANDONED = auto()
     """The message had no attempts left when it was claimed, usually because relays died with it."""
     MAIL_REFUSED = auto()
@@ -68,12 +70,16 @@ class Cause(StrEnum):
     """An operator stopped the handler."""
     PARTLY_COMMITTED = auto()
     """A statement of the handler committed its transaction early, and the attempt did not complete."""
+    ERASED = auto()
+    """The handler used an erased value, or tried to store data for an erased person."""
     EXPIRED = auto()
     """A Django task had not started by its deadline."""
     MALFORMED = auto()
     """The message cannot be parsed."""
+    NOT_STORED = auto()
+    """The delivery only keeps the place of a received event that is a dead letter of its queue."""
     ID_CLASH = auto()
-    """The consumer's inbox has the message's id with another topic."""
+    """A different event has the message's id, in the consumer's inbox or among the stored events."""
     INVALID = auto()
     """The payload does not match its schema."""
     UNKNOWN_VERSION = auto()
@@ -94,6 +100,8 @@ class Cause(StrEnum):
     """The message is in one tenant's own outbox, but belongs to another tenant."""
 
 
+#: The causes which mean that nothing receives a topic.
+UNROUTABLE_CAUSES = (Cause.UNHANDLED, Cause.RETURNED, Cause.NO_ROUTE)
 #: The causes which mean that one queue or partition accepts nothing. They count no attempt.
 STALL_CAUSES = (Cause.PARTITION_DOWN, Cause.NACKED, Cause.UNCONFIRMED)
 #: The causes which mean that something that a handler or publisher needs is down. They count no attempt.

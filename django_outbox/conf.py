@@ -31,6 +31,7 @@ from django_outbox.messages.policies import (
 )
 from django_outbox.messages.queue_routes import ordered_in, queues_by_pattern, with_queues
 from django_outbox.messages.routing import (
+    CELERY_TASKS,
     DJANGO_TASKS,
     DURABLE_TASKS,
     Kind,
@@ -65,8 +66,8 @@ class OutboxSettings:
     )
     routes: Routes = field(default_factory=lambda: Routes((Route("#"),)))
     require_event_types: bool = False
-    seal_responses: bool = False
-    seal_outcomes: bool = False
+    seal_responses: bool | None = None
+    seal_outcomes: bool | None = None
     erasure_topic: str = ""
     max_message_bytes: int = 1024 * 1024
     max_call_bytes: int = 8 * 1024 * 1024
@@ -95,11 +96,13 @@ class OutboxSettings:
     topology: Any = field(default_factory=dict)
     """The unparsed value of ``OUTBOX["TOPOLOGY"]``. brokers/rabbitmq/topology.py parses it."""
     begin_anew_topic: str = ""
+    celery_app: object = None
+    """The project's Celery app or its path. Without ``APP``, it is the one that Django's start-up has loaded."""
 
     @property
     def relayed_kinds(self) -> tuple[str, ...]:
         """The kinds of rows that get published. Celery's workers take durable calls without ``DURABLE``."""
-        kinds = self.routes.kinds
+        kinds = with_call_route(self).routes.kinds
         return tuple(sorted({*kinds, Kind.DURABLE_TASK.value})) if self.celery.app else kinds
 
     @property
@@ -147,6 +150,8 @@ def _read() -> tuple[OutboxSettings, tuple[Problem, ...]]:
     return parsed, tuple(reader.problems)
 
 
+#: The route of the calls that are stored for Celery's broker.
+CALL_ROUTE = Route(f"{CELERY_TASKS}.#", CELERY_TASKS, kind=Kind.CELERY_TASK)
 #: The routes and publishers for rows that are not events, such as Celery task messages. These
 #: routes take precedence over the routes in the settings.
 _added: dict[Route, PublisherConfig] = {}
@@ -160,6 +165,16 @@ def add_route(route: Route, publisher: PublisherConfig) -> None:
     are configured.
     """
     _added[route] = publisher
+    _read.cache_clear()
+
+
+_loaded_app: object = None
+
+
+def note_celery_app(app: object) -> None:
+    """Let relays send the calls that handlers store through this app, unless ``APP`` names one."""
+    global _loaded_app
+    _loaded_app = app
     _read.cache_clear()
 
 
@@ -358,6 +373,11 @@ def flag(value: Any) -> bool:
     return value
 
 
+def optional_flag(value: Any) -> bool | None:
+    """Return a setting's value if it is True, False or None, or else raise ``WrongValue``."""
+    return None if value is None else flag(value)
+
+
 def seconds(value: Any) -> float:
     """Convert a setting's value, which is a timedelta or a number, to seconds.
 
@@ -508,8 +528,8 @@ _PLAIN: Mapping[str, Callable[[Any], Any]] = {
     "DATABASE": _alias,
     "DATABASES": _databases,
     "REQUIRE_EVENT_TYPES": flag,
-    "SEAL_RESPONSES": flag,
-    "SEAL_OUTCOMES": flag,
+    "SEAL_RESPONSES": optional_flag,
+    "SEAL_OUTCOMES": optional_flag,
     "ERASURE_TOPIC": _topic,
     "BEGIN_ANEW_TOPIC": _topic,
     "MAX_MESSAGE_BYTES": _count,
@@ -561,6 +581,7 @@ def _parsed(reader: SettingsReader) -> OutboxSettings:
         archive=reader.read("ARCHIVE", _archive, None),
         consumers=_consumers(reader.section("CONSUMERS", '{"MAX_ATTEMPTS": 10}'), celery),
         celery=celery,
+        celery_app=celery.app or _loaded_app,
         mail=_mail(reader, retry),
     )
     reader.find_unknown()
@@ -589,6 +610,20 @@ def with_durable_route(settings: OutboxSettings) -> OutboxSettings:
 def _default_source() -> str:
     module = getattr(django_settings, "ROOT_URLCONF", None) or "django"
     return "/" + str(module).split(".", 1)[0]
+
+
+def with_call_route(settings: OutboxSettings) -> OutboxSettings:
+    """Return the settings with a route and a publisher for the calls that are stored for Celery's broker.
+
+    Every relay of a project with a Celery app has them, because any handler may call a task.
+    """
+    if settings.celery_app is None or CELERY_TASKS in settings.publishers:
+        return settings
+    backend = "django_outbox.durable.calls.standby.StandbyPublisher"
+    publisher = PublisherConfig(backend, {"APP": settings.celery_app})
+    publishers = {**settings.publishers, CELERY_TASKS: publisher}
+    routes = Routes((CALL_ROUTE, *settings.routes.routes))
+    return replace(settings, publishers=publishers, routes=routes)
 
 
 def _publishers(reader: SettingsReader) -> dict[str, PublisherConfig]:
@@ -622,7 +657,7 @@ def _routes(reader: SettingsReader, default: Routes) -> Routes:
             entry.add(f"{entry.where} is wrong: {error}")
             continue
         ordering = entry.read("ordering", _one_of(tuple(Ordering)), Ordering.STRICT)
-        on_dead = entry.read("on_dead", _one_of(tuple(OnDead)), OnDead.PASS)
+        on_dead = entry.read("on_dead", _one_of(tuple(OnDead)), Route.on_dead)
         published_by = entry.read("published_by", _one_of(("relay", "debezium")), "relay")
         kind = Kind.DEBEZIUM if published_by == "debezium" else Kind.EVENT
         publisher, *others = entry.read("publisher", _aliases, ["default"])
@@ -675,7 +710,9 @@ def _queue_routes(
     tasks = f"{DJANGO_TASKS}.#"  # They share the routes of events, but "#" does not mean them.
     if any(overlap(tasks, pattern) for pattern in queues):
         queues = {tasks: [], **queues}
-    routes = with_queues(given.routes, queues, local_publishers(publishers))
+    local = local_publishers(publishers)
+    database = [alias for alias in local if publishers[alias].backend == DATABASE_PUBLISHER]
+    routes = with_queues(given.routes, queues, local, database)
     for route in routes:
         names = [each for each in route.publishers if each in celery.send_to]
         if names and route.kind is Kind.DEBEZIUM:
@@ -855,7 +892,7 @@ def _celery(reader: SettingsReader) -> CelerySettings:
         OUTSIDE_TRANSACTION=outside,
         EXCLUDE=pattern_list,
         DURABLE=lambda value: None if value is None else pattern_list(value),
-        SEAL=flag,
+        SEAL=optional_flag,
         APP=_app_path,
         TICK=_tick,
         KEEP_CONNECTIONS=flag,

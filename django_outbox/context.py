@@ -59,17 +59,18 @@ def context(
 ) -> Iterator[HandlingContext]:
     """Set the ids for the events that are enqueued and the records that are logged in a block.
 
-    A nested block replaces these values of the outer block until it ends. An id that is too long or
+    A nested block replaces the ids of the outer block until it ends. An id that is too long or
     contains control characters is shortened or cleaned and gets a hash appended, so you can pass an
     id that a client sent.
 
     :param correlation_id: The id that connects all work caused by one request.
     :param causation_id: The id of the message or request that caused this work.
-    :param consumer: The name of the consumer that is running, if any.
+    :param consumer: The name of the consumer that is running. By default, it stays the same.
     :returns: A context manager that yields the new ``HandlingContext``.
     """
     ids = str(correlation_id or ""), str(causation_id or "")
-    with InContext(*ids, consumer, _current.get().scheduled_for) as entered:
+    outer = _current.get()
+    with InContext(*ids, consumer or outer.consumer, outer.scheduled_for) as entered:
         yield entered
 
 

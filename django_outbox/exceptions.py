@@ -75,7 +75,8 @@ class RefusedMessage(OutboxError):
 class UnknownTopic(RefusedMessage):
     """The payload's class, or the topic, is not registered as an event type.
 
-    An unregistered topic is an error only if ``REQUIRE_EVENT_TYPES`` is true.
+    An unregistered topic is an error if its payload has a field that an event type marks as personal, or
+    if ``REQUIRE_EVENT_TYPES`` is true.
     """
 
 
@@ -193,7 +194,7 @@ class UnknownTask(OutboxError):
 
 
 class CallNotStored(OutboxError):
-    """The call of a durable task cannot be stored, and the broker cannot do what the call asks for.
+    """A task call cannot be stored, and the broker could lose it or cannot do what it asks for.
 
     Nothing was stored or sent.
     """
@@ -203,20 +204,22 @@ class CallNotStored(OutboxError):
 
     def __str__(self) -> str:
         task, reason, promises = self.args
-        return (
-            f"The call of the durable task {task!r} cannot be stored, because {reason}. It was not sent"
-            f" to the broker either, because that would ignore {' and '.join(promises)}."
-        )
+        text = f"The call of the task {task!r} cannot be stored, because {reason}."
+        if not promises:
+            return text
+        ignored = " and ".join(promises)
+        return f"{text} It was not sent to the broker either, because that would ignore {ignored}."
 
 
 class CallNotCommitted(OutboxError):
-    """Code has waited for the result of a durable task inside the transaction that made the call."""
+    """Code has waited for the result of a task inside the transaction that made the call."""
 
     def __init__(self, task_id: str) -> None:
         super().__init__(
             f"The task {task_id!r} cannot start before the transaction that has called it commits, so"
             " waiting for its result here would never end. Wait after the atomic() block, or list the"
-            " task in OUTBOX['CELERY']['EXCLUDE']. With ATOMIC_REQUESTS, the whole view is such a block."
+            " task's name in OUTBOX['CELERY']['EXCLUDE'], so that Celery sends it at once. A whole"
+            " handler is such a block, and so is a view with ATOMIC_REQUESTS."
         )
 
 
@@ -240,10 +243,10 @@ class UnknownConsumer(OutboxError):
 
 
 class PauseRefused(OutboxError):
-    """A topic, consumer or queue cannot be paused, or an argument is invalid. Nothing was changed.
+    """A topic, consumer or queue cannot be paused or resumed, or an argument is invalid. Nothing was changed.
 
     The attribute ``code`` identifies the reason. It is ``invalid``, ``unknown``, ``debezium``,
-    ``shared_queue``, ``shared_topic``, ``celery`` or ``tenant``.
+    ``shared_queue``, ``shared_topic``, ``celery``, ``tenant`` or ``other_operator``.
     """
 
     def __init__(self, code: str, reason: str) -> None:
@@ -266,6 +269,36 @@ class RejectMessage(OutboxError):
     def __init__(self, reason: str | BaseException) -> None:
         super().__init__(reason)
         self.reason = reason_text(reason)
+
+
+class ConflictingEvent(RejectMessage):
+    """A handler or task has enqueued an event whose id belongs to a stored event with other content.
+
+    ``on_conflict="ignore"`` would have dropped it, although it may be a correction. Nothing was written.
+    """
+
+    def __init__(self, topic: str, message_id: UUID, difference: str) -> None:
+        super().__init__(
+            f"The event {topic!r} was not enqueued, because its id {message_id} belongs to a stored event"
+            f" with another {difference}. If it is a correction or another event, derive message_id from"
+            f" the {difference} too. If the stored event is enough, as when only the current time differs,"
+            ' remove on_conflict="ignore" and catch DuplicateMessageId. Then requeue this message.'
+        )
+
+
+class ReplacedEvent(RejectMessage):
+    """A handler or task has returned to a reply that another run for the same message had replaced.
+
+    The reply was skipped as a duplicate, so its receivers would have kept the replacement.
+    """
+
+    def __init__(self, topic: str, message_id: UUID) -> None:
+        super().__init__(
+            f"The event {topic!r} was skipped, because its id {message_id} is that of an earlier reply."
+            " Another reply to this message has been sent since, which the receivers would keep. To send"
+            " it again, add a revision number to the text from which you derive message_id. Then requeue"
+            " this message."
+        )
 
 
 class UnstorableReturnValue(RejectMessage):
@@ -399,19 +432,27 @@ class EffectUndone(OutboxError):
         super().__init__(
             f"An error on the database {alias!r} was caught, but it aborted the whole transaction."
             " Wrap the statement that may fail in its own transaction.atomic() inside the try block."
-            " On MySQL and MariaDB, the cause can also be a statement that commits, such as TRUNCATE."
+            " On MySQL and MariaDB, the cause can also be a procedure that commits."
         )
 
 
 class TransactionMisused(EffectUndone):
     """A handler left a transaction open, closed the connection inside one, or let one time out.
 
-    It is also raised if a handler's ``SubjectErased`` has undone the handler's own ``erase()``.
     The transaction was rolled back, and the attempt counts as a failure.
     """
 
     def __init__(self, reason: str) -> None:
         OutboxError.__init__(self, reason)
+
+
+class UnsafeWrite(RejectMessage):
+    """A handler tried to do something that a rollback of its transaction could not undo.
+
+    That is a write in another thread, as under ``asyncio.run()``, a write to another database that has
+    an inbox, or a statement that commits on MySQL and MariaDB. The statement has not run. The handler is
+    rolled back and its message becomes a dead letter, even if it catches this exception.
+    """
 
 
 class PartlyCommitted(RejectMessage, EffectUndone):
@@ -426,8 +467,8 @@ class PartlyCommitted(RejectMessage, EffectUndone):
     def __init__(self, message_ids: frozenset[UUID] = frozenset()) -> None:
         self.reason = (
             "a statement of the handler committed its transaction early, so a part of its work may have"
-            " taken effect. COMMIT does that, and on MySQL and MariaDB so do TRUNCATE, LOCK TABLES, other"
-            " DDL and some procedures. Remove that statement from the handler before a requeue"
+            " taken effect. COMMIT does that, and so do some procedures and prepared statements."
+            " Remove that statement from the handler before a requeue"
         )
         OutboxError.__init__(self, self.reason)
         #: The ids of the messages that the handler was called with.
@@ -446,11 +487,10 @@ class UnsendableMessage(OutboxError):
 
 
 class InTransaction(OutboxError):
-    """``once_outside`` or an idempotent view was called inside a transaction. Nothing was done.
+    """``once_outside`` was called inside a transaction. Nothing was done.
 
-    Both must commit a row that marks the work as started before the work begins. Otherwise a crash
-    would leave no record of an external request, and a repeated HTTP request would not see that the
-    first one is in progress.
+    It must commit a row that marks the request as started before the request is made. Otherwise a
+    crash would leave no record of it.
     """
 
     def __init__(self, alias: str, remedy: str) -> None:
@@ -467,10 +507,23 @@ class CallRefused(OutboxError):
 
 
 class CallInProgress(PostponeMessage):
-    """Another worker is making this external request. The message is redelivered later."""
+    """Another worker is making this external request, or has yet to. The message is redelivered later."""
 
-    def __init__(self, delay: timedelta) -> None:
-        super().__init__(delay, "the call to the other system is in progress elsewhere")
+    def __init__(self, delay: timedelta, reason: str = "") -> None:
+        super().__init__(delay, reason or "the call to the other system is in progress elsewhere")
+
+
+class CallClosed(RejectMessage):
+    """``once_outside()`` has made no request, because ``find_call()`` has reported it as not made."""
+
+    outbox_cause = Cause.RAISED
+
+    def __init__(self) -> None:
+        super().__init__(
+            "The request was not made, because find_call() has answered NOT_MADE for it, so nothing would"
+            " undo it. Discard this message. If the request is still wanted, use manage.py outbox_replay"
+            " --id ID --consumer NAME --force --repeat-requests."
+        )
 
 
 class CallOfOtherConsumer(OutboxError):
@@ -484,8 +537,17 @@ class CallOfOtherConsumer(OutboxError):
         )
 
 
+class AmbiguousCall(RejectMessage):
+    """Two calls of ``once_outside()`` for one message have the same ``name``, and so the same key.
+
+    The second request was not made. The calls can be in one handler or in different consumers.
+    """
+
+    outbox_cause = Cause.RAISED
+
+
 class OutcomeUnknown(RejectMessage):
-    """An external request was started, but its outcome is unknown, so it was not repeated.
+    """The outcome of an external request is unknown, so it was neither repeated nor reported as not made.
 
     To resolve this automatically, pass ``once_outside`` a ``look_up`` function that asks the other
     system for the outcome. If that system supports the Idempotency-Key header, you can use

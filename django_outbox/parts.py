@@ -57,9 +57,27 @@ def outbox_mailers() -> list[str]:
     return aliases or ([DEFAULT_MAILER] if is_wanted else [])
 
 
+def has_keyring() -> bool:
+    """Return whether the project has a default keyring, without loading it."""
+    if not apps.is_installed("django_outbox.encryption"):
+        return False
+    from django_outbox.encryption.conf import DEFAULT, encryption_settings, settings_problems
+
+    # Invalid settings may name one. The checks report them, and each write raises an error.
+    return bool(settings_problems()) or DEFAULT in encryption_settings().providers
+
+
+def should_encrypt(seal: bool | None) -> bool:
+    """Return whether to encrypt the values whose ``SEAL`` option is ``seal``, or None if it is not set.
+
+    Only the settings decide. If the keys cannot be loaded, the write fails and stores no plaintext.
+    """
+    return has_keyring() if seal is None else seal
+
+
 def encrypts_stored_answers() -> bool:
-    """Return whether idempotent views or ``once_outside()`` encrypt what they store."""
-    return outbox_settings().seal_responses or outbox_settings().seal_outcomes
+    """Return whether idempotent views or ``once_outside()`` must encrypt, even without a keyring."""
+    return bool(outbox_settings().seal_responses or outbox_settings().seal_outcomes)
 
 
 def has_celery_publisher() -> bool:
@@ -88,12 +106,15 @@ def uses_celery() -> bool:
 def unloaded_celery_apps() -> Iterator[str]:
     """Yield the modules that connect a Celery app to the outbox but have not been imported.
 
-    Only files named ``*celery*.py`` in the packages that contain the settings module are searched.
+    Only files named ``*celery*.py`` in the packages that contain the settings module are searched,
+    except for tests.
     """
     package = str(getattr(settings, "SETTINGS_MODULE", None) or "")
     while package := package.rpartition(".")[0]:
         for folder in getattr(sys.modules.get(package), "__path__", ()):
             for path in sorted(Path(folder).glob("*celery*.py")):
+                if path.stem.startswith("test"):
+                    continue
                 name = f"{package}.{path.stem}"
                 with suppress(OSError):
                     if name not in sys.modules and _SET_UP.search(

@@ -222,13 +222,3 @@ def _by_topic_and_reason(
 def _named(messages: Sequence[Message]) -> str:
     named = ", ".join(f"{message.topic} {message.id}" for message in messages[:_NAMED])
     return named if len(messages) <= _NAMED else f"{named} and {len(messages) - _NAMED} more"
-
-
-# The names that programs written against 0.1.0 use.
-tell_published = send_message_published
-tell_failed = send_message_failed
-tell_dead = send_message_dead
-tell_lease_lost = send_lease_lost
-tell_breaker_opened = send_breaker_opened
-tell_breaker_closed = send_breaker_closed
-tell_pruned = send_messages_pruned

@@ -109,6 +109,7 @@ def in_tenant_of(message: Message) -> AbstractContextManager[object]:
         return _UNCHANGED
     name = tenant_of(message)
     if name is None:
+        refuse_misplaced(message)  # In a tenant's own outbox, it may be an earlier tenant's.
         return hook.restoring()
     if not name or not name.isprintable():
         raise UnknownTenant(name)
@@ -143,15 +144,14 @@ def restoring_tenant() -> AbstractContextManager[object]:
 def refusals(messages: Iterable[Message]) -> dict[UUID, TenantRefused]:
     """Return, by message id, why some of these messages must be neither published nor handled.
 
-    Inside ``bound_to_outbox()``, a tenant's own outbox refuses the messages of other tenants.
-    Elsewhere, the messages of retired tenants are refused, which takes one query.
+    The messages of retired tenants are refused, which takes one query. Inside ``bound_to_outbox()``, a
+    tenant's own outbox also refuses the messages of other tenants.
     """
     if configured() is None:
         return {}
-    named = [(each, name) for each in messages if (name := tenant_of(each)) is not None]
     if (owner := _owner.get()) is not None:
-        cause = Cause.OTHER_TENANT
-        return {each.id: TenantRefused(name, cause) for each, name in named if name != owner.name}
+        return {each.id: refusal for each in messages if (refusal := owner.refusal_of(each))}
+    named = [(each, name) for each in messages if (name := tenant_of(each)) is not None]
     retired = _retirements({name for _, name in named if name.isprintable()})
     return {
         each.id: TenantRefused(name, Cause.TENANT_RETIRED)
@@ -168,8 +168,8 @@ def refuse_misplaced(message: Message) -> None:
 
 def refuse_foreign(message: Message) -> None:
     """Raise ``TenantRefused`` if the message is in another tenant's own outbox. This needs no query."""
-    if _owner.get() is not None:
-        refuse_misplaced(message)
+    if (owner := _owner.get()) is not None and (refusal := owner.foreign(message)):
+        raise refusal
 
 
 def retirement_of(name: str | None) -> _Retired | None:
@@ -197,12 +197,21 @@ def _retirements(names: set[str]) -> dict[str, _Retired]:
     hook = configured()
     if hook is None or not names:
         return {}
-    with _UNCHANGED if hook.current() is None else hook.activate(None):
-        rows = retirement_rows()
-        if rows is None:
-            return {}
-        found = rows.filter(name__in=names).values_list("name", "retired_at", "generation")
-        return {name: _Retired(name, at, number, rows.db) for name, at, number in found}
+    active = current_tenant()
+    with _UNCHANGED if active is None else hook.activate(None):
+        if (rows := retirement_rows()) is not None:
+            return _read_retirements(rows, names)
+    model = apps.get_model("django_outbox", "RetiredTenant")
+    if active not in names or hook.is_shared(model):
+        return {}
+    # Only tenants have the table. It has a record if it has outlived an earlier tenant of this name.
+    alias = outbox_settings().database or router.db_for_write(model)
+    return _read_retirements(QuerySet(model, using=alias), names)
+
+
+def _read_retirements(rows: QuerySet[Any], names: set[str]) -> dict[str, _Retired]:
+    found = rows.filter(name__in=names).values_list("name", "retired_at", "generation")
+    return {name: _Retired(name, at, number, rows.db) for name, at, number in found}
 
 
 def retirement_rows() -> QuerySet[Any] | None:
@@ -268,6 +277,28 @@ class _Owner:
     hook: Tenants
     name: str
     verified_at: float = -inf
+    predecessor: _Retired | None = None
+    """The retirement of an earlier tenant of this name, whose outbox may have been kept."""
+    predecessor_read_at: float = -inf
+
+    def foreign(self, message: Message) -> TenantRefused | None:
+        """Return a refusal if the message names another tenant."""
+        name = tenant_of(message)
+        if name is None or name == self.name:
+            return None
+        return TenantRefused(name, Cause.OTHER_TENANT)
+
+    def refusal_of(self, message: Message) -> TenantRefused | None:
+        """Return a refusal if the message is another tenant's, even an earlier one's with the same name."""
+        if refusal := self.foreign(message):
+            return refusal
+        if monotonic() > self.predecessor_read_at + _VERIFY_INTERVAL:
+            self.predecessor = retirement_of(self.name)
+            self.predecessor_read_at = monotonic()
+        time = message.created_at
+        if self.predecessor and time and _is_until(time, self.predecessor):
+            return TenantRefused(self.name)
+        return None
 
     def verify(self) -> None:
         """Raise ``ImproperlyConfiguredOutbox``, which ends the process, if the tenant is gone."""

@@ -286,7 +286,7 @@ def nobody_watches_afterwards() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def no_task_of_another_test_reacts(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Keep the check W220 from seeing the tasks that other test modules have imported."""
+    """Keep the check E220 from seeing the tasks that other test modules have imported."""
     paths = getattr(
         sys.modules.get("django_outbox.django_tasks.options"), "_needing_deliveries", set()
     )
@@ -310,6 +310,12 @@ def no_key_is_due_for_verification() -> None:
     if fingerprints := sys.modules.get("django_outbox.encryption.keys.fingerprints"):
         for due in (fingerprints._verified, fingerprints._absent):
             due.update(dict.fromkeys(due, time.monotonic() + fingerprints.KNOWN_FOR))
+
+
+@pytest.fixture
+def outside_tests(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Remove the sign of Django's test environment, which lifts the refusals of a deployment."""
+    monkeypatch.delattr("django.core.mail.outbox")
 
 
 @pytest.fixture

@@ -111,6 +111,7 @@ TEMPLATES = [
 ]
 
 OUTBOX: dict[str, Any] = {
+    "SOURCE": "/tests",
     "PUBLISHERS": {"default": {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"}},
 }
 

@@ -216,9 +216,7 @@ def test_a_process_that_only_enqueues_loads_no_broker() -> None:
 
 @pytest.mark.slow
 def test_a_projects_celery_py_can_import_the_integration_before_django_is_set_up() -> None:
-    script = (
-        "import django_outbox.consumers.celery, django_outbox.contrib.celery, django_outbox.tasks"
-    )
+    script = "import django_outbox.contrib.celery, django_outbox.tasks"
     subprocess.run([sys.executable, "-c", script], check=True, cwd=ROOT)
 
 
@@ -307,8 +305,8 @@ CHANGES_STATE = {
     "mongodb.database": "outbox messages, to claim and settle them without SQL",
     "deliveries.lifecycle": "deliveries",
     "deliveries.vendors": "deliveries",
+    "migrations.0042_dead_deliveries_block": "deliveries, once",
     "idempotency.calls": "external calls",
-    "idempotency.http": "idempotency keys",
     "webhooks.outgoing.schedule": "destinations",
 }
 

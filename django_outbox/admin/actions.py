@@ -64,7 +64,7 @@ from django_outbox.operations.messages.changes import (
 )
 from django_outbox.operations.messages.deliveries import applies_to
 from django_outbox.operations.messages.failed import failures_among
-from django_outbox.operations.messages.forgotten import Include, ageing_warning, is_ageing
+from django_outbox.operations.messages.forgotten import ageing_warning, is_ageing
 from django_outbox.operations.messages.outcomes import (
     MessageOutcome,
     dead_letters,
@@ -73,7 +73,6 @@ from django_outbox.operations.messages.outcomes import (
     is_message_of_letter,
     listed_among,
 )
-from django_outbox.operations.messages.replay_order import passed_text
 from django_outbox.operations.messages.search import Match, MessageSearch
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.states import MessageState
@@ -423,7 +422,12 @@ class MessageFlow(Flow[Chosen]):
         """Change one chunk. Each transaction commits together with the record of its progress."""
         reason = step.plan["reason"]
         consent = consent_in(step.plan)
-        apply = partial(reach.action.apply, reason=reason, include=consent.forgotten)
+        apply = partial(
+            reach.action.apply,
+            reason=reason,
+            include=consent.forgotten,
+            out_of_order=consent.out_of_order,
+        )
         after = max(step.plan.get("ids") or ids)
 
         def record(done: Changed) -> None:
@@ -431,8 +435,7 @@ class MessageFlow(Flow[Chosen]):
 
         chunk = among.filter(pk__in=ids)
         if kept := _with_newer_discard(reach, step.plan, ids):
-            is_replay = reach.action is REPLAY
-            skipped += Changed(discarded=len(kept)) if is_replay else Changed(others=len(kept))
+            skipped += Changed(others=len(kept))
             chunk = chunk.exclude(pk__in=kept)
             if not chunk.exists():
                 record(Changed())
@@ -486,12 +489,12 @@ def _shown_at(plan: dict[str, Any]) -> datetime | None:
 
 
 def _with_newer_discard(reach: _Reach, plan: dict[str, Any], ids: list[int]) -> list[int]:
-    """Return those of the messages for which the action would undo a discard that its preview lacked."""
+    """Return those of the messages for which a restore would undo a discard that its preview lacked."""
     shown_at = _shown_at(plan)
-    if shown_at is None or reach.action not in (REPLAY, RESTORE):
+    if shown_at is None or reach.action is not RESTORE:
         return []
     rows = every_message().filter(id__in=ids)
-    if reach.action is RESTORE and reach.spared is not None:
+    if reach.spared is not None:
         rows = rows.filter(RESTORE.takes)  # The deliveries of the others are left out one by one.
     return discarded_since(shown_at, rows)
 
@@ -525,10 +528,7 @@ def _counted(
     preview = selected.preview_of(matches, audience)
     seen = Confirmation(chosen, preview.counts, preview.by_topic(), audience)
     if action is REPLAY:
-        seen.warnings += _replay_warnings(matches, preview.counts)
-        if preview.counts.forgotten:
-            further = _discards_with_forgotten(matches) - audience.discards
-            seen.context["forgotten_discards"] = further.most_common(NAMED)
+        seen.warnings += _replay_warnings(matches)
     elif action is not DISCARD:
         with database_for(among.db).reading_many():
             forgotten = set(deliveries.forgotten().values_list("message_id", flat=True))
@@ -539,24 +539,13 @@ def _counted(
     return seen
 
 
-def _discards_with_forgotten(matches: Sequence[Match]) -> Counter[str]:
-    """Count the discards that a replay undoes if the operator includes the forgotten messages."""
-    found = Counter[str]()
-    for ids in chunks([each.id for each in matches]):
-        search = MessageSearch(every_message().filter(id__in=ids))
-        found += SelectedMessages(REPLAY, search, Consent(Include.ALL)).reasons()
-    return found
-
-
-def _replay_warnings(matches: Sequence[Match], counts: Changed) -> Iterator[str]:
+def _replay_warnings(matches: Sequence[Match]) -> Iterator[str]:
     ageing = set[str]()
     for ids in chunks([each.id for each in matches]):
         rows = every_message().filter(is_ageing(), id__in=ids)
         ageing.update(rows.values_list("topic", flat=True))
     if warning := ageing_warning(ageing):
         yield warning
-    if counts.passed:
-        yield passed_text(counts.passed)
 
 
 def _count_failed_elsewhere(chosen: Chosen, among: OutboxMessageQuerySet) -> int:
@@ -579,7 +568,7 @@ def command_for(action: AdminAction, selection: Selection) -> str:
         return ""
     if selection.aggregate_id and not selection.aggregate_type:
         return ""
-    if selection.task and selection.topics:  # They narrow the list, but add up in a command.
+    if selection.task and selection.topics:  # A command refuses this combination.
         return ""
     return shlex.join(["python", "manage.py", f"outbox_{action.name}", *selection.as_options()])
 
@@ -624,6 +613,8 @@ def _chosen(admin: MessagesAdmin, request: HttpRequest, action: AdminAction) -> 
     if chosen.selection is not None and not action.is_offered_on(chosen.selection.shown_state):
         # No admin page posts this, and no index serves a search for two states at once.
         raise BadRequest(f"The action {action.name!r} is not available for messages in this state.")
+    if chosen.selection is not None and action.action is REPLAY:
+        return replace(chosen, selection=replace(chosen.selection, with_sent=True))
     return chosen
 
 

@@ -128,7 +128,7 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
         """Return the idempotency key that identifies the call in the other system."""
         from django_outbox.idempotency.calls import idempotency_key
 
-        return idempotency_key(call.message_id, call.name)
+        return idempotency_key(call.message_id, call.name, call.repeats)
 
     @admin.action(description=_("Record the outcome of selected calls…"), permissions=["resolve"])
     def resolve_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:

@@ -42,7 +42,7 @@ from django_outbox.operations.messages.forgotten import (
     partly_text,
 )
 from django_outbox.operations.messages.outcomes import MessageOutcome
-from django_outbox.operations.messages.replay_order import passed_text
+from django_outbox.operations.messages.replay_order import out_of_order_text
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.selected.audience import Audience
@@ -239,9 +239,8 @@ class Confirmation:
         """Return whether the form could change anything, possibly after another question."""
         counts = self.counts
         is_open = self.has_rest or self.has_unread
-        return bool(
-            is_open or counts.changed or counts.forgotten or counts.partly or counts.handled
-        )
+        can_include = counts.forgotten or counts.passed
+        return bool(is_open or counts.changed or can_include or counts.partly or counts.handled)
 
     @property
     def discards(self) -> list[tuple[str, int, list[tuple[str, str]]]]:
@@ -280,7 +279,7 @@ class Start(NamedTuple):
     """What a confirmed action stores before it changes anything."""
 
     plan: dict[str, Any]
-    """The previous release may continue the action, so the keys must keep their meaning."""
+    """It is stored, so the keys must keep their meaning."""
     logged: Selection | str
     write_admin_log: Callable[[], object]
 
@@ -343,6 +342,7 @@ class Flow(BulkAction, Generic[_C]):
             "chosen": seen.chosen,
             "notices": [*_left_out(counts), *seen.warnings],
             "forgotten": counts.forgotten and forgotten_text(counts.forgotten),
+            "passed": counts.passed and out_of_order_text(counts.passed),
             "form": form or ReasonForm(),
             "key": uuid4(),
             "back": back,
@@ -382,10 +382,10 @@ class Flow(BulkAction, Generic[_C]):
             parts += [_("Skipped:"), forgotten_text(done.forgotten), including]
         if done.discarded:
             parts += [_("Skipped:"), discarded_text(done.discarded)]
+        if done.passed:
+            parts += [_("Skipped:"), out_of_order_text(done.passed)]
         if done.partly:
             parts.append(partly_text(done.partly))
-        if done.passed:
-            parts.append(passed_text(done.passed))
         if (others := entry.skipped - done.skipped) > 0:
             text = ngettext(
                 "%d is in another state and was skipped.",
@@ -408,6 +408,7 @@ def consent_in(plan: Mapping[str, Any]) -> Consent:
         Include.ALL if plan.get("include_forgotten") else Include.NONE,
         interrupted=not plan.get("skips_interrupted"),
         revoked=not plan.get("skips_revoked"),
+        out_of_order=bool(plan.get("out_of_order")),
     )
 
 
@@ -423,7 +424,7 @@ def gone_text(number: int) -> str:
 
 def _answers_in(form: QueryDict) -> dict[str, bool]:
     answers = {f"skips_{name}": not form.get(f"with_{name}") for name in _QUESTIONS}
-    return answers | {"include_forgotten": bool(form.get("include_forgotten"))}
+    return answers | {name: bool(form.get(name)) for name in ("include_forgotten", "out_of_order")}
 
 
 def _left_out(counts: Changed) -> Iterator[str]:

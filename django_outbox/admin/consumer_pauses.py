@@ -13,7 +13,13 @@ from django.utils.translation import gettext as _
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.deliveries import is_name
 from django_outbox.admin.links import Links
-from django_outbox.admin.pause_pages import PauseTermsForm, ResumeForm, create_pause, end_pause
+from django_outbox.admin.pause_pages import (
+    PauseTermsForm,
+    ResumeForm,
+    create_pause,
+    end_shown,
+    tell_of_others,
+)
 from django_outbox.admin.pause_scope import ScopedForm
 from django_outbox.admin.steps import KINDS, Step
 from django_outbox.exceptions import PauseRefused
@@ -23,7 +29,7 @@ from django_outbox.models import Pause, PauseKind
 from django_outbox.operations.messages.task_names import patterns_of_task, task_of
 from django_outbox.operations.monitoring.stats import PauseSeen, Stats
 from django_outbox.operations.monitoring.tallies import TASK
-from django_outbox.operations.pauses import active_pauses
+from django_outbox.operations.pauses import active_pauses, still_paused_text
 from django_outbox.operations.pauses.celery_messages import celery_queue_of
 from django_outbox.operations.pauses.status import pause_warnings
 
@@ -74,14 +80,18 @@ def selected_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> Http
     back = links.consumer(*selected[0]) if len(selected) == 1 else links.page("consumers")
     form_class = PauseTermsForm if name == "pause" else ResumeForm
     form = form_class(request.POST if "confirmed" in request.POST else None)
+    active = active_pauses()
     if form.is_valid():
-        apply = _pause_selected if name == "pause" else _resume_selected
-        apply(admin, request, selected, form)
+        if isinstance(form, ResumeForm):
+            _resume_selected(admin, request, selected, active, form)
+        else:
+            _pause_selected(admin, request, selected, form)
         return HttpResponseRedirect(back)
     context = {
         "title": _("Pause") if name == "pause" else _("Resume"),
         "is_pause": name == "pause",
         "selected": [(f"{kind}:{own}", KINDS[kind], shown_name(own)) for kind, own in selected],
+        "pauses": [it for each in selected for it in own_pauses(*each, active)],
         "form": form,
         "back": back,
     }
@@ -109,6 +119,8 @@ def _pause_selected(
     if done:
         names = ", ".join(shown_name(each.partition(":")[2]) for each in done)
         admin.message_user(request, _("Paused: %s.") % names, messages.SUCCESS)
+        for stored in done.values():
+            tell_of_others(request, stored)
         form.repeat_elsewhere(
             request, lambda: [create_pause(request, *each, terms) for each in accepted]
         )
@@ -122,22 +134,19 @@ def _resume_selected(
     admin: MessagesAdmin,
     request: HttpRequest,
     selected: list[tuple[str, str]],
-    form: ScopedForm,
+    active: list[Pause],
+    form: ResumeForm,
 ) -> None:
-    def resume() -> list[tuple[str, str]]:
-        active, ended = active_pauses(), []
-        for each in selected:
-            for stored in own_pauses(*each, active):
-                end_pause(request, stored, form.cleaned_data["reason"])
-                ended.append(each)
-        resumed.update(ended)
-        return ended
-
-    resumed = set[tuple[str, str]]()
-    resume()
-    form.repeat_elsewhere(request, resume)
-    if done := [shown_name(name) for kind, name in selected if (kind, name) in resumed]:
-        admin.message_user(request, _("Resumed: %s.") % ", ".join(done), messages.SUCCESS)
-    if others := [shown_name(name) for kind, name in selected if (kind, name) not in resumed]:
+    own = [it for each in selected for it in own_pauses(*each, active)]
+    shown_ids = request.POST.get("shown", "").split()
+    shown = [each for each in own if str(each.pk) in shown_ids]
+    end_shown(request, shown, form)
+    # end_shown() has reported the newer pauses of the other targets.
+    targets = {(each.kind, each.name) for each in shown}
+    if newer := [each for each in own if (each.kind, each.name) not in targets]:
+        admin.message_user(request, still_paused_text(newer), messages.WARNING)
+    if others := [
+        shown_name(name) for kind, name in selected if not own_pauses(kind, name, active)
+    ]:
         text = _("These have no pause of their own, so nothing was changed for them: %s.")
         admin.message_user(request, text % ", ".join(others), messages.WARNING)

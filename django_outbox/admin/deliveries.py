@@ -33,7 +33,7 @@ from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.messages.routing import form_problem
-from django_outbox.models import Delivery, DestinationKind, OutboxMessage
+from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, OutboxMessage
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.messages import counts, delivery_lists
 from django_outbox.operations.messages.delivery_lists import (
@@ -48,6 +48,7 @@ from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState, with_state
 from django_outbox.operations.messages.story import running_time
 from django_outbox.operations.messages.task_names import all_calls_of, task_of
+from django_outbox.operations.monitoring.blocking import among_deliveries
 from django_outbox.operations.monitoring.figures import COUNTED, Count
 from django_outbox.operations.monitoring.tallies import LABELS, TASK
 
@@ -288,6 +289,7 @@ def _lines(
     """Return the rows of one page: its deliveries, followed by its calls that have none."""
     short = cells.short_ids(each.message_id for each in (*found, *calls))
     blocking = blockers(links, found)
+    waiting = _waiting_for([each for each in found if each.status == DeliveryStatus.DEAD])
     events = events_of(admin, links.request, (each.message_id for each in found))
     queue = "" if _has_calls(step) else queue_of_destination(step.kind, step.name)
     # In the list's own query, the database could compute these annotations for the whole backlog.
@@ -312,11 +314,19 @@ def _lines(
         | {
             "fault": Fault.parse(it.fault),
             "blocker": blocking.get(it.pk),
+            "waiting": waiting.get(it.message_id),
             "running_time": running_time(it),
         }
         for it in found
         if it.pk in details
     ] + [line(each, each, each.summary) for each in calls]
+
+
+def _waiting_for(dead: Sequence[Delivery]) -> dict[UUID, int]:
+    """Return how many events wait for each of these dead deliveries, by the id of its message."""
+    ids = [each.pk for each in dead if each.blocks_when_dead]
+    rows = Delivery.objects.using(outbox_alias()).filter(pk__in=ids)
+    return {each.message_id: each.waiting for each in among_deliveries(rows)}
 
 
 def _has_calls(step: Step) -> bool:

@@ -219,8 +219,6 @@ class DeliveryFlow(Flow[Chosen]):
         """Store the list and what the confirmation page has counted in it."""
         plan = chosen.plan()
         plan["from_table"] = bool(self.request.POST.get("from_table"))
-        # The previous release fails on keys that it does not know here. It must fail if there are
-        # filters, which it would ignore.
         plan["chosen"] = {
             key: it for key, it in asdict(chosen).items() if key not in ("total", "filters")
         }

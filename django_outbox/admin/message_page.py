@@ -39,7 +39,7 @@ from django_outbox.models import DeadLetterStatus, OutboxMessage, OutboxMessageQ
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.audit import Actor, audited, user_name
 from django_outbox.operations.audit import entries as audit_entries
-from django_outbox.operations.audit_trail import ATTEMPTED, FORCED, changes_of
+from django_outbox.operations.audit_trail import ATTEMPTED, FORCED, RESENT, changes_of
 from django_outbox.operations.diagnoses.one_message import outages_of
 from django_outbox.operations.diagnoses.receiving import advice_for_unhandled
 from django_outbox.operations.messages.causation import cause_of, caused_by
@@ -120,7 +120,7 @@ def _origin(message: OutboxMessage) -> Iterator[TimelineEntry]:
 def _by_operators(message: OutboxMessage) -> Iterator[TimelineEntry]:
     """Yield each requeue and discard that included the message, whether in the admin or with a command."""
     titles = {"requeue": _("Requeue"), "discard": _("Discard"), FORCED: _("Forced replay")}
-    titles |= {"replay": _("Forced replay"), ATTEMPTED: _("Attempted requeue")}
+    titles |= {"replay": _("Forced replay"), ATTEMPTED: _("Attempted requeue"), RESENT: _("Replay")}
     for change, entry in changes_of({message.message_id, as_received(message).id}, audit_entries()):
         if "ids" in (entry.plan or {}):
             continue  # Django's admin log has an entry for each outbox message that was ticked.

@@ -83,11 +83,11 @@ class OutboxMessageAdmin(MessagesAdmin):
         """Show the list of messages, with the dashboard's status sentence above it."""
         from django_outbox.admin import dashboard
         from django_outbox.admin.arguments import may_reveal_arguments
-        from django_outbox.admin.search import people_can_be_searched
+        from django_outbox.admin.search import may_search_people
 
         context = {
             "title": _("Outbox messages"),
-            "can_search_people": people_can_be_searched(),
+            "can_search_people": may_search_people(self, request),
             "can_search_calls": may_reveal_arguments(self, request),
             # A function, so that the text is not among the variables of an error report.
             "unmatched_text": lambda: request.POST.get("text", ""),

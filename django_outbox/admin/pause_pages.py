@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -22,7 +23,15 @@ from django_outbox.foundation.logs.names import shown_name
 from django_outbox.models import Pause, PauseKind
 from django_outbox.operations.audit import Actor
 from django_outbox.operations.messages.task_names import task_of
-from django_outbox.operations.pauses import NAME_LENGTH, TEXT_LENGTH, active_pauses, pause, resume
+from django_outbox.operations.pauses import (
+    NAME_LENGTH,
+    TEXT_LENGTH,
+    active_pauses,
+    end_pause,
+    pause,
+    pauses_of,
+    still_paused_text,
+)
 from django_outbox.operations.pauses.status import other_pauses, pause_warnings
 from django_outbox.operations.pauses.targets import caveat_of, queue_names
 
@@ -107,6 +116,7 @@ def pause_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
             site.message_user(
                 request, _("'%s' is paused.") % shown_name(stored.name), messages.SUCCESS
             )
+            tell_of_others(request, stored)
             form.repeat_elsewhere(request, create)
             for warning in pause_warnings(stored):
                 site.message_user(request, warning, messages.WARNING)
@@ -124,12 +134,7 @@ def resume_page(site: PauseAdmin, request: HttpRequest, pk: int) -> HttpResponse
         return site.redirect_with_message(request, _("This pause has ended or was replaced."))
     form = ResumeForm(request.POST if request.method == "POST" else None)
     if form.is_valid():
-        end = partial(end_pause, request, stored, form.cleaned_data["reason"])
-        end()
-        site.message_user(
-            request, _("'%s' is resumed.") % shown_name(stored.name), messages.SUCCESS
-        )
-        form.repeat_elsewhere(request, end)
+        end_shown(request, [stored], form)
         return HttpResponseRedirect(site.list_address())
     context = {
         "title": _("Resume"),
@@ -149,9 +154,40 @@ def create_pause(request: HttpRequest, kind: str, name: str, terms: dict[str, An
     return stored
 
 
-def end_pause(request: HttpRequest, stored: Pause, reason: str) -> bool:
-    """End the pause of this target in the user's name, and return whether the outbox had one."""
-    target: dict[str, Any] = {stored.kind: stored.name}
-    if has_ended := resume(**target, by=Actor.of_request(request), reason=reason):
-        audit_selection(request, str(stored), _("Resumed"), reason)
-    return has_ended
+def tell_of_others(request: HttpRequest, own: Pause) -> None:
+    """Tell the user if other pauses of the same target are in force."""
+    if others := [each for each in pauses_of(own.kind, own.name) if each != own]:
+        messages.warning(request, still_paused_text(others))
+
+
+def end_shown(request: HttpRequest, shown: Sequence[Pause], form: ResumeForm) -> None:
+    """End the pauses that the form has shown, and their copies in other outboxes if the user wants that."""
+    reason = form.cleaned_data["reason"]
+    targets = dict.fromkeys((each.kind, each.name) for each in shown)
+    terms = {(each.kind, each.name, each.paused_by, each.reason) for each in shown}
+
+    def end(pauses: Sequence[Pause]) -> list[Pause]:
+        ended = [it for it in pauses if end_pause(it, by=Actor.of_request(request), reason=reason)]
+        for each in ended:
+            audit_selection(request, str(each), _("Resumed"), reason)
+        return ended
+
+    def remaining() -> list[Pause]:
+        return [each for each in active_pauses() if (each.kind, each.name) in targets]
+
+    def end_copies() -> list[Pause]:
+        ended = end(
+            [it for it in remaining() if (it.kind, it.name, it.paused_by, it.reason) in terms]
+        )
+        if others := remaining():
+            raise PauseRefused("other_operator", still_paused_text(others))
+        return ended
+
+    end(shown)
+    others = remaining()
+    resumed = targets.keys() - {(each.kind, each.name) for each in others}
+    if names := sorted({shown_name(task_of(name) or name) for _kind, name in resumed}):
+        messages.success(request, _("Resumed: %s.") % ", ".join(names))
+    if others:
+        messages.warning(request, still_paused_text(others))
+    form.repeat_elsewhere(request, end_copies)

@@ -39,8 +39,8 @@ def short_ids(ids: Iterable[UUID]) -> dict[UUID, str]:
 
 
 def id_link(full: UUID, short: str, url: str, *, new_tab: bool = False) -> SafeString:
-    """Return a link that shows a short id. Screen readers get the full one."""
-    html = '<a class="outbox-short-id" href="{0}" aria-label="{1}" title="{1}"{3}>{2}</a>'
+    """Return a link that shows a short id, and has the full one as its title."""
+    html = '<a class="outbox-short-id" href="{0}" title="{1}"{3}>{2}</a>'
     return format_html(html, url, full, short, SafeString(' target="_blank"' * new_tab))
 
 

@@ -68,6 +68,11 @@ def people_can_be_searched() -> bool:
     )
 
 
+def may_search_people(admin: MessagesAdmin, request: HttpRequest) -> bool:
+    """Return whether the user may search by a personal value. A match reveals who a message is about."""
+    return people_can_be_searched() and admin.may(request, "reveal")
+
+
 def _is_mail_indexed() -> bool:
     from django_outbox.mail.recipients import is_indexed  # Only a project with mail needs it.
 
@@ -83,7 +88,8 @@ def search_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     if request.method != "POST" or not text:
         return HttpResponseRedirect(admin.list_address())
     found = _in_each_outbox(admin, partial(_search, admin, request, text))
-    response = _show(admin, request, found, _not_found(is_address=bool(_ADDRESS.fullmatch(text))))
+    not_found = _not_found(admin, request, is_address=bool(_ADDRESS.fullmatch(text)))
+    response = _show(admin, request, found, not_found)
     if not found:
         # The browser posts the text again, so the list can offer it without a URL, cookie or session.
         response.status_code = HTTPStatus.TEMPORARY_REDIRECT
@@ -216,10 +222,14 @@ def _tell_once(admin: MessagesAdmin, request: HttpRequest, text: str, level: int
         admin.message_user(request, text, level)
 
 
-def _not_found(*, is_address: bool) -> str:
+def _not_found(admin: MessagesAdmin, request: HttpRequest, *, is_address: bool) -> str:
     """Return the text for a search without a result, with the reasons why an address may be missed."""
     sentences = [_("No message was found.")]
-    if is_address and outbox_mailers():
+    if people_can_be_searched() and not may_search_people(admin, request):
+        sentences.append(
+            _("Searching by a personal value requires the permission to reveal personal data.")
+        )
+    elif is_address and outbox_mailers():
         sentences.append(
             _(
                 "Mail is not found if it was pruned, if it was stored without a blind index, or if"
@@ -346,7 +356,7 @@ def _by_aggregate_or_correlation(
 def _by_person(
     admin: MessagesAdmin, request: HttpRequest, among: OutboxMessageQuerySet, text: str
 ) -> Selection | None:
-    if not people_can_be_searched():
+    if not may_search_people(admin, request):
         return None
     try:
         tags = tags_to_search(text, among.db)

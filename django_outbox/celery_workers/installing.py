@@ -14,10 +14,9 @@ import celery
 import click
 from celery import bootsteps, signals
 from django.apps import apps
-from django.core.checks import CheckMessage
+from django.core import checks
 
 from django_outbox.brokers.celery import compat, state
-from django_outbox.brokers.celery.early_calls import watch_calls
 from django_outbox.brokers.celery.events.queues import (
     choose_queues,
     is_storing,
@@ -34,14 +33,14 @@ from django_outbox.celery_workers.shutdown import Shutdown, recognise_shutdowns
 from django_outbox.celery_workers.tracebacks import send_short_tracebacks
 from django_outbox.conf import (
     celery_app_path,
-    has_durable_inbox,
     has_durable_setting,
     outbox_settings,
     settings_problems,
 )
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.libraries.missing import log_features, require
 from django_outbox.foundation.libraries.names import CELERY, DJANGO, DURABLE_CALLS
-from django_outbox.parts import has_events_in_celery, uses_durable_inbox
+from django_outbox.parts import has_events_in_celery
 
 
 def note_command(instance: Any, options: Mapping[str, Any], **kwargs: Any) -> None:
@@ -52,28 +51,29 @@ def note_command(instance: Any, options: Mapping[str, Any], **kwargs: Any) -> No
 
 
 def install_worker(sender: Any, **kwargs: Any) -> None:
-    """Install everything, or log why that has failed.
+    """Install everything, or log why that has failed. A worker with durable tasks then exits.
 
-    A worker with durable tasks then exits, and so does one with the durable inbox if ``OUTBOX`` is invalid.
+    Any worker exits if this package's system checks report an error, or if it must not serve the outbox.
     """
     is_durable = _is_in_project() and has_durable_setting()
     try:
         if is_durable:
             _prepare_for_durable_tasks()
         _install(sender)
-        _exit_if_misrouted()
     except Exception as error:
-        must_exit = is_durable or (_is_in_project() and has_durable_inbox() and settings_problems())
         text = f"django_outbox cannot be installed in this worker of Celery {celery.__version__}"
-        if must_exit:
+        if is_durable:
             text += ", so it does not start."
         else:
             text += ", so it may handle no events."
         if hasattr(sender, "setup_logging"):  # Celery has not opened its --logfile yet.
             sender.setup_logging()
         logger.exception(text, extra={"event": "worker_not_installed"})
-        if must_exit:  # Celery's signal would swallow an Exception.
+        if is_durable:  # Celery's signal would swallow an Exception.
             raise SystemExit(f"{text} {error}") from error
+    if state.is_worker() and _is_in_project():
+        _exit_if_checks_fail()
+        _exit_if_refused(sender.app)
 
 
 def _prepare_for_durable_tasks() -> None:
@@ -84,24 +84,37 @@ def _prepare_for_durable_tasks() -> None:
     hear_revokes()
 
 
-def _exit_if_misrouted() -> None:
-    """Exit if events would be lost, misrouted or repeated. Celery ignores the checks' errors."""
-    if not (_is_in_project() and celery_app_path()):
-        return
-    found: list[CheckMessage] = []
-    if outbox_settings().celery.send_to:
-        from django_outbox.checks.send_to import check_consumers
+def _exit_if_checks_fail() -> None:
+    """Exit if this package's checks report an error. Celery runs the checks too, but ignores the result."""
+    found = checks.run_checks(tags=["django_outbox"], databases=[])
+    found += checks.run_checks(
+        tags=["django_outbox_worker"], include_deployment_checks=True, databases=[]
+    )
+    if not settings_problems():
+        from django_outbox.checks.durable_inbox import check_all_tables
 
-        found += check_consumers()
-    if uses_durable_inbox():
-        from django_outbox.checks.durable_inbox import worker_errors
-
-        found += worker_errors()
-    errors = [
-        str(message) for message in found if message.is_serious() and not message.is_silenced()
-    ]
+        found += check_all_tables()
+    errors = [str(each) for each in found if each.is_serious() and not each.is_silenced()]
     if errors:
-        raise SystemExit("\n".join(errors))
+        heading = "The worker does not start, because the system checks report errors:"
+        raise SystemExit("\n".join([heading, *errors]))
+
+
+def _exit_if_refused(app: Any) -> None:
+    """Exit if the outbox is another project's, or if a consumer may have been renamed."""
+    if not _serves_outbox(app) or settings_problems():
+        return
+    from django_outbox.databases import main_alias
+    from django_outbox.operations.deploying import refuse_to_start
+
+    try:
+        refuse_to_start(outbox_settings().databases or [main_alias()], has_consumers=True)
+    except ImproperlyConfiguredOutbox as error:
+        raise SystemExit(f"The worker does not start. {error}") from error
+
+
+def _serves_outbox(app: Any) -> bool:
+    return bool(celery_app_path()) or app in state.periodic_apps or _has_tasks(app)
 
 
 def _install(worker: Any) -> None:
@@ -109,12 +122,11 @@ def _install(worker: Any) -> None:
     shutdown = Shutdown(worker.time_limit)
     signals.worker_ready.connect(shutdown.watch_signals)
     inherit(recognise_shutdowns, shutdown)
-    inherit(watch_calls)
     inherit(send_short_tracebacks)
     choose_queues(app)
     for blueprint, step in _bootsteps(app):
         app.steps[blueprint].add(f"{__package__}.{step}")
-    if _is_in_project() and (celery_app_path() or app in state.periodic_apps or _has_tasks(app)):
+    if _is_in_project() and _serves_outbox(app):
         signals.worker_ready.connect(warn_of_second_app)
         compat.when_spawning(app, partial(_reduce, app, _path_of(app)))
 
@@ -176,6 +188,7 @@ def _import_for_pool() -> None:
     """
     import django_outbox.brokers.celery.attempt
     import django_outbox.celery_workers.passes.on_commit
+    import django_outbox.durable.calls.handlers
     import django_outbox.durable.operations.kind
     import django_outbox.durable.storing
     import django_outbox.operations.bulk

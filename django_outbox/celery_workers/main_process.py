@@ -20,7 +20,6 @@ from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.names import PRUNE_INTERVAL, PRUNE_TASK
 from django_outbox.brokers.celery.spawning import inherit
 from django_outbox.brokers.celery.state import periodic_apps
-from django_outbox.brokers.celery.wakeups.jobs import Work
 from django_outbox.brokers.celery.wakeups.routes import destination_of
 from django_outbox.celery_workers.keeper import Keeper
 from django_outbox.celery_workers.passes.pruning import send_prune_task
@@ -98,12 +97,7 @@ class MainProcess:
         self, kwargs: Mapping[str, Any], ack: Callable[[], Any], callbacks: Any, priority: int = 0
     ) -> bool:
         """Take care of a wake-up and return True, or return False if it is for the pool."""
-        __traceback_hide__ = True
-        if kwargs.get("work") != Work.START:
-            return False
-        self.search_now(is_from_beat=False)
-        ack()
-        return True
+        return False
 
     def keep_lease(self, call_id: str, outbox: Any, token: str, ids: list[int]) -> None:
         """Renew the lease of a consumer's claim while its wake-up runs, but not beyond ``CONSUMER_TIMEOUT``."""
@@ -163,8 +157,7 @@ class MainProcess:
     def _turn(self) -> str:
         """The name of the search. A worker can act only for the consumers and tasks that its code has."""
         names = [*(consumer.name for consumer in all_consumers()), *self._worker.app.tasks]
-        # The search of 0.7.0 takes no events from dead workers, so it must not have the same name.
-        return f"search 2 {crc32(' '.join(sorted(names)).encode())}"
+        return f"search {crc32(' '.join(sorted(names)).encode())}"
 
     def _outboxes(self) -> dict[str, list[OutboxTable]]:
         with tenants_connection():

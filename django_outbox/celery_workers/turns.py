@@ -5,7 +5,6 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any
 
-from django_outbox.brokers.celery.wakeups.jobs import Job
 from django_outbox.context import fitted
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
@@ -21,13 +20,6 @@ def take_turn(alias: str, name: str, interval: timedelta) -> bool:
     if is_new:
         database_for(alias).insert_missing([WakeUpCount(job=fitted(name, 255))])
     return is_new
-
-
-def note_arrival(job: Job, number: int) -> None:
-    """Record the number of a wake-up from release 0.4, whose workers send no more while two are missing."""
-    # A higher number than was sent comes from before a restore, or from another database.
-    row = row_of(job.database, job.own_route)
-    row.filter(arrived__lt=number, sent__gte=number).update(arrived=number)
 
 
 def row_of(alias: str, name: str) -> Any:

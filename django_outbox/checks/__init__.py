@@ -38,6 +38,7 @@ _WITH_VALID_SETTINGS: Final = (
     "checks.settings.check_archive",
     "checks.settings.check_routes",
     "checks.settings.check_source",
+    "checks.settings.check_source_is_set",
     "checks.settings.check_topics",
     "checks.event_types.check_typed_consumers",
     "encryption.erasure.outbox.checks.check_subjects",
@@ -45,7 +46,6 @@ _WITH_VALID_SETTINGS: Final = (
     "checks.send_to.check_consumers",
     "checks.durable_inbox.check_queues",
     "checks.durable_inbox.check_databases",
-    "checks.received_options.check_ordering",
     "idempotency.checks.check_sealing",
     "brokers.debezium.checks.check_support",
     "brokers.debezium.checks.check_list",
@@ -66,6 +66,7 @@ _WITH_VALID_SETTINGS: Final = (
     "schedules.checks.check_schedules",
     "brokers.kafka.checks.check_config",
     "checks.deliveries.check_routes",
+    "checks.deliveries.check_consumer_tasks",
     "checks.deliveries.check_reactions",
     "checks.deliveries.check_limits",
     "checks.databases.check_database",
@@ -79,13 +80,11 @@ _FOR_DEPLOYMENT: Final = (
     "checks.settings.check_publishers_for_production",
     "checks.settings.check_relay_of_its_own",
     "checks.settings.check_retention",
-    "checks.settings.check_source_is_set",
     "checks.settings.check_seen_in_cache",
     "idempotency.url_checks.check_views",
     "brokers.celery.checks.check_dead_letters",
     "durable.checks.check_task_classes",
     "brokers.celery.events.checks.check_tasks",
-    "brokers.celery.events.checks.check_task_options",
     "brokers.celery.events.checks.check_own_tasks",
     "brokers.celery.events.checks.check_brokers",
     "durable.checks.check_relay_queue",
@@ -99,14 +98,16 @@ _FOR_DEPLOYMENT: Final = (
     "checks.sentry.check_app",
     "brokers.rabbitmq.checks.check_dead_letters",
 )
+#: Deployment checks that a starting Celery worker runs too, by their second tag.
+_FOR_WORKERS: Final = (
+    "brokers.celery.events.checks.check_task_options",
+    "durable.checks.check_ignored_options",
+)
 _WITH_DATABASE: Final = (
     "checks.databases.check_server",
     "checks.durable_inbox.check_tables",
     "checks.received_options.check_received_topics",
-    "checks.received_options.check_envelopes",
     "checks.tenants.check_routing",
-    "checks.event_types.check_index_tags",
-    "checks.deliveries.check_relays",
     "mongodb.checks.check_server",
 )
 _FOR_DEPLOYMENT_WITH_DATABASE: Final = (
@@ -119,11 +120,8 @@ _OF_ONE: Final = (
     "checks.databases.check_server",
     "checks.databases.check_operation",
     "checks.deliveries.check_routes",
-    "checks.deliveries.check_relays",
     "checks.deliveries.check_stored_consumers",
     "checks.received_options.check_received_topics",
-    "checks.received_options.check_envelopes",
-    "checks.event_types.check_index_tags",
     "mongodb.checks.check_app",
     "mongodb.checks.check_routes",
     "mongodb.checks.check_server",
@@ -154,6 +152,8 @@ def register_checks() -> None:
         checks.register(_if_it_applies(path), "django_outbox")
     for path in _FOR_DEPLOYMENT:
         checks.register(_if_it_applies(path), "django_outbox", deploy=True)
+    for path in _FOR_WORKERS:
+        checks.register(_if_it_applies(path), "django_outbox", "django_outbox_worker", deploy=True)
     # These checks do not have the tag "django_outbox". If that tag were requested, Django 6.1 would
     # run them even without --database.
     for path in _WITH_DATABASE:

@@ -8,8 +8,8 @@ from typing import Any, Final
 from django.core import checks
 
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.failures import has_keyring
 from django_outbox.messages.routing import CELERY_TASKS
+from django_outbox.parts import has_keyring, should_encrypt
 
 _ADD_KEYRING: Final = (
     "Add 'django_outbox.encryption' to INSTALLED_APPS, and a default keyring to OUTBOX_ENCRYPTION."
@@ -21,15 +21,14 @@ def check_encryption(**kwargs: Any) -> Iterator[checks.CheckMessage]:
     settings = outbox_settings()
     if settings.celery.durable and not has_keyring():
         yield plaintext_arguments("durable tasks", _ADD_KEYRING)
-    if CELERY_TASKS in settings.publishers and not settings.celery.seal:
+    if CELERY_TASKS in settings.publishers and not should_encrypt(settings.celery.seal):
         hint = how_to_encrypt("OUTBOX['CELERY']['SEAL']")
         yield plaintext_arguments("the calls that OutboxCelery stores", hint)
 
 
 def how_to_encrypt(setting: str) -> str:
-    """Return the hint to turn this setting on, and to add a keyring first if the project has none."""
-    turn_on = f"Set {setting} to True."
-    return turn_on if has_keyring() else f"{_ADD_KEYRING} {turn_on}"
+    """Return the hint to add a keyring, or else to remove the setting that turns encryption off."""
+    return f"Remove {setting}." if has_keyring() else _ADD_KEYRING
 
 
 def plaintext_arguments(whose: str, hint: str) -> checks.Warning:

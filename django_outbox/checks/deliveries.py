@@ -10,20 +10,21 @@ from django.core import checks
 from django.core.checks import CheckMessage
 from django.db import Error as DatabaseError
 
-from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings, task_backends
+from django_outbox.conf import DATABASE_PUBLISHER, LOCAL_PUBLISHER, celery_app_path, outbox_settings
 from django_outbox.consumers.options import AttemptOptions
 from django_outbox.consumers.registry import Consumer, all_consumers, registry_problems
 from django_outbox.databases import outbox_alias, supports_deliveries
 from django_outbox.deliveries.destinations import (
     has_deliveries,
     is_only_on_database,
-    older_relays,
+    routed_consumers,
     unstored_patterns,
 )
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import TASK_CONSUMER
 from django_outbox.messages.task_kinds import task_kind
 from django_outbox.models import DestinationKind
+from django_outbox.parts import has_events_in_celery
 
 if TYPE_CHECKING:
     from django_outbox.operations.stored_consumers import Stored
@@ -42,14 +43,43 @@ def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
                 yield local_among_several(route.pattern, name)
 
 
+def check_consumer_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Report each consumer task whose topics reach it neither through the database nor in another way."""
+    if not celery_app_path() or has_events_in_celery() or registry_problems():
+        return
+    routed = {consumer.name for consumer in routed_consumers()}
+    for consumer in all_consumers():
+        if consumer.task_name and consumer.name not in routed and not _has_another_way(consumer):
+            from django_outbox.brokers.celery.wakeups.checks import no_events
+
+            hint = f"Route them to a publisher with the backend {DATABASE_PUBLISHER!r}."
+            problem = "has topics that are not routed to the database"
+            yield no_events(consumer.task_name, problem, hint)
+
+
+def _has_another_way(consumer: Consumer) -> bool:
+    """Return whether the task may get events without deliveries, or these are settings for tests."""
+    from django_outbox.brokers.celery.project import project_app
+    from django_outbox.brokers.celery.state import receiving_apps
+    from django_outbox.operations.receivers import is_only_for_tests, may_come_without_delivery
+
+    try:
+        return project_app() in receiving_apps or any(
+            is_only_for_tests(pattern) or may_come_without_delivery(consumer, pattern)
+            for pattern in consumer.patterns
+        )
+    except (ImproperlyConfiguredOutbox, ImportError):  # Other checks report it.
+        return True
+
+
 def check_reactions(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn about each consumer and imported task whose ``on_give_up`` cannot run for all its messages."""
+    """Report each consumer and imported task whose ``on_give_up`` cannot run for all its messages."""
     for name, patterns in _without_deliveries(lambda options: options.on_give_up):
         yield reaction_without_deliveries(name, patterns)
 
 
 def check_limits(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn about each consumer and imported task whose limits do not apply to all its messages."""
+    """Report each consumer and imported task whose limits do not apply to all its messages."""
     for name, patterns in _without_deliveries(lambda options: options.limits):
         yield limit_without_deliveries(name, patterns)
 
@@ -58,40 +88,25 @@ def _without_deliveries(
     option: Callable[[AttemptOptions], object],
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield each consumer or task that has the option, with its topics that use another transport."""
-    topics = {
-        f"consumer {each.name!r}": _not_only_received(each)
-        for each in (() if registry_problems() else all_consumers())
-        if option(each.options_for(None)) and not each.has_outages_by_topic
-    }
-    if task_backends():
-        for name, topic in task_kind(TASK_CONSUMER).topics_with(option).items():
-            topics[f"task {name!r}"] = (topic,)
-    for name, patterns in topics.items():
-        if elsewhere := [each for each in patterns if not is_only_on_database(each)]:
-            yield name, elsewhere
+    for consumer in () if registry_problems() else all_consumers():
+        topics: dict[str, Sequence[str]] = {}
+        if consumer.name == TASK_CONSUMER:
+            for name, topic in task_kind(TASK_CONSUMER).topics_with(option).items():
+                topics[f"task {name!r}"] = [topic]
+        elif option(consumer.options_for(None)) and not consumer.has_outages_by_topic:
+            topics[f"consumer {consumer.name!r}"] = consumer.patterns
+        for name, patterns in topics.items():
+            if elsewhere := [each for each in patterns if _bypasses_deliveries(consumer, each)]:
+                yield name, elsewhere
 
 
-def _not_only_received(consumer: Consumer) -> Sequence[str]:
-    """Return the consumer's patterns, without those whose events only deliveries can bring in a receiver."""
-    if not outbox_settings().celery.durable_inbox or consumer.runs_tasks:
-        return consumer.patterns
+def _bypasses_deliveries(consumer: Consumer, pattern: str) -> bool:
     from django_outbox.operations.receivers import may_come_without_delivery
 
     try:
-        return [each for each in consumer.patterns if may_come_without_delivery(consumer, each)]
+        return not is_only_on_database(pattern) and may_come_without_delivery(consumer, pattern)
     except (ImproperlyConfiguredOutbox, ImportError):  # Other checks report it.
-        return ()
-
-
-def check_relays(
-    *, databases: Sequence[str] | None = None, **kwargs: Any
-) -> Iterator[CheckMessage]:
-    """Warn if the settings need deliveries, but a running relay is too old to create them."""
-    if outbox_alias() in (databases or ()):
-        # The checks also run before migrate. Other checks report a database that cannot be read.
-        with suppress(DatabaseError):
-            if names := older_relays():
-                yield relays_too_old(names)
+        return False
 
 
 def check_stored_consumers(
@@ -126,20 +141,13 @@ def not_in_the_code(stored: Stored) -> checks.Warning:
         what = f"{name} is stored, but this code and these settings do not use it. Its deliveries wait, and their messages are not pruned."
         option = ""
         if stored.destination.kind == DestinationKind.CONSUMER:
-            first = "If it was renamed, follow the advice of manage.py outbox_consumers instead of removing it. "
+            first = (
+                "If it was renamed, use manage.py outbox_consumers --merge instead of removing it. "
+            )
     return checks.Warning(
         what,
         hint=f"{first}Once no deployed version needs it, run: manage.py outbox_consumers --remove {name}{option}",
         id="django_outbox.W116",
-    )
-
-
-def relays_too_old(names: Sequence[str]) -> checks.Warning:
-    return checks.Warning(
-        f"These running relays are too old to create deliveries: {', '.join(names)}.",
-        hint="Upgrade or stop them. They publish messages according to their own settings, so a"
-        " consumer or publisher that only the new settings name misses those messages.",
-        id="django_outbox.W117",
     )
 
 
@@ -161,19 +169,19 @@ def local_among_several(pattern: str, alias: str) -> checks.Warning:
     )
 
 
-def reaction_without_deliveries(name: str, patterns: Sequence[str]) -> checks.Warning:
-    return checks.Warning(
+def reaction_without_deliveries(name: str, patterns: Sequence[str]) -> checks.Error:
+    return checks.Error(
         f"The {name} has on_give_up, which runs only on the database transport. It does not run for"
         f" the messages of {', '.join(patterns)} that come from a broker or the local publisher.",
         hint="Route these topics to django_outbox.publishers.database.DatabasePublisher, or remove on_give_up.",
-        id="django_outbox.W220",
+        id="django_outbox.E220",
     )
 
 
-def limit_without_deliveries(name: str, patterns: Sequence[str]) -> checks.Warning:
-    return checks.Warning(
+def limit_without_deliveries(name: str, patterns: Sequence[str]) -> checks.Error:
+    return checks.Error(
         f"The {name} has max_concurrency or max_rate, which only the database transport enforces. The"
         f" messages of {', '.join(patterns)} that come from a broker or the local publisher are not limited.",
         hint="Route these topics to django_outbox.publishers.database.DatabasePublisher, or remove the limit.",
-        id="django_outbox.W230",
+        id="django_outbox.E221",
     )

@@ -30,17 +30,9 @@ if TYPE_CHECKING:
     from django_outbox.brokers.rabbitmq.topology import Topology
 
 
-def worker_errors() -> Iterator[CheckMessage]:
-    """Yield the errors with which a worker must not start. This connects to PostgreSQL."""
-    from django_outbox.brokers.celery.wakeups.checks import events_in_default_queue
-
-    celery = outbox_settings().celery
-    app = _project_app()
-    if app and app.conf.task_default_queue in (*celery.plain_queues, *celery.stored_queues):
-        yield events_in_default_queue(app.conf.task_default_queue)
-    yield from check_queues()
-    yield from check_databases()
-    yield from check_tables(databases=_aliases())
+def check_all_tables() -> Iterator[CheckMessage]:
+    """Run ``check_tables()`` for every outbox, as a starting worker does. This connects to PostgreSQL."""
+    return check_tables(databases=_aliases())
 
 
 def check_queues(**kwargs: Any) -> Iterator[CheckMessage]:

@@ -9,109 +9,77 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from django.core.checks import CheckMessage
-from django.core.checks import Warning as CheckWarning
+from django.core.checks import CheckMessage, Error
 from django.db import Error as DatabaseError
-from django.db.models import Case, When
 
 from django_outbox.conf import local_publishers, outbox_settings
-from django_outbox.consumers.registry import all_consumers, registry_problems
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.messages.routing import EVENT_KINDS, Kind, Ordering
+from django_outbox.messages.routing import Kind, Ordering, Route
 from django_outbox.models import OutboxMessage
-from django_outbox.operations.receivers import routes_of
 
 #: How many of the newest rows show which topics the project receives.
 _LATEST_ROWS: Final = 10_000
 
 
 class _Event(NamedTuple):
-    """What the check needs to know about a stored event."""
+    """What the check needs to know about a received event."""
 
-    topic: str
-    version: int
     has_aggregate: bool
     has_sequence: bool
-
-
-def check_ordering(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn about each route with ``ordering="none"`` whose topics a consumer may receive."""
-    if registry_problems():
-        return
-    patterns: list[str] = []
-    for consumer in all_consumers():
-        if not consumer.runs_tasks:
-            patterns += consumer.patterns or ["#"]  # A sender can name a task for any topic.
-    routes = {route for pattern in patterns for route in routes_of(pattern)}
-    for route in outbox_settings().routes.of_kind(*EVENT_KINDS).routes:
-        if route.ordering is Ordering.NONE and route in routes:
-            yield still_ordered(route.pattern)
 
 
 def check_received_topics(
     *, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> Iterator[CheckMessage]:
-    """Warn about the options for publishing and enqueuing, if their topic is known to be received.
+    """Report the options for publishing and enqueuing, if their topic is known to be received.
 
     A project's own topics often have these options, so a matching consumer is not enough. The topic must
-    have an imported key or a stored event.
+    have an imported key or a stored event. A route that own events use too has its effect on those.
     """
     alias = outbox_alias()
     if alias not in (databases or ()):
         return
-    events = _latest_received(alias)
-    topics = {event.topic for event in events} | _topics_with_imported_keys()
+    newest, own_topics = _latest_events(alias)
+    topics = {topic for topic, _ in newest} | _topics_with_imported_keys()
+    route_for = outbox_settings().routes.route_for
+    own_routes = set(map(route_for, own_topics))
     for topic in sorted(topics):
-        yield from _publishing_options(topic)
+        route = route_for(topic)
+        # The route "#" is not meant for particular topics.
+        if route and route.pattern != "#" and route not in own_routes:
+            yield from _route_options(topic, route)
     for declared in all_event_types():
         topic = declared.topic
-        own = [it for it in events if (it.topic, it.version) == (topic, declared.version)]
         if declared.index_by and topic in topics:
             yield not_indexed(topic)
-        if declared.aggregate_id and not all(event.has_aggregate for event in own):
-            yield attribute_missing(topic, "aggregate_id", "subject", "They are not ordered")
-        if declared.sequence and not all(event.has_sequence for event in own):
-            yield attribute_missing(topic, "sequence", "sequence", "drop_stale cannot compare them")
+        # Only the newest event counts, so that the error ends when the sender is fixed.
+        event = newest.get((topic, declared.version))
+        if event and declared.aggregate_id and not event.has_aggregate:
+            yield attribute_missing(topic, "aggregate_id", "subject", "Such events are not ordered")
+        if event and declared.sequence and not event.has_sequence:
+            yield attribute_missing(
+                topic, "sequence", "sequence", "drop_stale cannot compare such events"
+            )
 
 
-def check_envelopes(
-    *, databases: Sequence[str] | None = None, **kwargs: Any
-) -> Iterator[CheckMessage]:
-    """Warn about the whole CloudEvents that 0.9.0 has stored as payloads, among the first and last rows.
-
-    They cannot be unwrapped, because an event whose payload is meant to be an envelope has the same row.
-    """
-    alias = outbox_alias()
-    if alias not in (databases or ()):
-        return
-    is_envelope = When(
-        kind=Kind.RECEIVED,
-        named_consumer=None,
-        payload__has_keys=["specversion", "id", "source", "type"],
-        then="topic",
-    )
-    rows = OutboxMessage.objects.using(alias).values_list(Case(is_envelope), flat=True)
-    topics = set[str]()
-    with suppress(DatabaseError), temporary_connection(alias):
-        for order in ("id", "-id"):
-            topics.update(filter(None, rows.order_by(order)[:_LATEST_ROWS]))
-    if topics:
-        yield stored_envelopes(sorted(topics))
-
-
-def _latest_received(alias: str) -> set[_Event]:
+def _latest_events(alias: str) -> tuple[dict[tuple[str, int], _Event], set[str]]:
+    """Return the newest received event of each topic and version, and the topics of the own events."""
     latest = OutboxMessage.objects.using(alias).order_by("-id")
     rows = latest.values_list("kind", "topic", "schema_version", "aggregate_id", "sequence")
-    events = set()
+    newest: dict[tuple[str, int], _Event] = {}
+    own_topics = set()
     # The checks also run before migrate. Other checks report a database that cannot be read.
     with suppress(DatabaseError), temporary_connection(alias):
         for kind, topic, version, aggregate_id, sequence in rows[:_LATEST_ROWS]:
             if kind == Kind.RECEIVED:
-                events.add(_Event(topic, version, aggregate_id != "", sequence is not None))
-    return events
+                event = _Event(has_aggregate=aggregate_id != "", has_sequence=sequence is not None)
+                newest.setdefault((topic, version), event)
+            else:
+                own_topics.add(topic)
+    return newest, own_topics
 
 
 def _topics_with_imported_keys() -> set[str]:
@@ -122,12 +90,11 @@ def _topics_with_imported_keys() -> set[str]:
     return set()
 
 
-def _publishing_options(topic: str) -> Iterator[CheckMessage]:
+def _route_options(topic: str, route: Route) -> Iterator[CheckMessage]:
     settings = outbox_settings()
-    route = settings.routes.route_for(topic)
-    if route is None or route.pattern == "#":  # That route is not meant for particular topics.
-        return
-    # W360 reports a consumer whose topics are in SEND_TO.
+    if route.ordering is Ordering.NONE:
+        yield still_ordered(topic, route.pattern)
+    # A pattern in SEND_TO is always meant for own events.
     others = set(route.publishers) - {
         *local_publishers(settings.publishers),
         *settings.celery.send_to,
@@ -138,54 +105,41 @@ def _publishing_options(topic: str) -> Iterator[CheckMessage]:
         yield not_published(topic, route.pattern, f"'publisher': {min(others)!r}")
 
 
-def still_ordered(pattern: str) -> CheckWarning:
-    return CheckWarning(
-        f'The route {pattern!r} has ordering="none", but received events of its topics stay ordered'
+def still_ordered(topic: str, pattern: str) -> Error:
+    return Error(
+        f'The route {pattern!r} has ordering="none", but received events of {topic!r} stay ordered'
         " within each aggregate.",
-        hint="Let the sender omit their aggregate if they must not wait for each other. If the route"
-        " is only for this project's own events, silence this warning.",
-        id="django_outbox.W365",
+        hint="Remove the option, and let the sender omit their aggregate if they must not wait. If the route"
+        " is only for this project's own events, silence this check.",
+        id="django_outbox.E371",
     )
 
 
-def not_published(topic: str, pattern: str, option: str) -> CheckWarning:
-    return CheckWarning(
+def not_published(topic: str, pattern: str, option: str) -> Error:
+    return Error(
         f"The route {pattern!r} has {option}, which does not apply to received events of {topic!r},"
         " because they are never published again.",
         hint="To pass them on, let a consumer enqueue an event of its own. If the route is only for"
-        " this project's own events, silence this warning.",
-        id="django_outbox.W366",
+        " this project's own events, silence this check.",
+        id="django_outbox.E372",
     )
 
 
-def not_indexed(topic: str) -> CheckWarning:
-    return CheckWarning(
+def not_indexed(topic: str) -> Error:
+    return Error(
         f"The event type of {topic!r} has index_by, but received events are stored without being"
         " decrypted, so a search for a person's messages misses them.",
-        hint="Search in the sender, or by the aggregate. Remove index_by, or silence this warning if"
+        hint="Search in the sender, or by the aggregate. Remove index_by, or silence this check if"
         " this project also enqueues the topic.",
-        id="django_outbox.W367",
+        id="django_outbox.E367",
     )
 
 
-def attribute_missing(topic: str, option: str, attribute: str, consequence: str) -> CheckWarning:
-    return CheckWarning(
-        f"The event type of {topic!r} has {option}, but received events lack the CloudEvents attribute"
+def attribute_missing(topic: str, option: str, attribute: str, consequence: str) -> Error:
+    return Error(
+        f"The event type of {topic!r} has {option}, but its latest received event lacks the CloudEvents attribute"
         f" {attribute!r}. {consequence}.",
-        hint=f"Let the sender set that attribute. {option} is not read from the payload, and only"
+        hint=f"Let the sender set that attribute, or remove the option. {option} is not read from the payload, and only"
         " makes enqueue() check its arguments.",
-        id="django_outbox.W368",
-    )
-
-
-def stored_envelopes(topics: Sequence[str]) -> CheckWarning:
-    more = f" and {len(topics) - 5} more" if len(topics) > 5 else ""
-    return CheckWarning(
-        f"Stored events of {', '.join(map(repr, topics[:5]))}{more} have a whole CloudEvent as their"
-        " payload. If they wait, or are requeued or replayed, handlers get that envelope, although"
-        " they now get only the data of a new event without a content type.",
-        hint="Until these events are pruned, let their handlers accept both forms, and unwrap only"
-        ' if "specversion" in dict(message.payload). Silence this warning if they do, or if the'
-        " payload is meant to be an envelope.",
-        id="django_outbox.W369",
+        id="django_outbox.E368",
     )

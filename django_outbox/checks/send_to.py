@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any
 
-from django.core import checks
 from django.core.checks import CheckMessage, Error
 
-from django_outbox.conf import local_publishers, outbox_settings
+from django_outbox.conf import (
+    DATABASE_PUBLISHER,
+    LOCAL_PUBLISHER,
+    local_publishers,
+    outbox_settings,
+)
 from django_outbox.consumers.registry import Consumer, all_consumers, registry_problems
-from django_outbox.messages.routing import Kind, Route, covers, intersection, may_subscribe
+from django_outbox.databases import supports_deliveries
+from django_outbox.deliveries.own_events import calls_by_queue
+from django_outbox.messages.queue_routes import first_matches
+from django_outbox.messages.routing import Kind, Route, may_subscribe
 
 
 def check_consumers(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -20,53 +27,37 @@ def check_consumers(**kwargs: Any) -> Iterator[CheckMessage]:
     for consumer in all_consumers():
         for pattern in consumer.patterns:
             # The last route is the widest, so its correction often covers the others.
-            by_level = {problem.level: problem for problem in _problems(consumer, pattern)}
-            yield from by_level.values()
-
-
-def misses_own_events(consumer: Consumer, topic: str) -> bool:
-    """Return whether ``W360`` applies to this topic of the consumer, and is not silenced."""
-    found = _problems(consumer, topic)
-    return any(each.id == "django_outbox.W360" and not each.is_silenced() for each in found)
+            by_id = {problem.id: problem for problem in _problems(consumer, pattern)}
+            yield from by_id.values()
 
 
 def _problems(consumer: Consumer, pattern: str) -> Iterator[CheckMessage]:
     settings = outbox_settings()
-    send_to, local = settings.celery.send_to, local_publishers(settings.publishers)
+    local = set(local_publishers(settings.publishers))
     routes = settings.routes.routes
-    # Its events may all come from other services, which the settings do not say.
-    may_receive = settings.celery.durable_inbox and not consumer.runs_tasks
-    for position, part in _first_matches(pattern, [each.pattern for each in routes]):
+    for position, part in first_matches(pattern, tuple(each.pattern for each in routes)):
         route = routes[position]
         if not may_subscribe(route.pattern, pattern):
             continue
-        queues = [each for each in route.publishers if each in send_to]
-        is_called = [list(_calls(consumer, part, send_to[each])) for each in queues]
-        if len(queues) == len(route.publishers) and not any(map(all, is_called)):
-            report = own_events_missed if may_receive else topic_taken
-            yield report(consumer.name, part, route)
-        elif set(local) & set(route.publishers) and any(map(any, is_called)):
-            yield topic_doubled(consumer.name, part)
+        is_called = calls_by_queue(consumer.name, part, route)
+        if local.intersection(route.publishers):
+            if any(map(any, is_called)):
+                yield topic_doubled(consumer.name, part)
+            continue
+        has_only_queues = set(route.publishers) <= settings.celery.send_to.keys()
+        if has_only_queues and not any(map(all, is_called)) and _needs_a_route(consumer):
+            yield topic_taken(consumer.name, part, route)
 
 
-def _calls(
-    consumer: Consumer, pattern: str, tasks: Mapping[str, str] | tuple[str, ...]
-) -> Iterator[bool]:
-    """Yield, for each of a queue's tasks that gets a topic of the pattern, whether it is the consumer."""
-    if isinstance(tasks, tuple):  # The tasks are another service's.
-        yield False
-        return
-    names = list(tasks.values())
-    for position, _ in _first_matches(pattern, list(tasks)):
-        yield consumer.is_celery_task and names[position] in (consumer.name, consumer.task_name)
-
-
-def _first_matches(pattern: str, rules: list[str]) -> Iterator[tuple[int, str]]:
-    """Yield the position of each rule that is the first match for a part of the pattern, and that part."""
-    for position, rule in enumerate(rules):
-        for part in intersection(pattern, rule):
-            if not covers(rules[:position], part):
-                yield position, part
+def _needs_a_route(consumer: Consumer) -> bool:
+    """Return whether the relay cannot give the consumer the topics of ``SEND_TO`` by itself."""
+    settings = outbox_settings()
+    backends = {config.backend for config in settings.publishers.values()}
+    if LOCAL_PUBLISHER in backends or not supports_deliveries():
+        return True
+    # Its events may all come from other services, which the settings do not say.
+    may_receive = settings.celery.durable_inbox and not consumer.runs_tasks
+    return DATABASE_PUBLISHER not in backends and not may_receive
 
 
 def _route_for_both(pattern: str, route: Route) -> str:
@@ -93,19 +84,6 @@ def topic_taken(consumer: str, pattern: str, route: Route) -> Error:
         " OUTBOX['CELERY']['SEND_TO'] sends only to other tasks.",
         hint=_route_for_both(pattern, route),
         id="django_outbox.E217",
-    )
-
-
-def own_events_missed(consumer: str, pattern: str, route: Route) -> checks.Warning:
-    return checks.Warning(
-        f"The consumer {consumer!r} handles {pattern!r}, but would miss this project's own events of"
-        " these topics, because OUTBOX['CELERY']['SEND_TO'] sends them only to other services.",
-        hint="If it is meant only for received events, narrow its topics or the patterns in SEND_TO. If"
-        " they must overlap, and no consumer needs the project's own events of such a topic, add"
-        " 'django_outbox.W360' to SILENCED_SYSTEM_CHECKS. Otherwise it needs a route, and then"
-        f" outbox_replay --consumer {consumer} --all for any events that it has missed."
-        f" {_route_for_both(pattern, route)}",
-        id="django_outbox.W360",
     )
 
 

@@ -6,8 +6,9 @@ They cover the settings, publishers, event types, consumers, encryption and depl
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from importlib.metadata import PackageNotFoundError, distribution
 from typing import Any
 
@@ -35,13 +36,16 @@ from django_outbox.messages.routing import (
     DJANGO_TASKS,
     EVENT_KINDS,
     TASK_CONSUMER,
+    Kind,
+    Route,
     covers,
 )
 from django_outbox.messages.task_kinds import task_kind
 from django_outbox.parts import uses_topology
-from django_outbox.publishers.base import Publisher
+from django_outbox.publishers.base import InProcessPublisher, Publisher
 from django_outbox.publishers.registry import (
     all_brokers,
+    is_forgetful,
     lease_problems,
     make_publisher,
     publisher_class,
@@ -52,11 +56,6 @@ from django_outbox.publishers.registry import (
 #: Matches the usual sources, such as "/billing", which are valid without asking the validator.
 _PLAIN_PATH = re.compile(r"(/[\w.-]+)*/?", re.ASCII)
 
-#: Publishers that confirm messages without delivering them outside the current process.
-_FORGETFUL = (
-    "django_outbox.publishers.console.ConsolePublisher",
-    "django_outbox.publishers.locmem.LocMemPublisher",
-)
 _METHODS = ("publish", "probe", "close", "check")
 
 
@@ -118,14 +117,26 @@ def check_archive(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn if there is no route for events, or if an earlier route matches all topics of a later one."""
-    patterns = [route.pattern for route in outbox_settings().routes.of_kind(*EVENT_KINDS).routes]
-    if not patterns:
+    """Report that there is no route for events, or that an earlier route matches all topics of a later one."""
+    routes = outbox_settings().routes.of_kind(*EVENT_KINDS).routes
+    if not routes:
         yield no_routes()
-    for position, pattern in enumerate(patterns):
-        earlier = next((each for each in patterns[:position] if covers([each], pattern)), None)
-        if earlier is not None:
-            yield unreachable_route(pattern, earlier)
+    for position, route in enumerate(routes):
+        hiding = (each for each in routes[:position] if covers([each.pattern], route.pattern))
+        if earlier := next(hiding, None):
+            report = (
+                options_of_route_unused if _loses_options(route, earlier) else unreachable_route
+            )
+            yield report(route.pattern, earlier.pattern)
+
+
+def _loses_options(route: Route, earlier: Route) -> bool:
+    """Return whether the project has given the hidden route options that the earlier one does not share."""
+    if all(map(is_forgetful, earlier.publishers)):  # Test settings have put it before all others.
+        return False
+    written = getattr(django_settings, "OUTBOX", {}).get("ROUTES") or ()
+    has_options = any(pattern == route.pattern and options for pattern, options in written[1:])
+    return has_options and replace(route, pattern=earlier.pattern) != earlier
 
 
 def check_source(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -211,6 +222,15 @@ def unreachable_route(pattern: str, earlier: str) -> checks.Warning:
         f"{earlier!r} matches first.",
         hint="The first matching route is used. Put specific patterns before general ones.",
         id="django_outbox.W002",
+    )
+
+
+def options_of_route_unused(pattern: str, earlier: str) -> Error:
+    return Error(
+        f"The options of the route {pattern!r} in OUTBOX['ROUTES'] have no effect, because the earlier"
+        f" route {earlier!r} matches first.",
+        hint="Put specific patterns before general ones, or remove the route.",
+        id="django_outbox.E022",
     )
 
 
@@ -304,8 +324,8 @@ def topic_without_consumer(problem: str, hint: str) -> checks.Warning:
     return checks.Warning(problem, hint=hint, id="django_outbox.W017")
 
 
-def consumer_without_queue(problem: str, hint: str) -> checks.Warning:
-    return checks.Warning(problem, hint=hint, id="django_outbox.W018")
+def consumer_without_queue(problem: str, hint: str) -> checks.Error:
+    return checks.Error(problem, hint=hint, id="django_outbox.E021")
 
 
 def unusable_topology(problem: str) -> checks.Warning:
@@ -332,13 +352,14 @@ def check_personal_members(**kwargs: Any) -> list[CheckMessage]:
     indexed = sorted({each.topic for each in all_event_types() if each.index_by})
     topics = sorted({*sealed, *indexed})
     if not topics:
-        return []
+        return _check_unused_keyring()
     from django_outbox.encryption.conf import settings_problems as encryption_problems
 
     if encryption_problems():
         return []
     if not apps.is_installed("django_outbox.encryption"):
-        return [encryption_not_installed(topics)]
+        problem = f"{_named(topics)} have personal fields that cannot be encrypted"
+        return [encryption_not_installed(problem)]
     from django_outbox.encryption.conf import DEFAULT, INDEX, encryption_settings
 
     settings = encryption_settings()
@@ -351,10 +372,22 @@ def check_personal_members(**kwargs: Any) -> list[CheckMessage]:
     ]
 
 
-def encryption_not_installed(topics: Sequence[str]) -> Error:
+def _check_unused_keyring() -> list[CheckMessage]:
+    options = getattr(django_settings, "OUTBOX_ENCRYPTION", None)
+    if apps.is_installed("django_outbox.encryption") or not isinstance(options, Mapping):
+        return []
+    if not (options.get("KEYRINGS") or options.get("KEYRINGS_FROM_ENV")):
+        return []
+    problem = (
+        "OUTBOX_ENCRYPTION has a keyring, but responses, outcomes and task arguments are stored in"
+        " plaintext"
+    )
+    return [encryption_not_installed(problem)]
+
+
+def encryption_not_installed(problem: str) -> Error:
     return Error(
-        f"{_named(topics)} have personal fields that cannot be encrypted, because the app "
-        "django_outbox.encryption is not installed.",
+        f"{problem}, because the app django_outbox.encryption is not installed.",
         hint="Add 'django_outbox.encryption' to INSTALLED_APPS and run migrate.",
         id="django_outbox.E008",
     )
@@ -435,7 +468,7 @@ def check_publishers_for_production(**kwargs: Any) -> Iterator[CheckMessage]:
     """Check that no route uses the console or in-memory publisher, which deliver nothing."""
     settings = outbox_settings()
     for alias, config in settings.publishers.items():
-        if alias in settings.routes.publishers and config.backend in _FORGETFUL:
+        if alias in settings.routes.publishers and is_forgetful(alias):
             yield forgetful_publisher(alias, config.backend)
 
 
@@ -454,9 +487,19 @@ def check_retention(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_source_is_set(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that ``OUTBOX["SOURCE"]`` is set."""
-    if not getattr(django_settings, "OUTBOX", {}).get("SOURCE"):
+    """Check that ``OUTBOX["SOURCE"]`` is set if events are published to a broker."""
+    if getattr(django_settings, "OUTBOX", {}).get("SOURCE"):
+        return
+    routes = outbox_settings().routes.of_kind(*EVENT_KINDS)
+    if routes.of_kind(Kind.DEBEZIUM).routes or any(map(_leaves_the_project, routes.publishers)):
         yield source_not_set(outbox_settings().source)
+
+
+def _leaves_the_project(alias: str) -> bool:
+    with suppress(ImportError, KeyError):  # Other checks report it.
+        backend: object = publisher_class(outbox_settings().publishers[alias].backend)
+        return isinstance(backend, type) and not issubclass(backend, InProcessPublisher)
+    return False
 
 
 def check_seen_in_cache(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -500,13 +543,13 @@ def kept_for_ever(kept: Sequence[str]) -> checks.Warning:
     )
 
 
-def source_not_set(default: str) -> checks.Warning:
-    return checks.Warning(
-        f"OUTBOX['SOURCE'] is not set, so events have the default source {default!r}, which "
-        "other projects may use too.",
-        hint="Name your service, for example 'SOURCE': '/billing'. Do not change it later, "
-        "because consumers identify events by their source and id.",
-        id="django_outbox.W029",
+def source_not_set(default: str) -> Error:
+    return Error(
+        "OUTBOX['SOURCE'] is not set, but events are published to a broker. Receivers identify an event"
+        f" by its source and id, and other projects can have the same default, {default!r}.",
+        hint=f"If this project has published events, keep today's value: 'SOURCE': {default!r}. If it is"
+        " new, or another service has that source too, choose a name of its own, such as '/billing'.",
+        id="django_outbox.E029",
     )
 
 

@@ -21,10 +21,10 @@ from django_outbox.models import ProcessedMessage
 def check_hook(**kwargs: Any) -> Iterator[CheckMessage]:
     """Check that ``OUTBOX_TENANTS`` is valid, and that it is set if django-tenants is installed."""
     if operator_tenants() is None:
-        yield checks.Warning(
+        yield checks.Error(
             "OUTBOX_OPERATOR_TENANTS is ignored, because it is not a list of tenant names.",
             hint='Write OUTBOX_OPERATOR_TENANTS = ["name"].',
-            id="django_outbox.W052",
+            id="django_outbox.E052",
         )
     try:
         hook = configured()
@@ -32,11 +32,11 @@ def check_hook(**kwargs: Any) -> Iterator[CheckMessage]:
         yield checks.Error(str(error), hint="See docs/howto/tenants.md.", id="django_outbox.E050")
         return
     if hook is None and apps.is_installed("django_tenants"):
-        yield checks.Warning(
+        yield checks.Error(
             "django-tenants is installed, but OUTBOX_TENANTS is not set. Consumers and tasks do not run"
             " in the tenant that enqueued their message, and equal ids of two tenants can collide.",
             hint='Set OUTBOX_TENANTS = "django_outbox.tenants.DjangoTenants".',
-            id="django_outbox.W050",
+            id="django_outbox.E051",
         )
 
 

@@ -19,10 +19,10 @@ if TYPE_CHECKING:
     from django_outbox.idempotency.calls import (
         NOT_MADE,
         Found,
-        find_call,
         once_outside,
         same_key_again,
     )
+    from django_outbox.idempotency.compensation import find_call
     from django_outbox.idempotency.http import idempotent_request
 
 _HOMES = {
@@ -32,7 +32,7 @@ _HOMES = {
     "NOT_MADE": "django_outbox.idempotency.calls",
     "Processed": "django_outbox.consumers.policy",
     "consumer": "django_outbox.consumers.registry",
-    "find_call": "django_outbox.idempotency.calls",
+    "find_call": "django_outbox.idempotency.compensation",
     "handling": "django_outbox.consumers.effect",
     "idempotent_request": "django_outbox.idempotency.http",
     "once_outside": "django_outbox.idempotency.calls",

@@ -144,7 +144,7 @@ class ActivityReport:
     celery_queues: Sequence[str] = ()
     """All queues that a Celery worker reads, which are those whose durable calls it runs."""
     celery_tasks: Sequence[int] | None = None
-    """In the first report with ``celery_queues``, a checksum of each task's topic. Older releases have None."""
+    """In the first report with ``celery_queues``, a checksum of each task's topic. The others have None."""
     celery_name: str = ""
     """The name by which Celery knows the worker, such as ``celery@host``."""
     reader: str = ""
@@ -152,7 +152,7 @@ class ActivityReport:
     reader_for: float = 0.0
     """The seconds for which the reader has been in that state. ``running_for`` has those of its step."""
     counts_events: bool = False
-    """Whether that reader records the senders' numbers. The readers of 0.9.0 do not."""
+    """Whether the senders' numbers are recorded, which a direct receiver does not do."""
     running: int = 0
     """The number of messages in the current call of the handler."""
     running_message: Attempted | None = None

@@ -19,8 +19,9 @@ from typing import Any, Protocol, TypeAlias, cast
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.commit import BeforeCommit
+from django_outbox.consumers.crashes import PROCESS_ENDED
 from django_outbox.consumers.effect import Effect, apply_once, apply_unless_seen
-from django_outbox.consumers.failures import NO_CONSUMER, store_failure
+from django_outbox.consumers.failures import NO_CONSUMER, report_of, store_failure
 from django_outbox.consumers.history.recorder import count_running_time
 from django_outbox.consumers.inbox import failure_of, inbox_alias, refuse_unrecordable
 from django_outbox.consumers.outages import (
@@ -44,13 +45,22 @@ from django_outbox.consumers.policy import (
 )
 from django_outbox.consumers.registry import Consumer, Handler, Mode, consumer_named, is_registered
 from django_outbox.consumers.sessions import end_spoiled_sessions, note_failure
-from django_outbox.exceptions import PostponeMessage, UnknownTask, is_interrupt
+from django_outbox.databases import set_to
+from django_outbox.databases.errors import is_write_conflict
+from django_outbox.exceptions import (
+    CallInProgress,
+    MessageInProgress,
+    PostponeMessage,
+    UnknownTask,
+    is_interrupt,
+)
 from django_outbox.foundation.logs import Traceback, class_name, raised_at
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
 from django_outbox.observers import Consuming, consuming
 from django_outbox.runtime.isolation import handlers_part, own_context, run_for_caller
+from django_outbox.runtime.limits import ProcessReplaced, process
 from django_outbox.signals import consumer_failed, notify
 from django_outbox.tenants import in_tenant_of, unscoped
 
@@ -85,6 +95,9 @@ class HeldLease(Protocol):
     def hold_consumer(self, message: Message, delay: timedelta) -> None:
         """Postpone all messages of this message's consumer or task, in all workers."""
 
+    def forbid_repeat(self) -> None:
+        """Make the attempt count even if the message is given back without a result."""
+
 
 class LeaseLost(PostponeMessage):
     """Another worker has taken the message over, so this attempt must store nothing."""
@@ -93,10 +106,22 @@ class LeaseLost(PostponeMessage):
         super().__init__(timedelta(seconds=1), "another worker took over the message")
 
 
+#: The postponements that this package raises in a handler, which has not asked for them.
+_NOT_ASKED_FOR = (LeaseLost, MessageInProgress, CallInProgress, ProcessReplaced)
+_REQUEUE_UNKNOWN = (
+    "A function of once_outside() has raised, so the outcome of its request is unknown. If it has no"
+    " look_up, check that it has sent nothing, and requeue with manage.py outbox_calls --no-effect --requeue"
+)
+
+
 class Attempt:
     """One attempt of one consumer to process one message. Create it with ``new_attempt()``."""
 
     on_error: OnError | None = None
+    claim_only_chance: Callable[[], object] | None = None
+    """Stores the start of an only chance that no lease records, and raises if it is not the first."""
+    has_used_only_chance = False
+    """Whether the handler has started, and must not start again unless it asks for that."""
     _outage_result: Failed | None = None
     _failures_before = 0
     """How often the consumer's service had failed in this process when the attempt was created."""
@@ -117,7 +142,7 @@ class Attempt:
         self.message = message
         self.lease = lease
         self.before_commit = before_commit
-        self._requests = Requests()
+        self._requests = Requests(message)
         if local_outages:
             outage = local_outages.get(self._service)
             if outage:
@@ -132,6 +157,17 @@ class Attempt:
     def has_reaction(self) -> bool:
         """Whether ``on_give_up`` must run if the message becomes a dead letter."""
         return self.consumer.on_give_up is not None
+
+    @property
+    def has_transaction(self) -> bool:
+        """Whether a crash rolls back what the handler has done."""
+        return self.consumer.mode is not Mode.SEEN
+
+    @property
+    def is_only_chance(self) -> bool:
+        """Whether the handler must not run again, whatever ends it: a crash, an outage or a shutdown."""
+        has_one_attempt = retry_policy(self.consumer, self.message).max_attempts == 1
+        return has_one_attempt and not self.has_transaction
 
     @property
     def number(self) -> int:
@@ -161,10 +197,15 @@ class Attempt:
 
     def process(self, *, is_direct: bool = False) -> Processed:
         """Process the message in its tenant and its trace, as ``process_once()`` describes."""
-        current_requests.set(self._requests)
         message = unscoped(self.message.identified())
         work = Consuming(self.consumer.name, (message,), is_direct=is_direct)
-        with consuming(work), Timing(work), handlers_part(), in_tenant_of(message):
+        with (
+            set_to(current_requests, self._requests),
+            consuming(work),
+            Timing(work),
+            handlers_part(),
+            in_tenant_of(message),
+        ):
             refuse_unrecordable(message)
             processed = self.apply(message)
             work.processed = (processed,)
@@ -178,6 +219,8 @@ class Attempt:
         """Call the handler, unless the inbox has the message."""
         __traceback_hide__ = True
         consumer = self.consumer
+        if consumer.mode is Mode.SEEN and self.is_only_chance:
+            consumer = consumer.with_handler(partial(self.use_only_chance, consumer.handler))
         if consumer.keeps_inbox:
             returned = consumer.handler(message)
             return returned if isinstance(returned, Processed) else Processed.HANDLED
@@ -189,6 +232,32 @@ class Attempt:
         )
         return processed
 
+    def use_only_chance(self, handler: Callable[..., object], *arguments: object) -> object:
+        """Call a handler that must not run twice. From now on, every ending counts as an attempt."""
+        __traceback_hide__ = True
+        if self.lease:
+            self.lease.forbid_repeat()
+        elif self.claim_only_chance:
+            self.claim_only_chance()
+        self.has_used_only_chance = True
+        return handler(*arguments)
+
+    def counted(self, error: BaseException, failed: Failed) -> Failed:
+        """Return ``failed``, but as a counted attempt if it would repeat an only chance unasked."""
+        if not self.has_used_only_chance:
+            return failed
+        if process.is_shutdown(error):
+            return PROCESS_ENDED
+        if not _is_repeated_unasked(error, failed):
+            return failed
+        return Failed(
+            Failure.RAISED,
+            f"{failed.reason} after the handler had started",
+            failed.delay,
+            report=report_of(error),
+            exception=type(error),  # outage_on may name it.
+        )
+
     def catch(self, error: BaseException) -> Failed:
         """Return the result for an exception of ``process()``, or raise it if it is Ctrl-C."""
         if is_interrupt(error):
@@ -197,11 +266,13 @@ class Attempt:
             note_failure()
         if self.on_error:
             self.on_error(error)
-        return self.fail(error)
+        return self.counted(error, self.fail(error))
 
     def fail(self, error: BaseException) -> Failed:
         """Classify and report the exception that has ended the attempt."""
         failed = failure_of(error, inbox_alias(self.consumer))
+        if failed.cause is Cause.ERASED and self._requests.unknown:
+            failed = replace(failed, reason=f"{failed.reason}. {_REQUEUE_UNKNOWN}")
         report_failure(self.consumer, self.message, error, failed)
         return failed
 
@@ -288,6 +359,15 @@ class Attempt:
             self.consumer.on_dead_letter(self.message.identified(), reason)
 
 
+def _is_repeated_unasked(error: BaseException, failed: Failed) -> bool:
+    """Return whether the failure counts no attempt, although the handler has not asked for that."""
+    if isinstance(error, PostponeMessage):
+        return isinstance(error, _NOT_ASKED_FOR)
+    if failed.failure is Failure.POSTPONED:  # Celery's Reject is a request too.
+        return is_write_conflict(error)
+    return failed.failure is Failure.UNAVAILABLE or failed.cause in UNKNOWN_CAUSES
+
+
 def new_attempt(
     consumer: Consumer,
     message: Message,
@@ -331,8 +411,7 @@ def process_once(
     :param message: The received message.
     :param handler: A function to call instead of the consumer's own handler. If you pass one,
         ``consumer`` can be any name, even one that was not declared with ``@consumer``.
-    :returns: ``Processed.HANDLED``, ``Processed.DUPLICATE``, ``Processed.STALE`` or
-        ``Processed.ERASED``.
+    :returns: ``Processed.HANDLED``, ``Processed.DUPLICATE`` or ``Processed.STALE``.
     :raises MessageInProgress: Another worker is still processing the message after a few seconds of
         waiting. Try again later.
     :raises UnknownConsumer: No consumer has this name, and no ``handler`` was given.

@@ -13,6 +13,7 @@ from typing import TypeAlias
 
 from django_outbox.consumers.early_commits import RefusingEarlyCommit
 from django_outbox.consumers.guard import restoring_state
+from django_outbox.consumers.hooks import hooks
 from django_outbox.consumers.lost_connections import count_lost_connection
 from django_outbox.consumers.registry import Consumer
 from django_outbox.consumers.sessions import note_failure
@@ -80,7 +81,7 @@ def effect_transaction(
             if is_outermost:
                 # Callbacks run in the order of their registration, so this one precedes the handler's.
                 database.connection.on_commit(note_commit)
-            with Joinable(database):
+            with Joinable(database), hooks.storing_calls(database):
                 yield handled
             if is_outermost and compat.commit_callbacks(database.connection) > 1:
                 compat.wrap_commit_callbacks(database.connection, 1, guard)

@@ -25,7 +25,7 @@ from django_outbox.consumers.policy import Failed, Failure, Processed, Result
 from django_outbox.consumers.registry import Consumer, Mode
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.exceptions import MessageInProgress
+from django_outbox.exceptions import MessageInProgress, RejectMessage
 from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage, ProcessedMessageQuerySet
 from django_outbox.runtime.limits import process
@@ -111,6 +111,19 @@ class AttemptRecord:
                 raise
             self._delete()
 
+    def claim(self) -> None:
+        """Record the start of a handler that must not run twice. Database errors are raised here.
+
+        :raises RejectMessage: The handler has started before.
+        """
+        database = database_for(self._alias)
+        with database.atomic():
+            is_first = database.insert_new(self.name[:100], [self._row(self.message.attempt)])
+        if not is_first:
+            rejection = RejectMessage("its only attempt has already started, and has not succeeded")
+            rejection.outbox_cause = Cause.RAISED
+            raise rejection
+
     def leave(self, attempt: int | None) -> None:
         """Record this unfinished attempt for the next worker, or delete the record if ``attempt`` is None."""
         with self._in_tenant() as is_active:
@@ -136,16 +149,18 @@ class AttemptRecord:
             yield is_active
 
     def _add(self, attempt: int) -> None:
-        row = {
+        with suppress(DatabaseError, MessageInProgress):
+            InboxTable(self._alias).add(self.name[:100], self._row(attempt))
+            if self.is_kept:
+                earlier = self._rows.filter(sequence__lt=attempt)
+                earlier.update(sequence=attempt, processed_at=DatabaseNow())
+
+    def _row(self, attempt: int) -> dict[str, object]:
+        return {
             "message_id": self._record_id,
             "topic": self.message.topic[:255],
             "sequence": attempt,
         }
-        with suppress(DatabaseError, MessageInProgress):
-            InboxTable(self._alias).add(self.name[:100], row)
-            if self.is_kept:
-                earlier = self._rows.filter(sequence__lt=attempt)
-                earlier.update(sequence=attempt, processed_at=DatabaseNow())
 
     def _recorded_attempt(self) -> int:
         with suppress(DatabaseError):

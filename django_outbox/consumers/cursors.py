@@ -5,8 +5,8 @@ only increases, and it is updated in the handler's transaction. The row stays lo
 transaction ends, so two messages of one aggregate never run concurrently.
 
 Two sources can give their aggregates the same name. The first one gets the aggregate's *main* row, and
-is noted in it. Each further source gets a row whose type also names that source. Direct receivers and
-earlier releases use only the main row, so with a single source they share its cursors.
+is noted in it. Each further source gets a row whose type also names that source. A row never changes
+its source, so it never drops the events of another one.
 """
 
 from __future__ import annotations
@@ -39,10 +39,13 @@ class Aggregate(NamedTuple):
 
     type: str
     id: str
-    source: str | None
+    source: str
     """The result of ``source_of()``."""
     is_untyped: bool = False
-    """Whether ``type`` is the event's source, because its producer has sent no type."""
+    """Whether ``type`` is the event's source, because its producer has sent no type.
+
+    The main row is then its own, even if that row does not say so.
+    """
 
     @property
     def main_row(self) -> _RowName:
@@ -51,9 +54,7 @@ class Aggregate(NamedTuple):
 
     @property
     def further_row(self) -> _RowName:
-        """The row to use if another source has the main one. A direct receiver never does so."""
-        if self.source is None:
-            return self.main_row
+        """The row to use if another source has the main one."""
         return further_type(self.type, self.source), self.id
 
 
@@ -84,15 +85,12 @@ def advance(alias: str, consumer: str, message: Message) -> bool:
         return True
     aggregate = _aggregate_of(message)
     behind = _cursor_of(alias, consumer, aggregate).filter(sequence__lt=message.sequence)
-    values: dict[str, object] = {"sequence": message.sequence}
-    if aggregate.source is not None:
-        values["source"] = aggregate.source
     # A known aggregate needs only one statement. For a new aggregate, the row is inserted first,
     # because on every database an INSERT waits for a concurrent INSERT of the same row.
-    if behind.update(**values):
+    if behind.update(sequence=message.sequence):
         return True
     _create_main_rows(alias, consumer, [aggregate])
-    if behind.update(**values):
+    if behind.update(sequence=message.sequence):
         return True
     [is_fresh] = _advance_locked(alias, consumer, [message], [aggregate])
     return is_fresh
@@ -152,7 +150,7 @@ def rewind(alias: str, consumer: str, messages: Sequence[Message]) -> None:
 def raise_cursors(alias: str, consumer: str, sequences: Mapping[Aggregate, int]) -> None:
     """Move the consumer's cursors to these sequences unless they are higher, in the caller's transaction."""
     # A source with a further row may get the main one now, if the caller has deleted that.
-    names = {each.further_row for each in sequences if each.source is not None}
+    names = {each.further_row for each in sequences}
     further = _lock_rows(alias, consumer, names)
     _rows(alias, consumer).filter(pk__in=[each.pk for each in further.values()]).delete()
     _create_main_rows(alias, consumer, sequences)
@@ -171,7 +169,7 @@ def _aggregate_of(message: Message) -> Aggregate:
     if message.aggregate_type:
         return Aggregate(message.aggregate_type, message.aggregate_id, source_of(message))
     kind = source_as_type(message.source)
-    return Aggregate(kind, message.aggregate_id, source_of(message), is_untyped=bool(kind))
+    return Aggregate(kind, message.aggregate_id, source_of(message), is_untyped=True)
 
 
 def _rows(alias: str, consumer: str) -> QuerySet[AggregateCursor]:
@@ -179,33 +177,20 @@ def _rows(alias: str, consumer: str) -> QuerySet[AggregateCursor]:
 
 
 def _cursor_of(alias: str, consumer: str, aggregate: Aggregate) -> QuerySet[AggregateCursor]:
-    """Return the row that the aggregate's source has or can adopt, if there is one."""
+    """Return the row that the aggregate's source has, if there is one."""
     rows = _rows(alias, consumer).filter(aggregate_id=aggregate.id)
-    if aggregate.source is None:
+    if aggregate.is_untyped:
         return rows.filter(aggregate_type=aggregate.type)
     types = [aggregate.type, further_type(aggregate.type, aggregate.source)]
-    return rows.filter(Q(source=aggregate.source) | Q(source=None), aggregate_type__in=types)
+    return rows.filter(source=aggregate.source, aggregate_type__in=types)
 
 
 def _create_main_rows(alias: str, consumer: str, aggregates: Iterable[Aggregate]) -> None:
-    """Create the main row of each aggregate that does not have one yet.
-
-    A new row normally starts below every sequence number. That of an untyped aggregate starts at the
-    sequence of the consumer's row with the same aggregate id and an empty type, if there is one.
-    """
-    first: dict[_RowName, Aggregate] = {}
+    """Create the main row of each aggregate that does not have one yet."""
+    sources: dict[_RowName, str] = {}
     for aggregate in aggregates:
-        first.setdefault(aggregate.main_row, aggregate)
-    earlier: dict[str, int] = {}
-    if untyped := {each.id for each in first.values() if each.is_untyped}:
-        rows = _rows(alias, consumer).filter(aggregate_type="", aggregate_id__in=untyped)
-        earlier = dict(rows.values_list("aggregate_id", "sequence"))
-    cursors = []
-    for name, aggregate in sorted(first.items()):
-        cursor = _new_row(consumer, name, aggregate.source)
-        if aggregate.is_untyped:
-            cursor.sequence = earlier.get(aggregate.id, BEFORE_FIRST)
-        cursors.append(cursor)
+        sources.setdefault(aggregate.main_row, aggregate.source)
+    cursors = [_new_row(consumer, name, source) for name, source in sorted(sources.items())]
     database_for(alias).insert_missing(cursors)
 
 
@@ -214,28 +199,22 @@ def _lock_cursors(
 ) -> dict[Aggregate, AggregateCursor]:
     """Lock and return the cursor of each aggregate. The main rows must exist.
 
-    A source without a cursor adopts the main row if that has no source, and otherwise gets a further one.
+    A source that does not have the main row gets a further one.
     """
     names = {name for each in aggregates for name in (each.main_row, each.further_row)}
     rows = _lock_rows(alias, consumer, names)
     used: dict[Aggregate, _RowName] = {}
-    adopted: list[AggregateCursor] = []
     missing: dict[_RowName, AggregateCursor] = {}
     for aggregate in aggregates:
         main = rows[aggregate.main_row]
         if aggregate.further_row in rows:
             used[aggregate] = aggregate.further_row
-        elif main.source is None:
-            main.source = aggregate.source
-            adopted.append(main)
-            used[aggregate] = aggregate.main_row
-        elif main.source == aggregate.source:
+        elif aggregate.is_untyped or main.source == aggregate.source:
             used[aggregate] = aggregate.main_row
         else:
             name = aggregate.further_row
             missing[name] = _new_row(consumer, name, aggregate.source)
             used[aggregate] = name
-    _rows(alias, consumer).bulk_update(adopted, ["source"])
     if missing:
         database_for(alias).insert_missing([missing[name] for name in sorted(missing)])
         rows |= _lock_rows(alias, consumer, missing)
@@ -257,7 +236,7 @@ def _lock_rows(
     return {(row.aggregate_type, row.aggregate_id): row for row in locked}
 
 
-def _new_row(consumer: str, name: _RowName, source: str | None) -> AggregateCursor:
+def _new_row(consumer: str, name: _RowName, source: str) -> AggregateCursor:
     kind, identifier = name
     return AggregateCursor(
         consumer=consumer,

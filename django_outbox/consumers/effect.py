@@ -14,7 +14,7 @@ from django.db import IntegrityError
 
 from django_outbox.consumers.commit import BeforeCommit, RetryingConflicts, effect_transaction
 from django_outbox.consumers.early_commits import RefusingEarlyCommit
-from django_outbox.consumers.guard import RefusingUndoneErasure, restoring_state
+from django_outbox.consumers.guard import restoring_state
 from django_outbox.consumers.inbox import (
     inbox_alias,
     inbox_for,
@@ -25,17 +25,16 @@ from django_outbox.consumers.inbox import (
     refuse_clashes,
 )
 from django_outbox.consumers.lost_connections import CountingLosses, record_success
-from django_outbox.consumers.other_databases import in_database
 from django_outbox.consumers.policy import Processed
 from django_outbox.consumers.registry import Consumer, Mode
 from django_outbox.context import HandlingContext, InContext, context, uncommitted_consumer
-from django_outbox.databases import database_for, set_to
+from django_outbox.databases import Database, database_for, set_to
+from django_outbox.databases.guarding import Remedies, TransactionGuard
+from django_outbox.databases.outboxes import enqueuing_in
 from django_outbox.databases.transactions import INBOX_LOCK_TIMEOUT
-from django_outbox.encryption.exceptions import is_about_erased
 from django_outbox.event_types.reading import read_message
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
-from django_outbox.messages.unlabelled import guard_payload
 from django_outbox.tenants import restoring_tenant
 
 logger = get_logger("django_outbox.consumers")
@@ -60,18 +59,15 @@ def apply_once(
     work = _InboxTransaction(consumer, messages, max_wait, before_commit)
     if work.is_known_from_older_release:
         return [Processed.DUPLICATE] * len(messages)
-    with _StoppingIfErased(messages), RefusingUndoneErasure():
-        while True:  # retrying_conflicts suppresses a deadlock, and the transaction is repeated.
-            with work.retrying_conflicts, work.transaction():
-                has_new = work.record_in_inbox()
-                if is_delivery:
-                    work.refuse_clashes()
-                if has_new:
-                    with work.guarding_handler(effect) as handler:
-                        work.returned = handler()
-                return work.outcomes
-    # The handler has met an erased person, and its transaction was rolled back.
-    return _record_as_erased(consumer, messages, max_wait, before_commit)
+    while True:  # retrying_conflicts suppresses a deadlock, and the transaction is repeated.
+        with work.retrying_conflicts, work.transaction():
+            has_new = work.record_in_inbox()
+            if is_delivery:
+                work.refuse_clashes()
+            if has_new:
+                with work.guarding_handler(effect) as handler:
+                    work.returned = handler()
+            return work.outcomes
 
 
 class _InboxTransaction:
@@ -154,45 +150,14 @@ class _InboxTransaction:
             with (
                 restoring_tenant(),
                 set_to(uncommitted_consumer, consumer.name),  # enqueue() joins this transaction.
-                in_database(alias, consumer.name, new[0]),
+                enqueuing_in(alias),
+                effect.guard(consumer, self._database),
                 restoring_state(consumer, new, effect.on_abandon) as call,
             ):
                 yield partial(call.invoke, handler)
             effect.store(self.returned)
         self._handled.extend(new)
         self._database.refuse_undone(savepoint)
-
-
-class _StoppingIfErased:
-    """Suppresses the error that says that the message is about an erased person."""
-
-    def __init__(self, messages: Sequence[Message]) -> None:
-        self._is_batch = len(messages) > 1
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
-        if self._is_batch:  # A batch is split first, to find the message about the erased person.
-            return False
-        return isinstance(error, Exception) and is_about_erased(error)
-
-
-def _record_as_erased(
-    consumer: Consumer,
-    messages: Sequence[Message],
-    max_wait: float,
-    before_commit: BeforeCommit | None,
-) -> list[Processed]:
-    """Record the message about an erased person in the inbox, without calling the handler."""
-    work = _InboxTransaction(consumer, messages, max_wait, before_commit)
-    if work.is_known_from_older_release:
-        return [Processed.DUPLICATE]
-    while True:
-        with work.retrying_conflicts, work.transaction():
-            if work.record_in_inbox():
-                return [Processed.ERASED]
-            return work.outcomes
 
 
 def apply_without_transaction(consumer: Consumer, message: Message, effect: Effect) -> object:
@@ -202,7 +167,6 @@ def apply_without_transaction(consumer: Consumer, message: Message, effect: Effe
     """
     __traceback_hide__ = True
     with (
-        RefusingUndoneErasure(),
         effect.prepared(consumer, [message]) as handler,
         CountingLosses(consumer.name, inbox_alias(consumer), [message]),
         restoring_tenant(),
@@ -220,20 +184,14 @@ def apply_unless_seen(consumer: Consumer, message: Message, *, is_delivery: bool
         if is_delivery:
             refuse_clashes(consumer, [message])
         return Processed.DUPLICATE
-    processed = Processed.HANDLED
-    try:
-        apply_without_transaction(consumer, message, Effect())
-    except Exception as error:
-        if not is_about_erased(error):
-            raise
-        processed = Processed.ERASED
+    apply_without_transaction(consumer, message, Effect())
     try:
         record_success(alias, partial(seen.add, name, inbox_row(message)))
     except IntegrityError:
         if database_for(alias).is_in_transaction:
             raise
         report_unrecorded(consumer, message)
-    return processed
+    return Processed.HANDLED
 
 
 def report_unrecorded(consumer: Consumer, message: Message) -> None:
@@ -276,8 +234,6 @@ class Effect:
         if not self._is_read:
             new = [read_message(message, may_decrypt=consumer.open) for message in new]
         copies = [message.unread() for message in new]
-        for message in copies:
-            guard_payload(message)
         argument = copies if consumer.batch else copies[0]
         if len(copies) == 1:
             cause: AbstractContextManager[object] = caused_by(consumer.name, copies[0])
@@ -285,6 +241,15 @@ class Effect:
             cause = context(consumer=consumer.name)
         with cause:
             yield partial(consumer.call, argument)
+
+    def guard(self, consumer: Consumer, database: Database) -> TransactionGuard:
+        """Return the block that refuses what the handler's transaction in ``database`` could not undo."""
+        needs_transaction = consumer.batch or consumer.drop_stale
+        remedies = Remedies(
+            without_transaction="" if needs_transaction else 'give the consumer mode="seen"',
+            has_database_option=True,
+        )
+        return TransactionGuard(database, remedies, allows_other_databases=bool(consumer.database))
 
     def store(self, returned: object) -> None:
         """Store the handler's return value in its transaction. Only a Django task has one."""

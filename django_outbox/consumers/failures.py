@@ -13,7 +13,6 @@ from itertools import count
 from typing import Any, Final
 from uuid import UUID
 
-from django.apps import apps
 from django.db.models import QuerySet
 from django.db.models.functions import Coalesce
 
@@ -39,6 +38,7 @@ from django_outbox.foundation.orm.tables import has_table
 from django_outbox.messages import Message
 from django_outbox.models import FailureOutcome, ProcessedMessage, StoredFailure
 from django_outbox.observers import attempt_failed
+from django_outbox.parts import has_keyring
 from django_outbox.tenants import UnknownTenant, in_tenant_of, scoped_id, sharing_tenant, tenant_of
 
 logger = get_logger("django_outbox.consumers")
@@ -212,15 +212,6 @@ def _warn(message: Message, what: str, error: Exception) -> None:
             "error": class_name(error),
         },
     )
-
-
-def has_keyring() -> bool:
-    """Return whether the project has a default keyring, without loading it."""
-    if not apps.is_installed("django_outbox.encryption"):
-        return False
-    from django_outbox.encryption.conf import DEFAULT, encryption_settings
-
-    return DEFAULT in encryption_settings().providers
 
 
 def encrypted_traceback(row: StoredFailure, text: str) -> dict[str, str]:

@@ -25,9 +25,10 @@ from django.utils import timezone, translation
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.options import AttemptOptions
-from django_outbox.consumers.registry import Consumer
+from django_outbox.consumers.registry import Consumer, Mode
+from django_outbox.consumers.replies import checking_replies
 from django_outbox.consumers.sessions import CheckedBeforeUse, note_failure
-from django_outbox.databases import compat
+from django_outbox.databases import compat, set_to
 from django_outbox.databases.errors import lost_connection
 from django_outbox.databases.features import is_in_this_process, uses_sql
 from django_outbox.databases.interrupting import (
@@ -35,7 +36,7 @@ from django_outbox.databases.interrupting import (
     is_autocommit_off,
     labelled_statements,
 )
-from django_outbox.encryption.exceptions import erasures_made, is_about_erased
+from django_outbox.encryption.subjects import refuses_blanks
 from django_outbox.exceptions import (
     HandlerInterrupted,
     PostponeMessage,
@@ -90,6 +91,8 @@ def restoring_state(
     zone = timezone.get_current_timezone()
     known = list(filter(uses_sql, connections.all(initialized_only=True)))
     depths = {connection: compat.transaction_depth(connection) for connection in known}
+    for connection in known:
+        compat.forget_rollback_cause(connection)
     limit = _limit_in(options) if options else time_limit(consumer, messages)
     call = Call(consumer.name, messages, limit, known)
     if on_abandon:
@@ -99,7 +102,8 @@ def restoring_state(
     signals = _stop_handlers()
     try:
         labelling = labelled_statements() if call.limit else nullcontext()
-        with CheckedBeforeUse(known), labelling:
+        replies = checking_replies(_sender_of_replies(consumer))
+        with CheckedBeforeUse(known), labelling, set_to(refuses_blanks, True), replies:
             yield call
     except BaseException as error:
         if os.getpid() != pid:
@@ -127,38 +131,18 @@ def restoring_state(
         raise TransactionMisused(_LEFT_OPEN.format(left_open))
 
 
+def _sender_of_replies(consumer: Consumer) -> str:
+    """Return the name under which the consumer's replies replace each other.
+
+    ``on_give_up`` replies in place of a handler that was rolled back, but only adds to any other.
+    """
+    owner = consumer.reacts_for
+    return owner.name if owner and owner.mode is not Mode.SEEN else consumer.name
+
+
 def _closed_in_transaction(call: Call) -> list[BaseDatabaseWrapper]:
     """Return the connections that the handler has closed inside a transaction, and clear their flag."""
     return list(filter(compat.take_closed_in_transaction, call.connections))
-
-
-class RefusingUndoneErasure:
-    """Replaces a ``SubjectErased`` that has rolled back an erasure with ``TransactionMisused``.
-
-    The message would otherwise be skipped as erased, although the person's data is still readable.
-    The block must contain the handler's whole transaction.
-    """
-
-    __slots__ = ("_made", "_token")
-
-    def __enter__(self) -> None:
-        self._made: list[Callable[[], bool]] = []
-        self._token = erasures_made.set(self._made)
-
-    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        erasures_made.reset(self._token)
-        if not self._made:
-            return
-        outer = erasures_made.get()
-        if outer is not None:  # A handler may process messages itself.
-            outer.extend(self._made)
-        if error is None or not is_about_erased(error):
-            return
-        if not all(is_still_erased() for is_still_erased in self._made):
-            raise TransactionMisused(
-                "the handler called erase() and then raised SubjectErased, which rolled the erasure"
-                " back. Save the person's rows before erase(), or use save(update_fields=[...])"
-            ).with_traceback(error.__traceback__)
 
 
 def _stop_handlers() -> dict[signal.Signals, Any]:

@@ -18,7 +18,6 @@ from typing import Any, Final
 
 import django_outbox
 from django_outbox.consumers.activity import SENDER, Activity, ActivityReport
-from django_outbox.consumers.projects import ProjectRecord
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connection_cache import brief_connection
@@ -86,7 +85,6 @@ class _Heartbeat:
         """The last reports of this process's workers that have ended."""
         self._succeeded_at: dict[tuple[str, str], float] = {}
         self._has_begun = False
-        self._project = ProjectRecord(alias)
         self._wake = threading.Event()
         self._due = 0.0
         self.add(first)
@@ -160,7 +158,6 @@ class _Heartbeat:
             if not processes.filter(name=self._name).update(**row):
                 processes.create(name=self._name, **row)
             self._has_begun = True
-            self._project.renew()
 
 
 def _as_json(report: ActivityReport) -> dict[str, Any]:

@@ -6,6 +6,7 @@ apps.py sets them before any app is ready. Start-up imports this module, so it i
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 
@@ -17,6 +18,8 @@ class Hooks:
         self.task_consumers: Callable[[], list[Any]] = list
         #: Creates the ``Attempt`` that calls a consumer's ``on_give_up`` function.
         self.reaction_attempt: Callable[..., Any] | None = None
+        #: Takes a handler's ``Database``, and returns the block that stores its Celery calls there.
+        self.storing_calls: Callable[[Any], AbstractContextManager[object]] = nullcontext
 
 
 hooks = Hooks()

@@ -36,10 +36,12 @@ from django_outbox.databases.errors import (
 )
 from django_outbox.encryption.exceptions import (
     EncryptionSettingsError,
+    JournalError,
     KeyDisabled,
     KeyringError,
     UnknownKey,
     WrongKey,
+    is_about_erased,
     provider_outage,
 )
 from django_outbox.exceptions import (
@@ -55,6 +57,7 @@ from django_outbox.exceptions import (
     TransactionMisused,
     UnknownSchemaVersion,
     UnknownTask,
+    UnsafeWrite,
     UnstorableReturnValue,
     is_interrupt,
     postponement,
@@ -401,6 +404,10 @@ _CONFLICT_DELAY = timedelta(seconds=2)
 
 #: The errors, besides ``UnknownKey``, that mean that this process has no usable key.
 _KEY_ERRORS = (EncryptionSettingsError, KeyDisabled, KeyringError, WrongKey)
+_ERASED = (
+    "SubjectErased: the handler used an erased value, or stored data for an erased person. Let it test"
+    " isinstance(value, Erased) or is_erased(), and pass None for personal fields. Then requeue the message"
+)
 
 
 def failure_of(error: BaseException, alias: str) -> Failed:
@@ -441,7 +448,7 @@ def _classified(error: BaseException, alias: str) -> Failed:
         case MalformedMessage():
             return Failed(Failure.MALFORMED, str(error))
         case RejectMessage():  # A subclass may have set the attributes itself.
-            is_permanent = isinstance(error, UnstorableReturnValue | PartlyCommitted)
+            is_permanent = isinstance(error, UnstorableReturnValue | PartlyCommitted | UnsafeWrite)
             return Failed(
                 Failure.REJECTED,
                 reason_text(error.reason),
@@ -484,6 +491,8 @@ def _classified(error: BaseException, alias: str) -> Failed:
         case _ if unreachable := provider_outage(error):
             reason = f"the keys of {unreachable.place!r} are unreachable"
             return Failed(Failure.UNAVAILABLE, reason, specific_cause=Cause.KEYS_UNREACHABLE)
+        case JournalError():
+            return Failed(Failure.UNAVAILABLE, str(error), specific_cause=Cause.KEYS_UNREACHABLE)
         case _ if lost_connection(error):
             _close_broken()
             return Failed(Failure.UNAVAILABLE, "the connection to a database was lost")
@@ -497,6 +506,8 @@ def _classified(error: BaseException, alias: str) -> Failed:
         case RetryMessage():  # After the outages, which count no attempt even if they are wrapped.
             delay = None if error.delay is None else postponement(error.delay)
             return Failed(Failure.RAISED, reason_text(error.reason), delay)
+        case _ if is_about_erased(error):
+            return Failed(Failure.REJECTED, _ERASED, specific_cause=Cause.ERASED, is_permanent=True)
         case _:
             return _ordinary_failure(error)
 

@@ -47,10 +47,15 @@ def waiting(error: str, pause: timedelta, report: ErrorReport | None = None) -> 
 
 @dataclass(slots=True)
 class Requests:
-    """Whether requests of ``once_outside()`` have failed or succeeded during one attempt."""
+    """The requests of ``once_outside()`` during one attempt."""
 
+    message: Message | None = None
     has_failed: bool = False
     has_succeeded: bool = False
+    used_keys: set[str] = field(default_factory=set)
+    """The idempotency keys of the calls that are running or have returned."""
+    unknown: dict[str, list[object]] = field(default_factory=dict)
+    """By idempotency key, the inputs of each function that has raised and may have made its request."""
 
 
 #: The record of the running attempt. Each attempt has a context of its own.

@@ -42,10 +42,6 @@ class Processed(Enum):
     """The handler was not called, because the consumer has already seen the same or a higher
     sequence number for this aggregate. The message is recorded as processed.
     """
-    ERASED = auto()
-    """The handler tried to store data for an erased person. The message is recorded as processed,
-    and the handler's changes were rolled back unless the consumer has ``mode="seen"``.
-    """
     EXPIRED = auto()
     """A Django task was not run, because it had not started by its deadline."""
 
@@ -115,7 +111,8 @@ class Failed:
     details: str = field(default="", compare=False, repr=False)
     """The exception's message, if ``SHOW_ERROR_DETAILS`` allows it.
 
-    It is separate from ``reason``, because ``reason`` is sent to brokers in headers.
+    It is separate from ``reason``, because ``reason`` is stored in plaintext, shown to everybody
+    who may view messages, and sent to brokers in headers.
     """
     specific_cause: Cause | None = field(default=None, compare=False, repr=False)
     report: ErrorReport | None = field(default=None, compare=False, repr=False)
@@ -138,7 +135,7 @@ class Failed:
     def full_reason(self) -> str:
         """Return the reason, followed by the exception's message if ``SHOW_ERROR_DETAILS`` is on.
 
-        This text is for logs and ``last_error``. Never send it to a broker.
+        This text is for logs. Never store it, or send it to a broker.
         """
         return f"{self.reason}: {self.details}" if self.details else self.reason
 
@@ -162,8 +159,6 @@ class RetryLater:
     reason: str
     cause: str = field(default="", compare=False)
     """The ``Cause`` of the failure."""
-    details: str = field(default="", compare=False, repr=False)
-    """The exception's message, if ``SHOW_ERROR_DETAILS`` allows it. Never send it to a broker."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,8 +180,6 @@ class GiveUp:
     reason: str
     cause: str = field(default="", compare=False)
     """The ``Cause`` of the failure."""
-    details: str = field(default="", compare=False, repr=False)
-    """The exception's message, if ``SHOW_ERROR_DETAILS`` allows it. Never send it to a broker."""
 
 
 Disposition: TypeAlias = Ack | RetryLater | Postpone | GiveUp
@@ -217,13 +210,13 @@ def disposition_of(
             return Postpone(delay, reason, is_outage=True, cause=cause)
         case Failure.RAISED | Failure.UNKNOWN_TOPIC | Failure.UNKNOWN_VERSION:
             if not may_be_retried(result, policy):
-                return GiveUp(f"{reason}, which is not retried", cause, result.details)
+                return GiveUp(f"{reason}, which is not retried", cause)
             if attempt >= policy.max_attempts:
                 reason = f"{reason}, attempt {attempt} of {policy.max_attempts}"
-                return GiveUp(reason, cause, result.details)
+                return GiveUp(reason, cause)
             if result.delay is not None:
-                return RetryLater(result.delay, reason, cause, result.details)
-            return RetryLater(retry_delay(attempt, policy, rng), reason, cause, result.details)
+                return RetryLater(result.delay, reason, cause)
+            return RetryLater(retry_delay(attempt, policy, rng), reason, cause)
         case Failure.REJECTED | Failure.MALFORMED | Failure.INVALID:
             return GiveUp(reason, cause)
         case _ as never:

@@ -179,6 +179,8 @@ class Consumer:
     """How many calls of the handler may run at once, in all workers together."""
     max_rate: str | float | None = None
     """How often a call of the handler may start in all workers together, such as ``"5/s"``."""
+    reacts_for: Consumer | None = field(default=None, repr=False, kw_only=True)
+    """The consumer whose ``on_give_up`` function this one runs."""
 
     def __post_init__(self) -> None:
         retry = None if self.retry == () else self.retry
@@ -255,8 +257,6 @@ class Consumer:
     def handles(self, topic: str) -> bool:
         """Return whether any of the consumer's patterns matches the topic."""
         return any(subscribes(pattern, topic) for pattern in self.patterns)
-
-    takes = handles  # The released name.
 
     def accepts(self, message: Message) -> bool:
         """Return whether the consumer runs its delivery of this message, which was loaded from the outbox.
@@ -582,6 +582,7 @@ def _reaction_of(consumer: Consumer) -> Consumer:
         database=consumer.database,
         open=consumer.open,
         attempt_class=hooks.reaction_attempt,
+        reacts_for=consumer,
     )
 
 

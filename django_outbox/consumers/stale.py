@@ -19,20 +19,20 @@ logger = get_logger("django_outbox.consumers")
 LATEST: Final = 10_000
 #: The source of the project's own events. It is not ``SOURCE``, which a sender may have too.
 OWN_SOURCE: Final = "(own)"
+#: The source of a cursor from before sources were stored, if no stored event has shown it. No event has it.
+UNKNOWN_SOURCE: Final = "(unknown)"
 
 
-def source_of(message: Message) -> str | None:
+def source_of(message: Message) -> str:
     """Return the source whose sequences the message's is compared with.
 
-    It is None for another service's event at a direct receiver, which does not tell sources apart.
-    That service may have this project's ``SOURCE``.
+    An event gets the same one at a direct receiver as in the durable inbox, so a move keeps its cursor.
     """
-    if message.is_received:
-        return fitted(message.source)
-    if message.source != outbox_settings().source:
-        return None
+    # Another service may have this project's SOURCE.
     may_be_foreign = not message.is_own and has_receive_setting() and not has_durable_inbox()
-    return None if may_be_foreign else OWN_SOURCE
+    if message.is_received or may_be_foreign or message.source != outbox_settings().source:
+        return fitted(message.source)
+    return OWN_SOURCE
 
 
 def log_stale(alias: str, consumer: str, dropped: Sequence[tuple[Message, int]]) -> None:
@@ -68,7 +68,7 @@ def log_stale(alias: str, consumer: str, dropped: Sequence[tuple[Message, int]])
 def _has_same_source(message: Message, others: set[UUID]) -> bool:
     """Return whether any of the other messages may have this one's source. Only the outbox knows that."""
     source = source_of(message)
-    if not others or source is None or not has_receive_setting():
+    if not others or not has_receive_setting():
         return bool(others)
     rows = OutboxMessage.objects.using(outbox_alias()).filter(message_id__in=others)
     for message_id, stored in rows.values_list("message_id", "source"):

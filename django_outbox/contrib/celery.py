@@ -6,7 +6,7 @@ See docs/consumers.md and docs/howto/celery-calls.md.
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from django_outbox.brokers.celery.events.queues import add_consumer_queue, use_topology_queues
+from django_outbox.brokers.celery.events.queues import add_consumer_queue
 from django_outbox.brokers.celery.task import ConsumerMixin, ConsumerTask
 from django_outbox.celery_workers.periodic import add_periodic_tasks
 from django_outbox.exceptions import PostponeConsumer, PostponeMessage, RejectMessage, RetryMessage
@@ -42,7 +42,6 @@ __all__ = [
     "install",
     "send_through_outbox",
     "send_with_key",
-    "use_topology_queues",
 ]
 
 

@@ -30,7 +30,12 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import bounded, lifecycle
 from django_outbox.databases.bounded import Group, ScalarQuery
 from django_outbox.databases.claims import (
+    CLAIMED_COLUMNS,
     DUE_SINCE,
+    FOUND,
+    HAS_CONSUMERS,
+    HAS_FORWARDED,
+    HAS_UNSENT,
     MESSAGE_COLUMNS,
     Dialect,
     Fragment,
@@ -43,6 +48,7 @@ from django_outbox.databases.claims import (
 from django_outbox.databases.clock import as_stored
 from django_outbox.databases.errors import is_lock_timeout
 from django_outbox.databases.parking import FIRST_PARKED, PARKED_WORDS
+from django_outbox.databases.row_locks import AggregateRow
 from django_outbox.databases.rows import Inserted, NewMessage, chunks
 from django_outbox.databases.transactions import INBOX_LOCK_TIMEOUT, Transactions
 from django_outbox.exceptions import MessageInProgress
@@ -132,6 +138,15 @@ class Database(Transactions):
         A row is skipped, and is missing from the result, if its message id already exists. If
         ``rows`` repeats an id, only the first row is inserted. If another transaction is inserting
         the same message id, a SQL database waits for that transaction, and MongoDB raises an error.
+
+        The rows of the messages' aggregates are locked first, as by ``lock_rows()``.
+        """
+
+    def lock_rows(self, rows: Sequence[AggregateRow]) -> None:
+        """Keep other transactions from changing these rows until the caller's transaction ends.
+
+        The rows are locked in the order of their tables and keys. A row that is missing or cannot be
+        locked is skipped. SQLite does nothing, because its first write locks the whole database.
         """
 
     #: The SQL templates that address rows by id: ``listed`` is a FROM clause, and ``delete_listed``
@@ -224,7 +239,25 @@ class Database(Transactions):
         rows = self.retrying(lambda: self._claim_rows(limits, lease))
         if not rows:
             return None
-        return Batch(lease.token, claimed_rows(rows), limits.lease, started)
+        found = int(rows[0][CLAIMED_COLUMNS.index("found")])
+        return Batch(
+            lease.token,
+            claimed_rows(rows),
+            limits.lease,
+            started,
+            has_unsent=bool(found & HAS_UNSENT),
+            has_consumers=bool(found & HAS_CONSUMERS),
+            has_forwarded=bool(found & HAS_FORWARDED),
+        )
+
+    def _claimed_columns(self, computed: Mapping[str, str], prefix: str = "") -> str:
+        """Return the SQL for ``CLAIMED_COLUMNS``. ``computed`` has the expressions of this database."""
+        tables = {
+            "unsent": self._table_of("UnsentEvent"),
+            "destinations": self._table_of("Destination"),
+        }
+        computed = {**computed, "found": FOUND.format(**tables)}
+        return ", ".join(computed.get(column, prefix + column) for column in CLAIMED_COLUMNS)
 
     def settle(
         self, token: UUID, settlements: Mapping[int, Settlement], *, delete_published: bool = False

@@ -3,8 +3,8 @@
 Messages are published in order within each aggregate. A row is *busy* if it is pending and has been
 attempted: it is in flight, is backing off, or was left behind by a relay that died. A row that was
 never attempted can be claimed if its aggregate has no busy row. A busy row can be claimed only if
-it is the first busy row of its aggregate. A dead row also blocks its aggregate if its route is
-configured that way.
+it is the first busy row of its aggregate. A dead row also blocks its aggregate, unless its route
+has ``on_dead="pass"``.
 
 One claim can therefore take several new rows of an aggregate. They stay in order because only one
 relay claims at a time, the batch is sorted by id, and relay/publish.py sends them in that order.
@@ -12,7 +12,11 @@ relay claims at a time, the batch is sorted by id, and relay/publish.py sends th
 An *unroutable* row may wait a day for its queue to exist, so it blocks only its own topic within
 the aggregate. To recognise unroutable rows, a claim has to read each busy row instead of only the
 index. It does so only while the relay knows that such rows exist (``Limits.unroutable_apart``).
-Otherwise, an unroutable row blocks its whole aggregate.
+Otherwise, an unroutable row blocks its whole aggregate. A row that is dead because nothing receives
+its topic also blocks only that topic, so that a topic without a reader never stops the others.
+After the claim, relay/holding.py holds back the rows of other topics that have the same reader.
+
+A relay with ``--topics`` also leaves a new row alone while an earlier one of its aggregate waits for another relay.
 
 What a claim and a settle write into a row is defined in lifecycle.py.
 """
@@ -28,6 +32,7 @@ from operator import itemgetter
 from typing import Any, TypeAlias
 from uuid import UUID, uuid4
 
+from django_outbox.causes import UNROUTABLE_CAUSES
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_aware
 from django_outbox.databases.lifecycle import NOT_COUNTED, SUSPECT
@@ -77,6 +82,8 @@ class Dialect:
 
     This needs support for partial indexes.
     """
+    same_aggregate: str = "aggregate_id BETWEEN {0}.aggregate_id AND {0}.aggregate_id"
+    """A comparison with the aggregate id of the row ``{0}``, for which the index of fresh rows is chosen."""
     failed: str = ""
     """A SELECT that turns a JSON list of ``FailedAttempt`` values into rows, so that one UPDATE can
     store them all.
@@ -133,13 +140,14 @@ SELECT aggregate_type, aggregate_id, {columns} FROM {table} {index}
 WHERE status = 'pending' AND attempts > 0 AND aggregate_id <> '' AND NOT {unordered} {which}
 """
 _DEAD = "FROM {table} WHERE status = 'dead' AND aggregate_id <> '' AND {blocking}"
-_BLOCKING = f"UNION ALL SELECT aggregate_type, aggregate_id, id {_DEAD}"
-# A blocking dead message blocks all topics of its aggregate. Unroutable messages of that aggregate
-# are therefore ordered together with the others.
+_BLOCKING = f"UNION ALL SELECT aggregate_type, aggregate_id, {{columns}} {_DEAD} {{which}}"
+_HAS_NO_READER = f"last_cause IN ({', '.join(repr(each.value) for each in UNROUTABLE_CAUSES)})"
+# Any other blocking dead message blocks all topics of its aggregate. Unroutable messages of that
+# aggregate are therefore ordered together with the others.
 _APART = "unroutable_since IS NOT NULL"
 _APART_FROM_DEAD = f"""
 {_APART} AND (aggregate_type, aggregate_id)
-    NOT IN (SELECT {{hint}} aggregate_type, aggregate_id {_DEAD})
+    NOT IN (SELECT {{hint}} aggregate_type, aggregate_id {_DEAD} AND NOT {_HAS_NO_READER})
 """
 # The CASE makes the database check the kind last. The kind is a late column of the row, and reading
 # it for each of many blocked rows slows down a claim on PostgreSQL.
@@ -157,6 +165,30 @@ _OR_FIRST_OF_TOPIC = "OR id IN (SELECT {hint} head FROM unroutable)"
 _AND_TOPIC_IS_FREE = """
 AND (aggregate_type, aggregate_id, topic)
     NOT IN (SELECT {hint} aggregate_type, aggregate_id, topic FROM unroutable)
+"""
+
+# Once the other relay has claimed the earlier row, that row is busy. The order is that of every claim, so
+# two relays never wait for each other.
+# SQLite uses a partial index only if the condition is spelt like that of the index.
+_FRESH_OF_TYPE = """
+status = 'pending' AND attempts = 0 AND NOT (aggregate_id = '') AND aggregate_type = {table}.aggregate_type
+"""
+_IS_NOT_BEHIND = f"""
+(
+    SELECT 1 FROM {{table}} AS earlier
+    WHERE {_FRESH_OF_TYPE} AND {{same_aggregate}} AND available_at <= {{table}}.available_at
+        AND (available_at < {{table}}.available_at OR id < {{table}}.id) AND {{elsewhere}}
+    ORDER BY aggregate_id, aggregate_type, available_at
+    LIMIT 1
+) IS NULL
+"""
+# Without that index, the search reads the aggregate's whole history. It therefore depends on nothing but
+# the aggregate, so that MariaDB can reuse its result for the aggregate's other rows.
+_IS_NOT_BEHIND_IN_HISTORY = f"""
+coalesce((
+    SELECT min(concat(available_at, lpad(id, 19, '0'))) FROM {{table}} AS earlier {{index}}
+    WHERE {_FRESH_OF_TYPE} AND aggregate_id = {{table}}.aggregate_id AND {{elsewhere}}
+) > concat(available_at, lpad(id, 19, '0')), TRUE)
 """
 
 # Computing the sets above reads every busy row, which is slow when many messages are backing off.
@@ -211,7 +243,7 @@ CASE WHEN id NOT IN (SELECT id FROM front) THEN NULL {when_dead} ELSE (
 """
 _WHEN_DEAD = f"""
 WHEN (aggregate_type, aggregate_id) IN (SELECT aggregate_type, aggregate_id {_DEAD})
-THEN CASE WHEN attempts = 0 THEN FALSE END
+THEN {{is_free}}
 """
 _BLOCKS = "({table}.attempts = 0 OR other.id < {table}.id)"
 _BLOCKS_APART = f"""
@@ -265,10 +297,24 @@ def claimable(dialect: Dialect, table: str, limits: Limits, due: str = "") -> Cl
         blocker_params += params
         search, search_params = _search(dialect, table, limits)
         is_free = f"coalesce({search}, {is_free})"
+    if not limits.elsewhere.is_nothing:
+        is_not_behind, behind_params = _is_not_behind(dialect, table, limits)
+        is_free = f"({is_free} AND (attempts > 0 OR {is_not_behind}))"
+        search_params += behind_params
     condition += " AND " + _IN_ORDER.format(
         unordered=is_unordered, is_free=is_free, relayed=relayed
     )
     return ClaimRule((busy, blocker_params), (condition, params + unordered_params + search_params))
+
+
+def _is_not_behind(dialect: Dialect, table: str, limits: Limits) -> Fragment:
+    """Return the SQL condition that no earlier message of a row's aggregate waits for another relay."""
+    elsewhere, params = selected(limits.elsewhere, dialect)
+    template = _IS_NOT_BEHIND if dialect.indexes_busy_aggregates else _IS_NOT_BEHIND_IN_HISTORY
+    index = dialect.force_index.format("django_outbox_aggregate")
+    same = dialect.same_aggregate.format(table)
+    sql = template.format(table=table, elsewhere=elsewhere, index=index, same_aggregate=same)
+    return sql, params
 
 
 def _with_busy(dialect: Dialect, table: str, limits: Limits) -> Fragment:
@@ -307,7 +353,8 @@ def _search(dialect: Dialect, table: str, limits: Limits) -> Fragment:
     dead, dead_params = selected(limits.blocking, dialect)
     when_dead = ""
     if (dead, dead_params) != NOTHING:
-        when_dead = _WHEN_DEAD.format(table=table, blocking=dead)
+        is_free = "NULL" if limits.unroutable_apart else "CASE WHEN attempts = 0 THEN FALSE END"
+        when_dead = _WHEN_DEAD.format(table=table, blocking=dead, is_free=is_free)
     blocks = _BLOCKS_APART if limits.unroutable_apart else _BLOCKS
     search = _SEARCH.format(
         table=table,
@@ -370,7 +417,9 @@ def _select_blockers(
     dead, dead_params = selected(blocking, dialect)
     is_blocking = (dead, dead_params) != NOTHING
     which = ""
+    which_dead = ""
     if is_unroutable is not None:
+        which_dead = f"AND {_HAS_NO_READER}" if is_unroutable else f"AND NOT {_HAS_NO_READER}"
         apart = _APART
         if is_blocking:
             apart = _APART_FROM_DEAD.format(table=table, blocking=dead, hint=dialect.hint)
@@ -384,9 +433,10 @@ def _select_blockers(
         unordered=is_unordered,
         which=which,
     )
-    if is_unroutable or not is_blocking:
+    if not is_blocking:
         return blockers, params
-    return f"{blockers} {_BLOCKING.format(table=table, blocking=dead)}", params + dead_params
+    dead_blockers = _BLOCKING.format(table=table, columns=columns, blocking=dead, which=which_dead)
+    return f"{blockers} {dead_blockers}", params + dead_params
 
 
 def selected(selection: TopicSelection, dialect: Dialect) -> Fragment:
@@ -449,8 +499,20 @@ MESSAGE_COLUMNS = (
 )
 #: The columns that a claim returns. JSON columns are read as text, so that the payload is sent
 #: exactly as it is stored, without being decoded. ``unroutable_for`` is computed: it is the number
-#: of seconds since ``unroutable_since``.
-CLAIMED_COLUMNS = ("id", "attempts", "size", "unroutable_for", "last_error", *MESSAGE_COLUMNS)
+#: of seconds since ``unroutable_since``. So is ``found``, which is the same in every row.
+CLAIMED_COLUMNS = (
+    *("id", "attempts", "size", "unroutable_for", "last_error", "routed_to", "found"),
+    *MESSAGE_COLUMNS,
+)
+#: The bits of the column ``found``. Each saves the relay a query for a batch. See relay/router.py.
+HAS_UNSENT, HAS_CONSUMERS, HAS_FORWARDED = 1, 2, 4
+FOUND = f"""
+CASE WHEN EXISTS (SELECT 1 FROM {{unsent}}) THEN {HAS_UNSENT} ELSE 0 END
++ CASE WHEN EXISTS (SELECT 1 FROM {{destinations}} AS known WHERE known.kind = 'consumer')
+    THEN {HAS_CONSUMERS} ELSE 0 END
++ CASE WHEN EXISTS (SELECT 1 FROM {{destinations}} AS known WHERE known.kind = 'publisher')
+    THEN {HAS_FORWARDED} ELSE 0 END
+"""
 
 
 def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
@@ -467,6 +529,8 @@ def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
             size,
             unroutable_for,
             last_error,
+            routed_to,
+            _found,
             message_id,
             payload,
             headers,
@@ -506,5 +570,7 @@ def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
         if unroutable_for is not None and attempts > 1:  # Else it predates a requeue.
             waited = timedelta(seconds=float(unroutable_for))
         is_suspect = uncounted == 1 and last_error == SUSPECT
-        claimed.append(Claimed(row_id, attempts, size, message, waited, uncounted, is_suspect))
+        claimed.append(
+            Claimed(row_id, attempts, size, message, waited, uncounted, is_suspect, routed_to)
+        )
     return tuple(claimed)

@@ -51,6 +51,11 @@ def in_nested_block(connection: BaseDatabaseWrapper) -> bool:
     return bool(connection.savepoint_ids)
 
 
+def savepoints(connection: BaseDatabaseWrapper) -> tuple[str, ...]:
+    """Return the names of the savepoints that the open ``atomic()`` blocks have made."""
+    return tuple(filter(None, connection.savepoint_ids))
+
+
 def autocommits(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the connection is in autocommit mode, or will be when it is opened."""
     if connection.connection is None:
@@ -66,6 +71,18 @@ def was_closed_in_transaction(connection: BaseDatabaseWrapper) -> bool:
 def will_roll_back(connection: BaseDatabaseWrapper) -> bool:
     """Return whether Django knows that the open transaction cannot be committed."""
     return connection.needs_rollback or was_closed_in_transaction(connection)
+
+
+def rollback_cause(connection: Any) -> BaseException | None:
+    """Return the exception because of which Django last marked a transaction for rollback."""
+    cause: BaseException | None = connection.rollback_exc
+    return cause
+
+
+def forget_rollback_cause(connection: Any) -> None:
+    """Clear that exception, which Django would also give as the cause in later transactions."""
+    if not connection.needs_rollback:
+        connection.rollback_exc = None
 
 
 @contextmanager
@@ -119,6 +136,23 @@ def insert_commit_callback(
     """Register an ``on_commit`` callback of the open ``atomic()`` block at this position."""
     connection.on_commit(callback)
     connection.run_on_commit.insert(position, connection.run_on_commit.pop())
+
+
+def call_commit_callbacks(
+    connection: BaseDatabaseWrapper, first: int, is_wanted: Callable[[object], bool]
+) -> None:
+    """Call the wanted ``on_commit`` callbacks from position ``first`` on now, instead of after the commit.
+
+    The callbacks that one of them registers take its place.
+    """
+    __traceback_hide__ = True
+    entries = connection.run_on_commit[first:]
+    del connection.run_on_commit[first:]
+    for entry in entries:
+        if is_wanted(entry[1]):
+            entry[1]()
+        else:
+            connection.run_on_commit.append(entry)
 
 
 def wrap_commit_callbacks(
@@ -424,6 +458,11 @@ def is_mariadb(connection: Any) -> bool:
 def is_read_committed(connection: Any) -> bool:
     """Return whether Django has set the open MySQL connection to READ COMMITTED."""
     return bool(connection.isolation_level == "read committed")
+
+
+def locks_what_it_reads(connection: Any) -> bool:
+    """Return whether Django has set the open MySQL connection to SERIALIZABLE."""
+    return bool(connection.isolation_level == "serializable")
 
 
 def table_deleted_by_id(sql: str, params: Sequence[Any]) -> str | None:

@@ -247,6 +247,11 @@ def is_duplicate_key(error: BaseException) -> bool:
     return _identity(error)[1] == 1062
 
 
+def is_inaccessible_table(error: BaseException) -> bool:
+    """Return whether MySQL or MariaDB lacks a statement's table, column or index, or a privilege for it."""
+    return _identity(error)[1] in {*_UNKNOWN_NUMBERS, 1044, 1142, 1143, 1356}
+
+
 def is_unknown_savepoint(error: BaseException) -> bool:
     """Return whether a savepoint is missing on MySQL or MariaDB because its transaction ended."""
     return _identity(error)[1] == 1305

@@ -350,6 +350,14 @@ def replay(rows: QuerySet[Any]) -> int:
     )
 
 
+def publish_again(rows: QuerySet[Any]) -> int:
+    """Make published events pending, ahead of the later ones of their aggregates, for a publisher that lacks them."""
+    published = rows.filter(status=Status.PUBLISHED)
+    return published.update(
+        **_PENDING_AGAIN, available_at=F("created_at"), published_at=None, requeued_at=DatabaseNow()
+    )
+
+
 def note_replay(rows: QuerySet[Any]) -> int:
     """Record the replay of received events, which stay published."""
     return rows.update(replayed_at=DatabaseNow())

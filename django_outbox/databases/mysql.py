@@ -9,7 +9,6 @@ transaction sees what the previous claim committed.
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
@@ -25,22 +24,29 @@ from django.db.backends.utils import CursorWrapper
 
 from django_outbox.databases import compat, lifecycle
 from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT, Database
-from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Fragment, Lease
+from django_outbox.databases.claims import Dialect, Fragment, Lease
 from django_outbox.databases.clock import MYSQL_NOW as NOW
 from django_outbox.databases.clock import as_stored
 from django_outbox.databases.columns import exact_collation
 from django_outbox.databases.connecting import own_connection
-from django_outbox.databases.errors import is_duplicate_key, is_unknown_savepoint
+from django_outbox.databases.errors import (
+    is_duplicate_key,
+    is_inaccessible_table,
+    is_unknown_savepoint,
+)
 from django_outbox.databases.mysql_json import json_value
+from django_outbox.databases.row_locks import AggregateRow, Table, keys_by_table
 from django_outbox.databases.rows import (
     NEW_COLUMNS,
     Inserted,
     NewMessage,
+    aggregate_rows,
     chunks,
     inserted,
     message_chunks,
     processed_row,
 )
+from django_outbox.databases.shared_locks import may_hold_shared_locks
 from django_outbox.exceptions import EffectUndone
 from django_outbox.foundation.orm.inserting import on_conflict
 from django_outbox.messages.batches import Limits
@@ -50,6 +56,14 @@ if TYPE_CHECKING:
     from django.db.backends.mysql.base import DatabaseWrapper
 
 # The statements that producers and the inbox run in the caller's transaction.
+
+# A scan of another index would wait for other rows, and lock these in another order.
+_AGGREGATES = """
+SELECT {column} FROM {table} FORCE INDEX ({index}) WHERE {column} IN {keys} ORDER BY {column} {lock}
+"""
+_INDEXES = "SHOW INDEX FROM {table} WHERE Column_name = %s AND Seq_in_index = 1"
+#: MariaDB turns a list of 1,000 keys into a subquery, and may then lock the rows in another order.
+_KEYS_PER_LOCK = 999
 
 _INSERT = """
 INSERT INTO {table} ({columns}, available_at, created_at, status, published_at) VALUES {rows}
@@ -247,11 +261,78 @@ class MySQL(Database):
         payloads = {
             row.message_id: json_value(connection, row.payload, row.topic) for row in wanted
         }
+        self.lock_rows(aggregate_rows(wanted))
         with connection.cursor() as cursor:
             # Escaping may double the size, and max_allowed_packet is often 4 MB.
             for chunk in message_chunks(wanted, share=4):
                 found += self._insert(cursor, chunk, payloads)
         return inserted(found)
+
+    def lock_rows(self, rows: Sequence[AggregateRow]) -> None:
+        unsaved = {row.table for row in rows if not row.is_saved}
+        for table, keys in keys_by_table(rows, self.connection):
+            try:
+                self._lock_in(table, keys, may_be_new=table in unsaved)
+            except DatabaseError as error:
+                # Only the statement has failed, so the transaction can continue.
+                if not is_inaccessible_table(error):
+                    raise
+
+    def _lock_in(self, table: Table, keys: list[Any], *, may_be_new: bool) -> None:
+        if not self._index_of(table):
+            return
+        may_share = may_hold_shared_locks(self.connection, table)
+        for start in range(0, len(keys), _KEYS_PER_LOCK):
+            some = keys[start : start + _KEYS_PER_LOCK]
+            if may_be_new:
+                # At REPEATABLE READ, the lock of a missing row would block inserts next to it.
+                some = self._select_keys(table, some, "")
+            if may_share:
+                for key in some:
+                    self._lock_or_share(table, key)
+            elif some:
+                self._select_keys(table, some, "FOR UPDATE")
+
+    def _lock_or_share(self, table: Table, key: Any) -> None:
+        """Lock one row exclusively, unless other transactions only share it.
+
+        InnoDB has no exclusive lock that admits foreign keys. Two transactions that have each inserted
+        a row that refers to this one hold shared locks, and would deadlock if they waited for each
+        other. A shared lock is enough then, because it lets nobody else change the row either. No
+        other transaction may settle for one, because two that went on to update the row would deadlock.
+        """
+        shared = "LOCK IN SHARE MODE" if compat.is_mariadb(self.connection) else "FOR SHARE"
+        # One statement tries both, which leaves a writer almost no time to commit in between.
+        if not self._select_keys(table, [key], "FOR UPDATE SKIP LOCKED", f"{shared} SKIP LOCKED"):
+            self._select_keys(table, [key], "FOR UPDATE")
+
+    def _select_keys(self, table: Table, keys: list[Any], *locks: str) -> list[Any]:
+        """Select the rows once with each of the locking clauses, and return the keys that were found."""
+        names = {
+            "table": self.quote(table.name),
+            "column": self.quote(table.column),
+            "index": self.quote(self._index_of(table)),
+            "keys": places(keys),
+        }
+        sql = " UNION ALL ".join(f"({_AGGREGATES.format(lock=lock, **names)})" for lock in locks)
+        with self.connection.cursor() as cursor:
+            cursor.execute(sql, keys * len(locks))
+            return [key for (key,) in cursor.fetchall()]
+
+    @cached_property
+    def _indexes(self) -> dict[Table, str]:
+        return {}
+
+    def _index_of(self, table: Table) -> str:
+        """Return the best index of the key's column, or "" if locking a row would need a scan of all."""
+        if table not in self._indexes:
+            connection = self.connection
+            # The driver's cursor is not logged, so assertNumQueries() counts the same in every test.
+            with connection.cursor() as cursor, connection.wrap_database_errors:
+                cursor.cursor.execute(_INDEXES.format(table=self.quote(table.name)), [table.column])
+                # The primary key is listed first, and then the unique indexes.
+                self._indexes[table] = next((row[2] for row in cursor.cursor.fetchall()), "")
+        return self._indexes[table]
 
     def _insert(
         self, cursor: CursorWrapper, rows: Sequence[NewMessage], payloads: _Payloads
@@ -319,21 +400,6 @@ class MySQL(Database):
         with self.connection.cursor() as cursor:
             cursor.execute("SELECT CAST(%s AS UUID) IS NOT NULL", [value.hex])
             return bool(cursor.fetchone()[0])
-
-    committing_statement = re.compile(
-        r"""
-        (?: \s
-          | /\*M?!\d*                   # The server runs the text of such a comment.
-          | /\*.*?\*/
-          | (?:--(?=\s)|\#) [^\n]*
-        )*+
-        ( TRUNCATE | LOCK | ALTER | RENAME | CREATE | DROP | OPTIMIZE | REPAIR | FLUSH
-        | (?:ANALYZE|CHECK) (?=\s+TABLE) | COMMIT | START\s+TRANSACTION
-        )\b
-        (?! \s+(?:OR\s+REPLACE\s+)?TEMPORARY\b | \s+PREPARE\b )
-        """,
-        re.IGNORECASE | re.DOTALL | re.VERBOSE,
-    )
 
     def begin_effect(self) -> str | None:
         # A deadlock rolls back the whole transaction. If the handler catches the error, Django does
@@ -434,7 +500,7 @@ class MySQL(Database):
                 _LEASE.format(table=self.table, now=NOW, ids=places(ids)),
                 [lease.token.hex, microseconds(lease.seconds), lease.leased_by, *ids],
             )
-            columns = ", ".join(_AS.get(column, column) for column in CLAIMED_COLUMNS)
+            columns = self._claimed_columns(_AS)
             cursor.execute(_READ.format(table=self.table, columns=columns, ids=places(ids)), ids)
             rows: list[tuple[Any, ...]] = cursor.fetchall()
         return rows
@@ -593,6 +659,9 @@ class MySQL(Database):
             " that it lacks, such as a Japanese one or an emoji, cannot be stored."
         )
         yield problem, f"Run this SQL: {' '.join(fixes)}{caveat}"
+
+    def try_lock(self, name: str) -> AbstractContextManager[bool]:
+        return self._named_lock(name, 0)
 
     @contextmanager
     def one_at_a_time(self, name: str) -> Iterator[bool]:

@@ -11,10 +11,11 @@ from uuid import UUID
 
 from django.apps import apps
 from django.db import Error as DatabaseError
-from django.db import router
+from django.db import connections, router
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import (
+    Choice,
     chosen,
     current_outbox,
     main_alias,
@@ -76,6 +77,15 @@ def has_tables_of(app_label: str, alias: str) -> bool:
 def serving_if_listed(alias: str) -> AbstractContextManager[object]:
     """Return ``serving(alias)`` if the alias is in ``OUTBOX["DATABASES"]``, or else a block that changes nothing."""
     return serving(alias) if alias in outbox_settings().databases else nullcontext()
+
+
+def enqueuing_in(alias: str) -> AbstractContextManager[object]:
+    """Return the block around a handler, whose messages go to the database of its transaction if it is listed."""
+    if len(connections.settings) == 1:
+        return nullcontext()
+    with set_to(chosen, None):
+        is_other = alias in outbox_settings().databases and alias != outbox_alias()
+    return set_to(chosen, Choice(alias, is_named=False) if is_other else None)
 
 
 def other_listed() -> set[str]:

@@ -226,7 +226,11 @@ class Partitions:
         if retention is None:
             cursor.execute(f"SELECT EXISTS (SELECT FROM {leaf})")
             return bool(cursor.fetchone()[0])
-        kept = [_KEPT.format(leaf=leaf, status="pending", younger="")]
+        unsent = self._quoted(apps.get_model(_LABEL, "UnsentEvent")._meta.db_table)
+        kept = [
+            _KEPT.format(leaf=leaf, status="pending", younger=""),
+            _DELIVERED.format(deliveries=unsent, leaf=leaf, condition="TRUE"),
+        ]
         params: list[float] = []
         for status, column in _AGED_BY.items():
             age = retention[status]

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
 from datetime import datetime
-from functools import cached_property, lru_cache, partial
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 from uuid import UUID
 from weakref import WeakSet
@@ -25,7 +25,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import compat, lifecycle
 from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT, Database
 from django_outbox.databases.bounded import ScalarQuery, id_lists, scalars_sql
-from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Lease
+from django_outbox.databases.claims import Dialect, Fragment, Lease
 from django_outbox.databases.clock import MICROSECONDS, as_aware, as_model_value, as_stored
 from django_outbox.databases.connecting import leads_to_server, own_connection
 from django_outbox.databases.errors import is_lock_timeout, is_serialization_failure, is_void_plan
@@ -39,10 +39,12 @@ from django_outbox.databases.listening import (
 )
 from django_outbox.databases.parking import POSTGRESQL_PARKED_WORDS
 from django_outbox.databases.round_trip import PreparedStatements, run_together, sending_first
+from django_outbox.databases.row_locks import AggregateRow, Table, keys_by_table
 from django_outbox.databases.rows import (
     NEW_COLUMNS,
     Inserted,
     NewMessage,
+    aggregate_rows,
     chunks,
     inserted,
     message_chunks,
@@ -102,12 +104,28 @@ NOW = "STATEMENT_TIMESTAMP()"
 
 _WRITTEN_AS_TEXT = {"text", "jsonb"}
 
+# The mode of an ordinary UPDATE, which does not block the checks of foreign keys to the row.
+_LOCK = "ARRAY(SELECT 1 FROM {table} WHERE {column} {keys} FOR NO KEY UPDATE) IS NOT NULL"
+_ONE_KEY = "= {key}"
+_SEVERAL_KEYS = "= ANY({keys}) ORDER BY {column}"
+# An INSERT selects from this, so it takes its ids and its time only when it has the locks. Relays
+# claim in the order of the due times, and the statement's own time is from before the wait.
+_AFTER_LOCKS = "(SELECT clock_timestamp() AS locked_at WHERE {locks}) AS locked"
+_LOCKED_AT = "locked_at"
+# Locking fails for most views and without the privilege to update, which would abort the transaction.
+_CAN_LOCK = """
+SELECT relkind IN ('r', 'p') AND has_any_column_privilege(attrelid, 'UPDATE')
+    AND has_column_privilege(attrelid, attnum, 'SELECT'),
+    CASE WHEN typcategory = 'S' THEN format_type(atttypid, -1) END
+FROM pg_class JOIN pg_attribute ON attrelid = pg_class.oid JOIN pg_type ON atttypid = pg_type.oid
+WHERE pg_class.oid = to_regclass(%s) AND attname = %s
+"""
+
 # Timestamps are returned as text, which Python parses faster than the drivers do. If the message is
-# due now, available_at equals created_at, because statement_timestamp() is constant within a
-# statement.
+# due now, available_at equals created_at.
 _INSERT = """
-INSERT INTO {table} ({columns}, available_at{more_columns})
-VALUES ({values}, {due})
+INSERT INTO {table} ({columns}, created_at, available_at{more_columns})
+{source}
 {on_conflict}
 RETURNING id, created_at::text{available_at}
 """
@@ -136,22 +154,26 @@ _DEFAULTS = tuple(column.default for column in NEW_COLUMNS.values())
 _TYPES = tuple(column.type for column in NEW_COLUMNS.values())
 
 
-@lru_cache(maxsize=256)
-def _insert_sql(table: str, columns: tuple[str, ...], due: str, is_fresh: bool) -> str:
+@lru_cache(maxsize=1024)
+def _insert_sql(table: str, columns: tuple[str, ...], due: str, is_fresh: bool, locks: str) -> str:
     more_columns = ""
     on_conflict = ""
     available_at = ""
     if due == _CAPTURED:
         more_columns = ", status, published_at"
-    elif due != NOW:
+    elif due != _AT_ONCE:
         available_at = ", available_at::text"
     if not is_fresh:
         on_conflict = _ON_CONFLICT
+    now = _LOCKED_AT if locks else NOW
+    values = ", ".join([*["%s"] * len(columns), now, due.format(now=now)])
+    source = f"VALUES ({values})"
+    if locks:
+        source = f"SELECT {values} FROM {_AFTER_LOCKS.format(locks=locks)}"
     return _INSERT.format(
         table=table,
         columns=", ".join(columns),
-        values=", ".join(["%s"] * len(columns)),
-        due=due,
+        source=source,
         more_columns=more_columns,
         on_conflict=on_conflict,
         available_at=available_at,
@@ -160,12 +182,27 @@ def _insert_sql(table: str, columns: tuple[str, ...], due: str, is_fresh: bool) 
 
 # unnest() returns the rows in order, so their ids are assigned in the same order.
 _INSERT_MANY = """
-INSERT INTO {table} ({columns}, available_at, status, published_at)
-SELECT {columns}, GREATEST(due, {now} + delay * INTERVAL '1 second'), {settled}
-FROM unnest({arrays}, %s::timestamptz[], %s::float8[]) AS new ({columns}, due, delay)
+INSERT INTO {table} ({columns}, created_at, available_at, status, published_at)
+SELECT {columns}, {now}, GREATEST(due, {now} + delay * INTERVAL '1 second'), {settled}
+FROM unnest({arrays}, %s::timestamptz[], %s::float8[]) AS new ({columns}, due, delay){after_locks}
 {on_conflict}
 RETURNING message_id, id, available_at::text, created_at::text
 """
+
+
+@lru_cache(maxsize=256)
+def _insert_many_sql(table: str, is_fresh: bool, locks: str) -> str:
+    now = _LOCKED_AT if locks else NOW
+    return _INSERT_MANY.format(
+        table=table,
+        columns=", ".join(NEW_COLUMNS),
+        arrays=", ".join(f"%s::{type_}[]" for type_ in _TYPES),
+        now=now,
+        settled=lifecycle.BY_KIND.format(kind="kind", now=now),
+        after_locks=f", {_AFTER_LOCKS.format(locks=locks)}" if locks else "",
+        on_conflict="" if is_fresh else _ON_CONFLICT,
+    )
+
 
 # Runs after _SET_LOCK_TIMEOUT, and resets the timeout when the last row has been inserted.
 _INSERT_PROCESSED = """
@@ -211,12 +248,13 @@ def _inbox_sql(template: str, table: str, max_wait: float) -> str:
     )
 
 
-_DELAYED = f"{NOW} + %s * INTERVAL '1 second'"
+_AT_ONCE = "{now}"
+_DELAYED = "{now} + %s * INTERVAL '1 second'"
 #: The SQL values of ``available_at``, ``status`` and ``published_at`` for a message for Debezium.
-_CAPTURED = f"{NOW}, {lifecycle.FOR_DEBEZIUM.format(now=NOW)}"
+_CAPTURED = "{now}, " + lifecycle.FOR_DEBEZIUM
 # A past due time is replaced with the current time. Otherwise the message would overtake earlier
 # messages of its aggregate.
-_SCHEDULED = f"GREATEST(%s, {NOW})"
+_SCHEDULED = "GREATEST(%s, {now})"
 
 
 #: The current time for a claim, which may have waited for another claim since it was sent. The
@@ -327,7 +365,6 @@ _AS = {
     "created_at": MICROSECONDS.format("message.created_at"),
     "unroutable_for": "date_part('epoch', clock_timestamp() - message.unroutable_since)",
 }
-_RETURNING = ", ".join(_AS.get(column, f"message.{column}") for column in CLAIMED_COLUMNS)
 
 # These settings apply only to the claim's transaction. The timeouts keep a relay from waiting
 # forever, and from blocking other relays if its machine fails before it has read the result. The
@@ -429,6 +466,7 @@ class PostgreSQL(Database):
         self._prepared = PreparedStatements()
         self._watched: WeakSet[Any] = WeakSet()
         self._preparing_inbox: WeakSet[Any] = WeakSet()
+        self._lock_conditions: dict[tuple[str, str, str], str] = {}
 
     @property
     def connection(self) -> DatabaseWrapper:
@@ -508,6 +546,8 @@ class PostgreSQL(Database):
     def insert_messages(self, rows: Sequence[NewMessage]) -> dict[UUID, Inserted]:
         if all(row.is_fresh for row in rows) or not self._has_snapshot_isolation:
             return self._insert(rows)
+        # Below, the serialization failure of a lock would be taken for a duplicate.
+        self.lock_rows(aggregate_rows(rows))
         written: dict[UUID, Inserted] = {}
         for part in self._insert_skipping_invisible(self._insert, rows):
             written.update(part)
@@ -520,7 +560,9 @@ class PostgreSQL(Database):
         is_fresh = all(row.is_fresh for row in rows)
         with self.connection.cursor() as cursor:
             for chunk in message_chunks(rows):
-                cursor.execute(self._insert_many_sql[is_fresh], self._arrays(chunk))
+                locks, keys = self._locks(aggregate_rows(chunk))
+                sql = _insert_many_sql(self.table, is_fresh, locks)
+                cursor.execute(sql, [*self._arrays(chunk), *keys])
                 returned += cursor.fetchall()
         written = inserted(returned)
         skipped = {row.message_id for row in rows} - written.keys()
@@ -546,17 +588,24 @@ class PostgreSQL(Database):
         }
         columns = tuple(given)
         params = tuple(given.values())
-        due = NOW
+        connection = self.connection
+        due = _AT_ONCE
         if row.available_at is not None:
             due = _SCHEDULED
-            params += (as_stored(row.available_at, self.connection),)
+            params += (as_stored(row.available_at, connection),)
         elif row.delay:
             due = _DELAYED
             params += (row.delay.total_seconds(),)
         elif row.kind == Kind.DEBEZIUM:
             due = _CAPTURED
-        with self.connection.cursor() as cursor:
-            cursor.execute(_insert_sql(self.table, columns, due, row.is_fresh), params)
+        locks = ""
+        if row.aggregate_row is not None:
+            table, pk, _is_saved = row.aggregate_row
+            locks = self._lock_condition(table, _ONE_KEY)
+            if locks:
+                params += (table.field.get_db_prep_value(pk, connection),)
+        with connection.cursor() as cursor:
+            cursor.execute(_insert_sql(self.table, columns, due, row.is_fresh, locks), params)
             returned = cursor.fetchone()
         if returned is None:
             # Without ON CONFLICT, the database reports the real conflict. There is none any more if
@@ -588,20 +637,48 @@ class PostgreSQL(Database):
             arrays.append(plain_array(due))
         return [*arrays, plain_array(row.delay.total_seconds() for row in rows)]
 
-    @cached_property
-    def _insert_many_sql(self) -> dict[bool, str]:
-        """The statement for several messages, by whether all their message ids are new."""
-        arrays = ", ".join(f"%s::{type_}[]" for type_ in _TYPES)
-        columns = ", ".join(NEW_COLUMNS)
-        sql = partial(
-            _INSERT_MANY.format,
-            table=self.table,
-            columns=columns,
-            arrays=arrays,
-            now=NOW,
-            settled=lifecycle.BY_KIND.format(kind="kind", now=NOW),
-        )
-        return {True: sql(on_conflict=""), False: sql(on_conflict=_ON_CONFLICT)}
+    def lock_rows(self, rows: Sequence[AggregateRow]) -> None:
+        locks, keys = self._locks(rows)
+        if locks:
+            with self.connection.cursor() as cursor:
+                cursor.execute(f"SELECT {locks}", keys)
+
+    def _locks(self, rows: Sequence[AggregateRow]) -> Fragment:
+        """Return a SQL condition that locks the rows and is true. It is empty if there is nothing to lock."""
+        conditions = []
+        params = []
+        for table, keys in keys_by_table(rows, self.connection):
+            condition = self._lock_condition(table, _SEVERAL_KEYS)
+            if condition:
+                conditions.append(condition)
+                params.append(keys)
+        return " AND ".join(conditions), tuple(params)
+
+    def _lock_condition(self, table: Table, keys: str) -> str:
+        """Return the condition that locks rows of this table, or "" if they cannot be locked."""
+        known = self._lock_conditions.get((table.name, table.column, keys))
+        if known is not None:
+            return known
+        connection = self.connection
+        name = connection.ops.quote_name(table.name)
+        column = connection.ops.quote_name(table.column)
+        # The driver's cursor is not logged, so assertNumQueries() counts the same in every test.
+        with connection.cursor() as cursor, connection.wrap_database_errors:
+            cursor.cursor.execute(_CAN_LOCK, [name, table.column])
+            found = cursor.cursor.fetchone()
+        if found is None:
+            return ""  # The table may exist later, or in another tenant's schema.
+        condition = ""
+        can_lock, text_type = found
+        if can_lock:
+            # A legacy table may keep a UUID or a number as text, which only an INSERT converts itself.
+            key, array = (
+                f"CAST(%s AS {text_type}{end})" if text_type else "%s" for end in ("", "[]")
+            )
+            matches = keys.format(column=column, key=key, keys=array)
+            condition = _LOCK.format(table=name, column=column, keys=matches)
+        self._lock_conditions[table.name, table.column, keys] = condition
+        return condition
 
     @property
     def copies_captured(self) -> bool:
@@ -762,8 +839,9 @@ class PostgreSQL(Database):
         if limits.due_since:
             template = _CLAIM_SINCE
             since = (limits.due_since,)
+        returning = self._claimed_columns(_AS, "message.")
         # The row limit is a literal, because a reused plan has to know that the limit is small.
-        sql, params = self._claiming(template, limits, returning=_RETURNING, rows=limits.rows)
+        sql, params = self._claiming(template, limits, returning=returning, rows=limits.rows)
         params += (*since, limits.bytes, lease.token, lease.seconds, lease.leased_by)
         try:
             statements = [*self._calls_before_claim(limits), sql]
@@ -934,6 +1012,14 @@ class PostgreSQL(Database):
 
     def walk_indexes(self, cursor: CursorWrapper) -> None:
         cursor.execute(_WALK_INDEXES)
+
+    @contextmanager
+    def try_lock(self, name: str) -> Iterator[bool]:
+        with self.connection.cursor() as cursor:
+            lock = "SELECT pg_try_advisory_xact_lock(hashtextextended(%s, 0))"
+            cursor.execute(lock, [f"django_outbox:{name}"])
+            (has_lock,) = cursor.fetchone()
+        yield has_lock
 
     @contextmanager
     def one_at_a_time(self, name: str) -> Iterator[bool]:

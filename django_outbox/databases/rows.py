@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 from uuid import UUID
 
 from django_outbox.databases.clock import as_model_value
+from django_outbox.databases.row_locks import AggregateRow
 from django_outbox.messages.routing import Kind
 
 #: The maximum number of rows and message bytes in one INSERT. MariaDB closes the connection if a
@@ -42,11 +43,15 @@ class NewMessage(NamedTuple):
     """The blind index tag by which a person's messages can be found, or an empty string."""
     kind: str = Kind.EVENT.value
     niceness: int | None = None
+    routed_to: str = ""
+    """For an event, ``Route.stored_publishers`` of its route."""
     available_at: datetime | None = None
     """When the message is due. None means the database's current time plus ``delay``."""
     delay: timedelta = timedelta(0)
     is_fresh: bool = False
     """True if the message id was just generated, so no check for duplicates is needed."""
+    aggregate_row: AggregateRow | None = None
+    """The row to lock before the message gets its place in the order."""
 
     @property
     def values(self) -> tuple[Any, ...]:
@@ -78,6 +83,7 @@ NEW_COLUMNS = {
     "index_tag": Column("text", ""),
     "kind": Column("text", Kind.EVENT.value),
     "niceness": Column("smallint", None),
+    "routed_to": Column("text", ""),
 }
 
 
@@ -117,6 +123,11 @@ def processed_row(row: Mapping[str, Any]) -> tuple[UUID, str, str, str, int | No
         row.get("aggregate_id", ""),
         row.get("sequence"),
     )
+
+
+def aggregate_rows(rows: Iterable[NewMessage]) -> list[AggregateRow]:
+    """Return the rows that must be locked before these messages are inserted."""
+    return [row.aggregate_row for row in rows if row.aggregate_row is not None]
 
 
 def chunks(rows: Sequence[T]) -> Iterator[Sequence[T]]:

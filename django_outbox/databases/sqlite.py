@@ -19,7 +19,7 @@ from django.db import connections
 
 from django_outbox.databases import compat, lifecycle
 from django_outbox.databases.base import Database
-from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Lease
+from django_outbox.databases.claims import Dialect, Lease
 from django_outbox.databases.clock import as_stored
 from django_outbox.databases.rows import (
     NEW_COLUMNS,
@@ -49,6 +49,7 @@ DIALECT = Dialect(
     due=NOW_PLUS.format(seconds="printf('%%+.3f seconds', delay)"),
     id_in_list="id IN (SELECT value FROM json_each(%s))",
     indexes_busy_aggregates=True,
+    same_aggregate="aggregate_id = {0}.aggregate_id",
     failed="""
         SELECT json_extract(value, '$[0]') AS row_id, json_extract(value, '$[1]') AS delay,
             json_extract(value, '$[2]') AS reason, json_extract(value, '$[3]') AS is_charged,
@@ -162,7 +163,7 @@ class SQLite(Database):
             changes=lifecycle.claiming(NOW_PLUS.format(seconds="%s")),
             # Recent versions of SQLite would read all due rows and sort them by priority.
             indexed_by="INDEXED BY django_outbox_tasks" if limits.by_priority else "",
-            returning=", ".join(_AS.get(column, column) for column in CLAIMED_COLUMNS),
+            returning=self._claimed_columns(_AS),
         )
         taking = (lease.token.hex, _seconds(lease.seconds), lease.leased_by)
         with self.transaction() as cursor:

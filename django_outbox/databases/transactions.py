@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -25,6 +24,7 @@ from django_outbox.databases.errors import (
     refuses_writes,
 )
 from django_outbox.databases.watchdog import is_watched, patience
+from django_outbox.encryption.exceptions import SubjectErased
 from django_outbox.exceptions import EffectUndone, ImproperlyConfiguredOutbox, MessageInProgress
 from django_outbox.foundation.orm import transactions
 
@@ -229,10 +229,9 @@ class Transactions(ABC):
         is the value that ``begin_effect()`` returned before the handler ran.
         """
         if self._is_undone:
-            raise EffectUndone(self.alias) from self.loss
-
-    committing_statement: ClassVar[re.Pattern[str] | None] = None
-    """Matches the usual statements that commit implicitly, if there are any. Its group is the keyword."""
+            caught = compat.rollback_cause(self.connection)
+            is_erased = isinstance(caught, SubjectErased)  # A retry would end in the same way.
+            raise EffectUndone(self.alias) from self.loss or (caught if is_erased else None)
 
     @contextmanager
     def after_failure(self) -> Iterator[None]:
@@ -289,6 +288,13 @@ class Transactions(ABC):
 
         This never waits. The lock is held until the block ends, even across transactions.
         """
+
+    def try_lock(self, name: str) -> AbstractContextManager[bool]:
+        """Try to take a lock with this name for the open transaction, and yield whether that succeeded.
+
+        This never waits. End the block after the transaction. SQLite needs only its write lock.
+        """
+        return nullcontext(True)
 
     def sharing_write_lock(self) -> AbstractContextManager[object]:
         """Return a context manager to put around a handler's transaction, so that others can write too.

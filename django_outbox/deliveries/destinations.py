@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Any
 
 from django.db import connections, router
 from django.db.models import QuerySet
@@ -18,6 +17,8 @@ from django_outbox.conf import DATABASE_PUBLISHER, OutboxSettings, outbox_settin
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.features import uses_sql
+from django_outbox.deliveries.own_events import declared_routes
+from django_outbox.deliveries.renames import refuse_renamed
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.orm.tables import has_table
 from django_outbox.messages.routing import (
@@ -34,7 +35,6 @@ from django_outbox.models import (
     Destination,
     DestinationKind,
     OutboxMessage,
-    RelayProcess,
     Status,
 )
 
@@ -68,7 +68,7 @@ def misses_a_subscriber(message: OutboxMessage, using: str) -> bool:
     of the message's owner.
     """
     settings = outbox_settings()
-    route = settings.routes.route_for(message.topic)
+    route = declared_routes().route_for(message.topic)
     wanted: set[int] = set()
     for alias in delivering_publishers(settings):
         if route is None or alias not in route.publishers:
@@ -93,7 +93,7 @@ def routed_consumers() -> list[Consumer]:
     aliases = database_publishers()
     if not (aliases or settings.celery.durable_inbox):
         return []
-    rules = settings.routes.topics_of(aliases).rules
+    rules = declared_routes().topics_of(aliases).rules
 
     def gets_deliveries(consumer: Consumer) -> bool:
         if settings.celery.durable_inbox and not consumer.runs_tasks:
@@ -105,7 +105,7 @@ def routed_consumers() -> list[Consumer]:
 
 def is_only_on_database(pattern: str) -> bool:
     """Return whether the pattern's topics are routed to the database publisher, and none only elsewhere."""
-    routes = outbox_settings().routes.of_kind(*EVENT_KINDS, Kind.INCOMING_WEBHOOK)
+    routes = declared_routes().of_kind(*EVENT_KINDS, Kind.INCOMING_WEBHOOK)
     rules = routes.topics_of(database_publishers()).rules
     elsewhere = [(routed, not is_selected) for routed, is_selected in rules]
     return _is_selected(pattern, rules) and not _is_selected(pattern, elsewhere)
@@ -160,6 +160,7 @@ def store_consumers(
     :param consumers: The consumers to save. The default is all that use the database transport.
     :param using: The database alias. The default is the outbox's database.
     :returns: The ``Destination`` row of each consumer.
+    :raises ConsumerMayBeRenamed: If a consumer gains topics that a stored one has lost.
     """
     chosen = routed_consumers() if consumers is None else consumers
     wanted = {consumer.name: consumer.patterns for consumer in chosen}
@@ -169,7 +170,11 @@ def store_consumers(
 
 
 def store_destinations(
-    kind: str, patterns: dict[str, tuple[str, ...]], *, using: str | None = None
+    kind: str,
+    patterns: dict[str, tuple[str, ...]],
+    *,
+    using: str | None = None,
+    checks_renames: bool = True,
 ) -> list[Destination]:
     """Make sure that a ``Destination`` row of this kind exists for each name, and return these
     rows.
@@ -184,6 +189,8 @@ def store_destinations(
     has_all_patterns = all(set(patterns[row.name]) <= set(row.patterns) for row in found)
     if not missing and has_all_patterns:
         return found
+    if kind == DestinationKind.CONSUMER and checks_renames:
+        refuse_renamed(patterns, database.alias)
 
     def store() -> list[Destination]:
         with database.transaction():
@@ -200,7 +207,7 @@ def store_destinations(
     return database.retrying(store)
 
 
-def store_after_migrate(*, using: str, **kwargs: Any) -> list[Destination]:
+def store_after_migrate(*, using: str) -> list[Destination]:
     """Save the consumers' names and topic patterns in the database when ``migrate`` ends.
 
     This ensures that a new consumer gets deliveries as soon as the new code enqueues messages.
@@ -219,14 +226,3 @@ def store_after_migrate(*, using: str, **kwargs: Any) -> list[Destination]:
     if Destination._meta.db_table not in connection.introspection.table_names():
         return []
     return store_consumers(consumers, using=using)
-
-
-def older_relays(using: str | None = None) -> list[str]:
-    """Return the names of the running relays whose library version cannot create deliveries.
-
-    The list is empty if the settings do not need deliveries.
-    """
-    if not uses_deliveries(outbox_settings()):
-        return []
-    older = RelayProcess.objects.using(using or outbox_alias()).without("deliveries")
-    return sorted(older.values_list("name", flat=True))

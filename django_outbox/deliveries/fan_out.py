@@ -138,7 +138,7 @@ def ordering_key_of(message: Message) -> int | None:
 
 
 def _ordering_key_of(message: Message, route: Route | None) -> int | None:
-    # A received event stays ordered, because its sender may rely on that. W365 reports the option.
+    # A received event stays ordered, because its sender may rely on that. E371 reports the option.
     may_overtake = route and route.ordering is Ordering.NONE and not message.is_received
     if may_overtake or not message.is_ordered:
         return None

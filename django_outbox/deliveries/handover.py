@@ -6,14 +6,14 @@ Such an event waits as a pending delivery to a destination of the kind ``unhandl
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from typing import Final, TypeAlias
 
 from django_outbox.databases.clock import as_microseconds, read_clock
-from django_outbox.databases.rows import ROWS_PER_STATEMENT, chunks
+from django_outbox.databases.rows import chunks
 from django_outbox.deliveries.fan_out import new_deliveries, stored_queue
 from django_outbox.deliveries.loading import messages_of
 from django_outbox.deliveries.store import DeliveryStore, Lane
@@ -62,17 +62,14 @@ class Handover:
         """Whether it has listed events that it has yet to move."""
         return bool(self._ids)
 
-    def behind(self) -> set[int] | None:
-        """Return the ids of the consumers for which events are waiting, or None if that is not known yet."""
+    def behind(self) -> set[int]:
+        """Return the ids of the consumers for which events are waiting."""
         unhandled = Destination.objects.using(self._alias).filter(kind=DestinationKind.UNHANDLED)
         self._destination_ids = list(unhandled.values_list("id", flat=True))
         if not self._destination_ids:
             return set()
         with self._store.timed_transaction():
             found = [self._topics_at(pk) for pk in self._destination_ids]
-            if any("" in topics for topics in found):
-                self._give_lanes()
-                return None
         topics = {topic for by_queue in found for topic in by_queue.values()}
         return {pk for topic in topics for pk in self.subscribers(topic)}
 
@@ -106,16 +103,6 @@ class Handover:
             after, _, _ = rows[-1]
         return topics
 
-    def _give_lanes(self) -> None:
-        """Move some of the events that release 0.9.0 has stored without a queue to their topics' lanes."""
-        by_topic = defaultdict[str, list[int]](list)
-        for destination_id in self._destination_ids:
-            for queue, topic, pk in self._store.first_of_lanes(destination_id, ROWS_PER_STATEMENT):
-                if not queue:
-                    by_topic[topic].append(pk)
-        for topic, ids in sorted(by_topic.items()):
-            self._store.set_queue(ids, stored_queue(topic))
-
     def _list(self) -> list[int]:
         """Return the ids of the first deliveries to move."""
         ids: list[int] = []
@@ -124,8 +111,6 @@ class Handover:
             self._store.lock_destinations(cursor, self._destination_ids)
             for pk in self._destination_ids:
                 topics = self._topics_at(pk)
-                if "" in topics:
-                    return []
                 handled = [queue for queue, topic in topics.items() if self.subscribers(topic)]
                 for queues in chunks(handled):
                     ids += self._store.ids_in_queues(pk, queues, _LISTED_ROWS)

@@ -458,10 +458,6 @@ class Lifecycle(DeliveryTable):
             self._rows.filter(self.database.has_pk_in(taken)).only("id").delete()
             self.insert([row for pk in taken for row in waiting[pk]])
 
-    def set_queue(self, ids: Sequence[int], queue: str) -> None:
-        """Move deliveries with which events wait for a consumer to another lane."""
-        self._rows.filter(self.database.has_pk_in(ids)).update(queue=queue)
-
     def _insert_chunk(self, cursor: CursorWrapper, rows: Sequence[NewDelivery]) -> None:
         places = self._sql(_NEW_ROW)
         params: list[Any] = []
@@ -469,6 +465,38 @@ class Lifecycle(DeliveryTable):
             status = "pending" if row.ordering_key is None else "blocked"
             params += (row.destination_id, row.message_id.hex, *row[2:], status)
         cursor.execute(self._sql(_INSERT, values=", ".join([places] * len(rows))), params)
+
+    def take_position(self, deliveries: QuerySet[Delivery], placeholder: Delivery) -> None:
+        """Replace a dead placeholder by the one of the deliveries that it blocks, if there is one."""
+        dead = self._rows.filter(_BLOCKING, pk=placeholder.pk)
+        behind = deliveries.filter(
+            _NEVER_STARTED,
+            status=DeliveryStatus.BLOCKED,
+            destination_id=placeholder.destination_id,
+            ordering_key=placeholder.ordering_key,
+            id__gt=placeholder.pk,
+        )
+
+        def replace() -> None:
+            with self.timed_transaction() as cursor:
+                self.lock_destinations(cursor, [placeholder.destination_id])
+                delivery = dead.select_for_update().first() and behind.select_for_update().first()
+                if delivery:
+                    self._rows.filter(pk=delivery.pk).only("id").delete()
+                    values = {**_RESUMED, "last_error": "", "last_cause": ""}
+                    values |= {"message_id": delivery.message_id, "size": delivery.size}
+                    self._update(dead, _BLOCKING, values, reopens=True)
+
+        self.database.retrying(replace)
+        self.unblock({placeholder.destination_id: placeholder.pk})
+
+    def give_message(self, placeholder: QuerySet[Delivery], row: NewDelivery) -> None:
+        """Make a discarded placeholder this delivery, unless that exists. It stays discarded."""
+        if self._rows.filter(message_id=row.message_id, destination=row.destination_id).exists():
+            return
+        columns = row._asdict()
+        del columns["is_offered"]
+        placeholder.update(**columns, last_cause="", finished_at=DatabaseNow())
 
     def move_ahead(
         self,

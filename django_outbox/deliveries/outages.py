@@ -4,7 +4,7 @@ All workers share one ``Outage`` row, and lock it for every change. While it say
 a claim keeps at most one delivery, the *probe*, and only when a probe is due. The others are postponed
 without being started. consumers/outages.py has the rules.
 
-Only the due times of the deliveries change, so surveys, wake-ups and older workers need not know
+Only the due times of the deliveries change, so surveys and wake-ups need not know
 about outages. The price is that a postponed delivery waits for up to ten minutes if nobody ends the outage,
 for example because ``outage_on`` was removed or the probes were cancelled. A requeue makes it due at once.
 """

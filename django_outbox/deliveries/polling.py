@@ -15,6 +15,7 @@ from typing import Final
 from django.db import Error as DatabaseError
 
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.ownership import require_ownership
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases.listening import WorkListener
 from django_outbox.deliveries.destinations import store_consumers
@@ -89,6 +90,7 @@ class PollingClaimer(Claimer):
         Only the first successful call writes anything.
         """
         if not self._are_stored:
+            require_ownership(self.store.database.alias)
             store_consumers(using=self.store.database.alias)
             self._are_stored = True
 

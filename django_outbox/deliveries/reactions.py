@@ -13,10 +13,12 @@ from typing import Any
 from uuid import UUID
 
 from django_outbox.causes import Cause
-from django_outbox.consumers.attempt import Attempt
+from django_outbox.consumers.attempt import Attempt, new_attempt
 from django_outbox.consumers.effect import Effect, apply_once
 from django_outbox.consumers.policy import Processed
 from django_outbox.consumers.registry import Consumer
+from django_outbox.databases import Database
+from django_outbox.databases.guarding import Remedies, TransactionGuard
 from django_outbox.deliveries.source import LeasedDelivery
 from django_outbox.messages import Message
 
@@ -54,6 +56,13 @@ class _Call(Effect):
         self._cause = cause
         if cause in list(Cause):  # Newer code may have stored a cause that this release lacks.
             self._cause = Cause(cause)
+
+    def guard(self, consumer: Consumer, database: Database) -> TransactionGuard:
+        """The function always has a transaction, but may write to the same databases as its handler."""
+        owner = consumer.reacts_for or consumer
+        is_free = bool(owner.database) or not new_attempt(owner, self._message).has_transaction
+        remedies = Remedies(has_database_option=not owner.runs_tasks)
+        return TransactionGuard(database, remedies, allows_other_databases=is_free)
 
     @contextmanager
     def prepared(self, consumer: Consumer, new: list[Message]) -> Iterator[Callable[[], object]]:

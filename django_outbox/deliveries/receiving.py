@@ -9,7 +9,7 @@ the reader moves it there, as handover.py describes. See docs/decisions/durable-
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
@@ -27,18 +27,22 @@ from django_outbox.databases.lifecycle import WITHOUT_RELAY
 from django_outbox.databases.mysql_json import json_value
 from django_outbox.databases.rows import sized_chunks
 from django_outbox.deliveries.destinations import database_publishers, store_destinations
-from django_outbox.deliveries.fan_out import new_deliveries
+from django_outbox.deliveries.duplicates import require_duplicate
+from django_outbox.deliveries.fan_out import new_deliveries, ordering_key_of
 from django_outbox.deliveries.former_ids import was_recorded
 from django_outbox.deliveries.handover import Handover, Subscribers, waiting_delivery
 from django_outbox.deliveries.lifecycle import INSERT_ROWS
+from django_outbox.deliveries.loading import messages_of
+from django_outbox.deliveries.placeholders import Placeholders
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.table import NewDelivery
 from django_outbox.deliveries.vendors import PostgreSQLStore, store_for
 from django_outbox.exceptions import MessageTooLarge
-from django_outbox.messages import Message
+from django_outbox.messages import Message, original_id
 from django_outbox.messages.received import as_stored, spare_id
 from django_outbox.messages.routing import Kind
 from django_outbox.models import (
+    Delivery,
     Destination,
     DestinationKind,
     OutboxMessage,
@@ -70,7 +74,11 @@ class _Rows(NamedTuple):
     """What storing some events inserts."""
 
     events: list[dict[str, Any]]
-    deliveries: list[NewDelivery]
+    by_event: list[tuple[Message, list[NewDelivery]]]
+
+    @property
+    def deliveries(self) -> list[NewDelivery]:
+        return [row for _, rows in self.by_event for row in rows]
 
 
 class _MustWait(Exception):
@@ -81,14 +89,21 @@ class DurableInbox:
     """The received events of one outbox. Use it inside ``serving()``, from one thread at a time."""
 
     def __init__(
-        self, alias: str, wake: Callable[[Sequence[Lane]], object] = lambda lanes: None
+        self,
+        alias: str,
+        wake: Callable[[Sequence[Lane]], object] = lambda lanes: None,
+        letter_ids: Container[UUID] = (),
     ) -> None:
-        """``wake`` is called with the lanes that have got deliveries, after each commit."""
+        """``wake`` is called with the lanes that have got deliveries, after each commit.
+
+        The reader keeps the ids of its queue's dead letters in ``letter_ids``.
+        """
         self._store = store_for(alias)
         self._database = self._store.database
         self._alias = alias
         self._wake = wake
         self._handover = Handover(self._store, lambda topic: {})
+        self._placeholders = Placeholders(alias, letter_ids)
         self._is_handed_over = False
         """Whether no event waits for a consumer that exists. That lasts until the consumers change."""
         self._consumer_ids: dict[str, int] = {}
@@ -101,32 +116,59 @@ class DurableInbox:
 
         While older events are waiting for a consumer that now exists, each call hands some of them over.
         A new event of an aggregate waits behind them if it has such a consumer too. If it is a Celery
-        message, it cannot do so. Nothing is stored then and the result is False, so call this again.
+        message or was a dead letter, it cannot do so. Nothing is stored then and the result is False, so
+        call this again.
 
+        :raises ClashingEvent: If a different event has the id and topic of one of them.
         :raises MessageTooLarge: If one of the events exceeds the database's limit for a statement.
         """
         __traceback_hide__ = True
         subscribers = self._subscribers()
-        behind: set[int] | None = set()
+        behind: set[int] = set()
         if not self._is_handed_over and self._move_some():
             behind = self._database.retrying(self._handover.behind)
-        if behind is None:
-            return False
         self._is_handed_over = not behind
         arrivals = [
             each
             for each in arrivals
             if not (each.former and was_recorded(each.former, self._alias))
         ]
+        returned = [each for each in arrivals if self._placeholders.exist_for(each.message)]
+        if returned and behind:  # A handover knows nothing of placeholders.
+            return False
         destinations = partial(_Destinations, self._alias, subscribers, behind)
         try:
-            lanes = self._write_new(arrivals, destinations(self._consumer_ids))
+            lanes = None
+            if not returned:
+                lanes = self._write_new(arrivals, destinations(self._consumer_ids))
             if lanes is None:
                 lanes = self._database.retrying(lambda: self._write(arrivals, destinations({})))
         except _MustWait:
             return False
+        for arrival in returned:
+            event = _as_loaded(arrival.message, arrival.message.id)
+            self._placeholders.fill(event, _possible_ids([arrival]), arrival.consumer)
         self._wake(lanes)
         return True
+
+    def has_place(self, letter_id: UUID) -> bool:
+        """Return whether ``keep_place()`` is known to have been called for this dead letter."""
+        return self._placeholders.were_added(letter_id)
+
+    def keep_place(self, refused: Arrival, letter_id: UUID, *, is_new: bool = True) -> None:
+        """Let the later events of its aggregate wait for an event that is or becomes this dead letter."""
+        event = _as_loaded(refused.message, refused.message.id)
+        consumers = list(self._subscribers()(event.topic))
+        if refused.consumer:
+            named: dict[str, tuple[str, ...]] = {refused.consumer: ()}
+            [stored] = store_destinations(DestinationKind.CONSUMER, named, using=self._alias)
+            consumers = [stored.id]
+        if not is_new:  # The event may have been stored since.
+            served = Delivery.objects.using(self._alias).filter(
+                message_id__in=_possible_ids([refused]), ordering_key=ordering_key_of(event)
+            )
+            consumers = list({*consumers} - {*served.values_list("destination_id", flat=True)})
+        self._placeholders.add(event, consumers, letter_id, refused.queue)
 
     def release_waiting(self) -> bool:
         """Give some waiting events to the consumers that now handle them. Return whether more may wait.
@@ -146,10 +188,8 @@ class DurableInbox:
         return subscribers
 
     def _move_some(self) -> bool:
-        if not self._handover.has_begun:
-            behind = self._database.retrying(self._handover.behind)
-            if not behind:
-                return behind is None
+        if not (self._handover.has_begun or self._database.retrying(self._handover.behind)):
+            return False
         self._wake(self._handover.move(RELEASE_ROWS))
         return True
 
@@ -169,29 +209,26 @@ class DurableInbox:
     def _write(self, arrivals: Sequence[Arrival], destinations: _Destinations) -> list[Lane]:
         __traceback_hide__ = True
         with self._store.timed_transaction() as cursor:
-            rows = _rows_for(arrivals, self._lock_owners(arrivals), destinations)
+            rows = _rows_for(arrivals, self._lock_stored(arrivals), destinations)
             for chunk in sized_chunks(rows.events, _size_of, _STATEMENT_BYTES):
                 self._insert(cursor, chunk)
             if not rows.deliveries:
                 return []
             since = as_microseconds(read_clock(self._alias))
+            for event, deliveries in rows.by_event:
+                if self._placeholders.exist_for(event):
+                    self._placeholders.keep_discard(event, deliveries)
             self._store.insert(rows.deliveries)
             destinations.refuse_removed()
         return destinations.lanes(since)
 
-    def _lock_owners(self, arrivals: Sequence[Arrival]) -> dict[UUID, _Owner | None]:
-        """Lock the rows with the ids that these events may get, and return each row's topic and tenant.
-
-        The value is None for a message that this project has enqueued itself.
-        """
+    def _lock_stored(self, arrivals: Sequence[Arrival]) -> dict[UUID, Message]:
+        """Lock the rows with the ids that these events may have, and return their messages by those ids."""
+        __traceback_hide__ = True
         ids = _possible_ids(arrivals)
-        rows = OutboxMessage.objects.using(self._alias).filter(message_id__in=ids)
+        rows = OutboxMessage.objects.using(self._alias).filter(message_id__in=ids).order_by()
         # The lock keeps pruning from deleting an event before its new delivery is committed.
-        locked = rows.select_for_update().only("message_id", "kind", "topic", "headers").order_by()
-        owners: dict[UUID, _Owner | None] = {}
-        for row in locked:
-            owners[row.message_id] = _owner_of(row) if row.kind == Kind.RECEIVED else None
-        return owners
+        return {message.id: message for message in messages_of(rows.select_for_update())}
 
     def _insert(self, cursor: CursorWrapper, rows: Sequence[dict[str, Any]]) -> None:
         """Insert the rows. If another transaction has just taken an id, raise ``IntegrityError``."""
@@ -221,20 +258,23 @@ class DurableInbox:
 
 
 def _rows_for(
-    arrivals: Sequence[Arrival], owners: dict[UUID, _Owner | None], destinations: _Destinations
+    arrivals: Sequence[Arrival], stored: dict[UUID, Message], destinations: _Destinations
 ) -> _Rows:
-    """Return the rows to insert. ``owners`` has the ids that are taken."""
+    """Return the rows to insert. ``stored`` has the messages of the ids that are taken."""
     __traceback_hide__ = True
     rows = _Rows([], [])
     for arrival in arrivals:
         message = arrival.message
-        row_id = _row_id(message, owners)
-        if row_id not in owners:
-            owners[row_id] = _owner_of(message)
+        row_id = _row_id(message, stored)
+        loaded = _as_loaded(message, row_id)
+        if earlier := stored.get(row_id) or _own_event(message, stored):
+            require_duplicate(message, earlier)
+        if row_id not in stored:
+            stored[row_id] = loaded
             rows.events.append(_columns_of(arrival, row_id))
         elif not arrival.consumer:
             continue
-        rows.deliveries.extend(destinations.deliveries_of(arrival, _as_loaded(message, row_id)))
+        rows.by_event.append((message, destinations.deliveries_of(arrival, loaded)))
     return rows
 
 
@@ -315,7 +355,7 @@ def _drops_unhandled(topic: str) -> bool:
 _Owner: TypeAlias = tuple[str, str | None]
 
 
-def _owner_of(message: Message | OutboxMessage) -> _Owner:
+def _owner_of(message: Message) -> _Owner:
     return message.topic, tenant_of(message)
 
 
@@ -324,15 +364,28 @@ def _spare_id_of(message: Message) -> UUID:
 
 
 def _possible_ids(arrivals: Sequence[Arrival]) -> list[UUID]:
-    messages = [arrival.message for arrival in arrivals]
-    return [message.id for message in messages] + [_spare_id_of(message) for message in messages]
+    source = outbox_settings().source
+    ids: set[UUID] = set()
+    for arrival in arrivals:
+        message = arrival.message
+        ids |= {message.id, _spare_id_of(message), original_id(message, source)}
+    return list(ids)
 
 
-def _row_id(message: Message, owners: Mapping[UUID, _Owner | None]) -> UUID:
+def _row_id(message: Message, stored: Mapping[UUID, Message]) -> UUID:
     """Return the id under which the event is stored, or is to be stored."""
     spare = _spare_id_of(message)
-    is_taken = message.id in owners and owners[message.id] != _owner_of(message)
-    return spare if is_taken or spare in owners else message.id
+    other = stored.get(message.id)
+    is_taken = other and not (other.is_received and _owner_of(other) == _owner_of(message))
+    return spare if is_taken or spare in stored else message.id
+
+
+def _own_event(message: Message, stored: Mapping[UUID, Message]) -> Message | None:
+    """Return this project's own event that the consumers' inboxes cannot tell from the received one."""
+    own = stored.get(original_id(message, outbox_settings().source))
+    if own is None or own.is_received or own.identified().id != message.id:
+        return None
+    return own if _owner_of(own) == _owner_of(message) else None
 
 
 def _event_time_of(message: Message) -> str | None:

@@ -34,9 +34,8 @@ _IS_DURABLE = Q(topic__startswith=f"{DURABLE_TASKS}.")
 def clear_for_replay(message_ids: Collection[UUID], using: str) -> None:
     """Delete or reset the messages' finished deliveries, so that a replay delivers them again.
 
-    Dead deliveries are reset, and done or discarded ones are deleted. Deliveries that were stopped,
-    or discarded before their first attempt, are left unchanged. Only deliveries to consumers and to
-    publishers are affected, and not those to webhook endpoints.
+    Dead deliveries are reset, and done ones are deleted. Discarded deliveries are left unchanged.
+    Only deliveries to consumers and to publishers are affected, and not those to webhook endpoints.
     """
     kinds = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
     ids = list(Destination.objects.using(using).filter(kind__in=kinds).values_list("id", flat=True))
@@ -46,11 +45,11 @@ def clear_for_replay(message_ids: Collection[UUID], using: str) -> None:
 
 
 def deliver_again(
-    messages: Sequence[Message], destination_id: int, using: str, *, verb: Verb = Verb.RESEND
+    messages: Sequence[Message], destination_id: int, using: str, *, verb: Verb = Verb.REPLAY_ONE
 ) -> set[UUID]:
     """Replay the messages to one destination, by giving it a new or reset delivery of each.
 
-    An unfinished delivery is left unchanged. Messages that have been withdrawn or are no longer in
+    An unfinished or discarded delivery is left unchanged. Messages that have been withdrawn or are no longer in
     the outbox are skipped. The messages must be in the order of the outbox, and go before the later
     events of their aggregates that are waiting or dead. Return the ids of the messages that are still in the outbox.
     ``verb`` decides which finished deliveries are renewed.

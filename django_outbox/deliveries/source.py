@@ -121,6 +121,10 @@ class LeasedDelivery:
         with suppress(DatabaseError):  # Storing the delivery's result reports the outage.
             self.limiter.hold(message, delay)
 
+    def forbid_repeat(self) -> None:
+        """Make the attempt count even if the delivery is released without a result."""
+        self.delivery.must_not_repeat = True
+
 
 class DatabaseSource(Source):
     """The ``Source`` that gives one worker thread its messages from the table of deliveries.
@@ -317,10 +321,14 @@ class DatabaseSource(Source):
         is_counted = True
         remaining = [leased for leased in batch if leased.state is not _State.LOST]
         if self._turns and claim and remaining:
-            # A crash in the last attempt counts only if no other handler could have caused it.
-            policy = retry_policy(claim.consumer, remaining[0].delivery.message)
+            # A crash in the last attempt counts only if no other handler could have caused it, or
+            # if the handler must not run twice.
+            message = remaining[0].delivery.message
+            policy = retry_policy(claim.consumer, message)
             is_last = items[0].failures + 1 >= policy.max_attempts
             is_counted = not is_last or has_crashed
+            if message and not is_counted:
+                is_counted = new_attempt(claim.consumer, message).is_only_chance
             self._called_at = now  # The lease is extended during the wait.
             self._turns.begin(claim.consumer.name, alone=is_last and has_crashed)
             now = monotonic()
@@ -442,11 +450,10 @@ class DatabaseSource(Source):
         delivery = item.handle.delivery
         if failures == delivery.failures:
             delay = self._claimer.postponement(delivery, delay)
-        error = _last_error(item, item.reason)
         is_unknown = item.cause in UNKNOWN_CAUSES
         with self._errors_as_outages():
             is_stored = self._store.retry(
-                delivery, delay, failures, error, item.cause, is_unroutable=is_unknown
+                delivery, delay, failures, item.reason, item.cause, is_unroutable=is_unknown
             )
         self._settled(item.handle, is_stored=is_stored, blocks=True)
 
@@ -457,9 +464,8 @@ class DatabaseSource(Source):
         attempts = delivery.failures
         if is_attempt and item.cause not in UNKNOWN_CAUSES:
             attempts += 1
-        error = _last_error(item, reason)
         status = DeliveryStatus.DISCARDED if item.cause == Cause.STOPPED else DeliveryStatus.DEAD
-        end = partial(self._store.end, delivery, status, attempts, error, item.cause)
+        end = partial(self._store.end, delivery, status, attempts, reason, item.cause)
 
         def end_and_react(destination_id: int) -> bool:
             with self._database.transaction():
@@ -750,11 +756,3 @@ def _log_take_over(consumer: str, delivery: ClaimedDelivery) -> None:
         message_id,
         extra={"event": "attempt_interrupted", "consumer": consumer, "message_id": message_id},
     )
-
-
-def _last_error(item: Incoming, reason: str) -> str:
-    """Return the text to store in the delivery's ``last_error``.
-
-    This is ``reason``, followed by the exception's message if ``SHOW_ERROR_DETAILS`` is on.
-    """
-    return f"{reason}: {item.details}" if item.details else reason

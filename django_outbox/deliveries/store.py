@@ -712,8 +712,8 @@ def delivered_message(columns: Sequence[Any], *, attempt: int) -> Message | None
     if not columns[0]:
         return None
     shared = len(MESSAGE_COLUMNS)
-    # This has the form of ``CLAIMED_COLUMNS``. Of its first five columns, only the attempt is needed.
-    row = (0, attempt, 0, None, "", *columns[:shared])
+    # This has the form of ``CLAIMED_COLUMNS``. Of its first seven columns, only the attempt is needed.
+    row = (0, attempt, 0, None, "", None, 0, *columns[:shared])
     [claimed] = claimed_rows([row])
     return as_stored(claimed.message, *columns[shared:])
 

@@ -26,6 +26,7 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.startup.installation import check_app_is_installed
 from django_outbox.keys import Key, KeyedResult, KeyOutcome
 from django_outbox.messages.routing import DJANGO_TASKS, Kind, fitting_topic
+from django_outbox.parts import should_encrypt
 
 if TYPE_CHECKING:
     from django.tasks.backends.base import BaseTaskBackend
@@ -66,7 +67,8 @@ class OutboxBackend(BaseTaskBackend):
     """A backend for Django's tasks that enqueues each task in the current transaction.
 
     Use it with ``TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend"}}``.
-    The option ``SEAL`` encrypts arguments and return values in the database and on the broker.
+    If the project has a keyring, arguments and return values are encrypted in the database and on
+    the broker, unless the option ``SEAL`` is False.
     ``TASK_OPTIONS`` sets the arguments of ``task_options()`` for tasks that other apps declare.
     ``LOCK_SECRET`` is the key with which the names of locks are hashed.
 
@@ -158,7 +160,8 @@ class OutboxBackend(BaseTaskBackend):
         self.validate_task(task)
         if self._problems:
             raise ImproperlyConfiguredOutbox(" ".join(self._problems[0]))
-        return enqueue_task(self, task, args, kwargs, seal=self.seal, key=key, headers=headers)
+        seal = should_encrypt(self.seal)
+        return enqueue_task(self, task, args, kwargs, seal=seal, key=key, headers=headers)
 
     def check(self, **kwargs: Any) -> list[Any]:
         """Warn if ``django_outbox`` is not in ``INSTALLED_APPS``, because its checks then do not run."""

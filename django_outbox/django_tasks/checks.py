@@ -79,7 +79,7 @@ def _can_run_tasks(alias: str) -> bool:
     """Return whether Django tasks that are sent to the publisher ``alias`` can reach a worker.
 
     The result is False for the Celery and webhook publishers, and for RabbitMQ or Kafka if no queue
-    is configured. Check W018 inspects the queues themselves.
+    is configured. Check E021 inspects the queues themselves.
     """
     settings = outbox_settings()
     publisher = settings.publishers[alias]

@@ -12,9 +12,10 @@ from django_outbox.conf import (
     Problem,
     SettingsReader,
     WrongValue,
-    flag,
+    optional_flag,
     task_backends,
 )
+from django_outbox.parts import should_encrypt
 
 #: The entry of a task backend's ``OPTIONS`` that has the options of single tasks.
 OPTIONS_BY_TASK = "TASK_OPTIONS"
@@ -22,18 +23,17 @@ OPTIONS_BY_TASK = "TASK_OPTIONS"
 LOCK_SECRET = "LOCK_SECRET"  # noqa: S105 - the option's name
 
 
-def task_backend_options(alias: str, options: Any) -> tuple[bool, list[Problem]]:
+def task_backend_options(alias: str, options: Any) -> tuple[bool | None, list[Problem]]:
     """Validate a task backend's ``OPTIONS``.
 
-    Return whether its ``SEAL`` option turns encryption on, and a (problem, hint) pair for each
-    error.
+    Return its option ``SEAL``, or None if that is not set, and a (problem, hint) pair for each error.
     """
     container = SettingsReader({"OPTIONS": options}, f"TASKS[{alias!r}]")
-    reader = container.section("OPTIONS", '{"SEAL": True}')
-    seal = reader.read("SEAL", flag, False)
+    reader = container.section("OPTIONS", '{"SEAL": False}')
+    seal = reader.read("SEAL", optional_flag, None)
     reader.read(LOCK_SECRET, _lock_secret, "")
     reader.section(OPTIONS_BY_TASK, '{"shop.tasks.charge": {"max_attempts": 3}}')
-    # A subclass may have options of its own, but a misspelt SEAL would leave arguments in plaintext.
+    # A subclass may have options of its own, but a misspelt SEAL would be ignored.
     backend = getattr(django_settings, "TASKS", {}).get(alias, {}).get("BACKEND", TASK_BACKEND)
     own = [
         key
@@ -51,10 +51,10 @@ def _lock_secret(value: Any) -> str:
 
 
 def encrypting_backends() -> list[str]:
-    """Return the aliases of the outbox's backends whose option ``SEAL`` is on."""
+    """Return the aliases of the outbox's backends that encrypt arguments and results."""
     aliases = []
     for alias, options in task_backends().items():
-        is_encrypting, _ = task_backend_options(alias, options)
-        if is_encrypting:
+        seal, _ = task_backend_options(alias, options)
+        if should_encrypt(seal):
             aliases.append(alias)
     return aliases

@@ -8,6 +8,7 @@ from dataclasses import asdict
 from datetime import UTC, timedelta
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
+from django_outbox.databases.guarding import refuse_other_thread
 from django_outbox.django_tasks.compat import (
     framework_of,
 )
@@ -66,6 +67,7 @@ def enqueue_task(
         given = arguments["args"], arguments["kwargs"]
         aggregate = lock_aggregate(lock, task, backend, topic, *given)
     database = database_to_write()
+    refuse_other_thread(database)
     with nullcontext() if database.is_in_transaction else database.atomic():
         if seal:
             arguments = encrypt_value(arguments, topic, message_id, "arguments", database.alias)

@@ -14,6 +14,7 @@ from django_outbox.django_tasks.compat import framework_of
 from django_outbox.django_tasks.results import arguments_of
 from django_outbox.messages.routing import django_task_path
 from django_outbox.models import OutboxMessage
+from django_outbox.parts import should_encrypt
 
 if TYPE_CHECKING:
     from django.tasks.base import Task
@@ -30,7 +31,7 @@ class ExpectedTask:
                 f"The task {self.name} never reaches the outbox, because TASKS[{task.backend!r}] is"
                 f" {type(backend).__name__}. Set its BACKEND to {TASK_BACKEND!r} for this test."
             )
-        self.is_encrypted: bool = backend.seal
+        self.is_encrypted: bool = should_encrypt(backend.seal)
         normalize = framework_of(task).normalize_json
         self.arguments = {name: normalize(value) for name, value in given.items()}
         declared = import_string(self.name)

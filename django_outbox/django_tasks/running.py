@@ -34,8 +34,9 @@ from django_outbox.consumers.registry import (
     is_registered,
     register_declared,
 )
-from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_model_value
+from django_outbox.databases.guarding import Remedies, TransactionGuard
 from django_outbox.databases.mysql_json import json_value
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
@@ -61,8 +62,6 @@ from django_outbox.django_tasks.results import build_result, encrypt_value, erro
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import (
     EncryptionError,
-    SubjectErased,
-    is_about_erased,
     provider_outage,
 )
 from django_outbox.encryption.jwe import is_wrapper
@@ -73,11 +72,12 @@ from django_outbox.exceptions import (
     is_interrupt,
 )
 from django_outbox.foundation.logs import class_name
-from django_outbox.foundation.logs.error_details import error_traceback
+from django_outbox.foundation.logs.error_details import bare_traceback, error_traceback
 from django_outbox.foundation.orm.inserting import unless_stored
 from django_outbox.messages import Message
 from django_outbox.messages.routing import DJANGO_TASKS
 from django_outbox.models import OutboxMessage, TaskRun
+from django_outbox.parts import has_keyring
 from django_outbox.producer.packed import refuse_unstorable
 from django_outbox.producer.validation import json_text
 from django_outbox.signals import notify
@@ -120,10 +120,8 @@ def register_consumer() -> None:
 def run_task(message: Message) -> Processed:
     """Run the Django task that the message names, and store its result in its ``TaskRun`` row.
 
-    Return ``HANDLED``, or ``DUPLICATE`` if the task has already been processed, or ``ERASED`` if it
-    tried to store data for an erased person, or ``EXPIRED`` if it has missed its deadline.
-    Any other exception from the task is stored and
-    re-raised.
+    Return ``HANDLED``, or ``DUPLICATE`` if the task has already been processed, or ``EXPIRED`` if it
+    has missed its deadline. An exception from the task is stored and re-raised.
     """
     __traceback_hide__ = True
     return TaskAttempt(_EFFECTS, message).apply(message)
@@ -144,6 +142,12 @@ class TaskAttempt(Attempt):
     lease: LeasedDelivery | None
     is_called = False
     """Whether the task's function has been called."""
+    _is_success_stored = False
+
+    @property
+    def has_transaction(self) -> bool:
+        """Whether the task is not ``@non_atomic``."""
+        return is_atomic(self.message)
 
     @property
     def has_reaction(self) -> bool:
@@ -151,6 +155,10 @@ class TaskAttempt(Attempt):
         payload = self.message.payload
         is_marked = isinstance(payload, dict) and payload.get("on_give_up")
         return bool(is_marked or options_of_message(self.message).on_give_up)
+
+    def counted(self, error: BaseException, failed: Failed) -> Failed:
+        """Count no outage after the task's success is stored, because the next attempt would find that."""
+        return failed if self._is_success_stored else super().counted(error, failed)
 
     def writing(self) -> AbstractContextManager[object]:
         """Return the block in which to store a result outside the task's transaction."""
@@ -202,23 +210,19 @@ class TaskAttempt(Attempt):
                 else:
                     ack = self.before_commit
                     [processed] = apply_once(_EFFECTS, [message], call, before_commit=ack)
-                if processed is Processed.ERASED:
-                    raise SubjectErased("the task tried to store data for an erased person.")
                 if processed is Processed.HANDLED:
                     call.announce_success()
             except BaseException as raised:
                 if is_interrupt(raised):
                     raise
                 error = raised
-                processed = Processed.ERASED
                 finished = self._store_error(message, run, error)
             if error is not None:
                 # Send the signal outside the except block. Otherwise, Django's signal receiver would
                 # log the exception's text, which may contain personal data.
                 if finished:
                     _send_task_finished(message, finished)
-                if not is_about_erased(error):
-                    raise error
+                raise error
             if inbox and (isinstance(inbox, InboxCache) or not is_atomic(message)):
                 inbox.add(name, inbox_row(message))
             return processed
@@ -265,6 +269,8 @@ class TaskAttempt(Attempt):
             raise
         except Exception as error:  # A retry or a requeue would repeat work that is committed.
             self._note_error(message, run, error, is_final=True)
+        else:
+            self._is_success_stored = True
         return Processed.HANDLED
 
     def _store_error(
@@ -272,9 +278,7 @@ class TaskAttempt(Attempt):
     ) -> TaskRun | None:
         """Store the error of an attempt. Return the task's ``TaskRun`` if there will be no retry."""
         failed = self._classify(error)
-        is_final = is_about_erased(error) or (
-            not self.lease and _is_final_in_relay(message, failed)
-        )
+        is_final = not self.lease and _is_final_in_relay(message, failed)
         with suppress(DatabaseError):  # Do not hide the attempt's own error.
             run = self._note_error(message, run, error, is_final=is_final)
         return run if is_final else None
@@ -296,7 +300,7 @@ class TaskAttempt(Attempt):
         return None
 
     def _classify(self, error: BaseException) -> Failed:
-        failed = failure_of(error, runs_alias())
+        failed = self.counted(error, failure_of(error, runs_alias()))
         return result if isinstance(result := self.apply_outage_on(failed), Failed) else failed
 
 
@@ -345,7 +349,13 @@ class _Call(Effect):
     @contextmanager
     def prepared(self, consumer: Consumer, new: list[Message]) -> Iterator[Callable[[], object]]:
         self._attempt.is_called = True
-        yield partial(self._framework.call, self._result)
+        call = partial(self._framework.call, self._result)
+        if self._attempt.is_only_chance:
+            call = partial(self._attempt.use_only_chance, call)
+        yield call
+
+    def guard(self, consumer: Consumer, database: Database) -> TransactionGuard:
+        return TransactionGuard(database, Remedies(without_transaction="give the task @non_atomic"))
 
     def store(self, returned: object) -> None:
         __traceback_hide__ = True
@@ -555,14 +565,16 @@ def _add_error(
     The status is ``FAILED`` if ``is_final`` says that there will be no retry. A postponement or an
     outage is not added as an error, and a task that has succeeded is left unchanged. A task that
     has finally failed is changed only by the worker that holds its lease, after a replay. The
-    exception's message is included only if ``SHOW_ERROR_DETAILS`` allows it.
+    exception's message is included only if ``SHOW_ERROR_DETAILS`` allows it and there is no keyring,
+    with which the stored failure has it encrypted.
     """
     if isinstance(error, UnstorableReturnValue):
         error = error.__cause__ or error
     kind = type(error)
     if failed.failure not in (Failure.POSTPONED, Failure.UNAVAILABLE):
         path = f"{kind.__module__}.{kind.__qualname__}"
-        text = f"{error_traceback(error)}\n"
+        describe = bare_traceback if has_keyring() else error_traceback
+        text = f"{describe(error)}\n"
         run.errors = [*run.errors, {"exception_class_path": path, "traceback": text}]
     status = READY
     finished_at = None

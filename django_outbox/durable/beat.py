@@ -13,12 +13,12 @@ from django.db import connections
 
 from django_outbox.brokers.celery.state import is_worker
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.failures import has_keyring
 from django_outbox.databases import outbox_alias
 from django_outbox.durable.matching import is_durable
 from django_outbox.encryption.conf import DEFAULT, keyring
 from django_outbox.encryption.exceptions import EncryptionError, provider_outage
 from django_outbox.encryption.keys.fingerprints import known_fingerprints, verify_for_writing
+from django_outbox.parts import has_keyring
 
 _is_beat: Final = ContextVar("django_outbox_beat", default=False)
 

@@ -11,7 +11,6 @@ from collections.abc import Collection, Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
-from weakref import WeakKeyDictionary
 
 from django.db.models.fields.json import KT
 from kombu import Queue
@@ -58,17 +57,13 @@ _QUEUE_ATTRIBUTES: Final = {
 #: What SQS accepts. An envelope that it refuses would block those behind it.
 _VALID_GROUP: Final = re.compile(r"[!-~]{1,128}")
 _LONGEST_SQS_DELAY: Final = 900
-#: For each connection, whether it leads to another broker than the app's.
-_is_foreign: Final = WeakKeyDictionary[Any, bool]()
 
 
-def apply(app: Any, call: Captured, queue: str, connection: Any) -> dict[str, str]:
+def apply(call: Captured, queue: str, connection: Any) -> dict[str, str]:
     """Give the call its delay, warn of ignored options, and return the fields for the row's payload."""
     __traceback_hide__ = True
     for option, advice in _ignored_options(call):
         _warn(call.task, option, advice)
-    if _leads_elsewhere(app, connection):
-        _warn(call.task, "connection or producer", "The call goes to the app's broker. Omit it")
     if not queue.endswith(".fifo"):  # kombu ignores the delay there.
         _count_down(call, connection)
     if (group := call.message["properties"].get("MessageGroupId")) is None:
@@ -115,22 +110,6 @@ def _ignored_options(call: Captured) -> Iterator[tuple[str, str]]:
         if isinstance(queue, Queue):
             for name, advice in ignored_settings(queue):
                 yield f"{name} of its queue", advice
-
-
-def _leads_elsewhere(app: Any, connection: Any) -> bool:
-    if (is_foreign := _is_foreign.get(connection)) is None:
-        with app.connection_for_write() as unopened:
-            is_foreign = _is_foreign[connection] = _address(connection) != _address(unopened)
-    return is_foreign
-
-
-def _address(connection: Any) -> object:
-    if len(urls := set(connection.alt)) > 1:  # The host changes with each failover.
-        return urls
-    # kombu fills in the defaults when it copies or opens a connection.
-    host = "localhost" if connection.hostname in (None, "", "127.0.0.1") else connection.hostname
-    defaults = connection.transport.default_connection_params
-    return host, connection.port or defaults.get("port"), connection.virtual_host or "/"
 
 
 def _count_down(call: Captured, connection: Any) -> None:

@@ -7,7 +7,7 @@ it. Importing this module does not import Celery.
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from importlib.util import find_spec
@@ -20,6 +20,8 @@ from django.core.checks import CheckMessage
 from django.db import connections
 
 from django_outbox.brokers.celery.checks import outbox_app
+from django_outbox.brokers.celery.events.checks import resembles
+from django_outbox.brokers.celery.ignored_options import is_read_by
 from django_outbox.conf import celery_app_path, has_durable_setting, outbox_settings
 from django_outbox.databases import alias_for, outbox_alias
 from django_outbox.databases.features import uses_sql
@@ -40,14 +42,12 @@ _OF_CONSUMERS: Final = {
 }
 _BUILT_IN: Final = ("celery.", "django_outbox.")
 _SETTING: Final = "OUTBOX['CELERY']['DURABLE']"
-#: The packages whose task classes take a lock when a task is called.
-_LOCKING_PACKAGES: Final = ("celery_once", "celery_singleton")
 #: The keys of ``OUTBOX["CELERY"]`` that have an effect only on calls through the outbox.
-_FOR_CALLS: Final = frozenset({"OUTSIDE_TRANSACTION", "EXCLUDE", "SEAL"})
+_FOR_CALLS: Final = frozenset({"OUTSIDE_TRANSACTION", "SEAL"})
 
 
 def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check the database, the patterns, the queues, and the options of the ordinary tasks."""
+    """Check the database, the patterns, the queues, and the options of the durable tasks."""
     if not celery_app_path():
         return
     patterns = outbox_settings().celery.durable
@@ -57,15 +57,44 @@ def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
         return
     for pattern in patterns or ():
         if not any(matches(pattern, name) for name in tasks):
-            yield matches_no_task(pattern)
+            meant = _task_meant_by(pattern, tasks)
+            yield pattern_misses_task(pattern, meant) if meant else matches_no_task(pattern)
     yield from check_globs(tasks)
     if patterns:
         yield from _check_queues()
     for name, task in tasks.items():
         if _is_durable(name, task):
             yield from _check_durable(name, task)
-        elif given := [each for each in _OPTIONS if _is_option(getattr(task, each, None))]:
+
+
+def check_ignored_options(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Report the options of durable tasks on other tasks.
+
+    This is a deployment check, which workers run too, because settings for tests may leave ``DURABLE`` out.
+    """
+    if not celery_app_path():
+        return
+    for name, task in (_ordinary_tasks() or {}).items():
+        if _is_durable(name, task) or task.app.conf.task_always_eager:
+            continue
+        if given := [each for each in _OPTIONS if _is_option(task, each)]:
             yield options_without_effect(name, given)
+
+
+def _task_meant_by(pattern: str, tasks: Mapping[str, Any]) -> str:
+    """Return a task that is not durable, but would be if ``*`` crossed dots or a typo were corrected.
+
+    Without such a task, the pattern may be for an app that this process does not install.
+    """
+    exclude = outbox_settings().celery.exclude
+    missed = [
+        name
+        for name, task in tasks.items()
+        if not name.startswith(_BUILT_IN)
+        and not _is_durable(name, task)
+        and not any(matches(each, name) for each in exclude)
+    ]
+    return next((name for name in missed if resembles(pattern, name)), "")
 
 
 def _is_durable(name: str, task: Any) -> bool:
@@ -120,7 +149,7 @@ def _check_durable(name: str, task: Any) -> Iterator[CheckMessage]:
     from django_outbox.durable.consumer import read_options
 
     for option, instead in _OF_CONSUMERS.items():
-        if getattr(task, option, None) is not None:
+        if getattr(task, option, None) is not None and not is_read_by(task, option):
             yield option_of_consumers(task.name, option, instead)
     # A __call__ of the project's class may await the function.
     if iscoroutinefunction(function_of(task)):
@@ -172,9 +201,12 @@ def _ordinary_tasks() -> dict[str, Any] | None:
     return {name: task for name, task in sorted(project_app().tasks.items()) if is_ordinary(task)}
 
 
-def _is_option(value: object) -> bool:
-    """Return whether an attribute looks like one of our options, and not like a method of the task."""
-    return bool(value) and (isinstance(value, type) or not callable(value))
+def _is_option(task: Any, name: str) -> bool:
+    """Return whether the task has this option, and not a method or an attribute of its own with that name."""
+    value = getattr(task, name, None)
+    if not value or (callable(value) and not isinstance(value, type)):
+        return False
+    return not is_read_by(task, name)
 
 
 def _check_database() -> Iterator[CheckMessage]:
@@ -189,17 +221,17 @@ def _check_database() -> Iterator[CheckMessage]:
 
 
 def check_calls(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn if the outbox's Celery app is not loaded, or if shared tasks would use another app.
+    """Report that the outbox's Celery app is not loaded, or that shared tasks would use another app.
 
     Also warn about the ``rpc://`` result backend, with which calling a task needs the broker.
     """
     app = outbox_app()
     if app is None:
         given = getattr(django_settings, "OUTBOX", {}).get("CELERY") or ()
-        if _FOR_CALLS.intersection(given) and not has_durable_setting():
+        if unloaded := list(unloaded_celery_apps()):
+            yield from map(app_not_loaded, unloaded)
+        elif _FOR_CALLS.intersection(given) and not has_durable_setting():
             yield no_celery_app()
-        else:
-            yield from map(app_not_loaded, unloaded_celery_apps())
     storing = app or _durable_app()
     if storing and str(storing.conf.result_backend or "").startswith("rpc"):
         yield results_need_the_broker()
@@ -236,7 +268,7 @@ def _check_current_app(app: Any) -> Iterator[CheckMessage]:
             " of shared tasks bypass it.",
             "Remove the other app, or create it with set_as_current=False.",
         )
-    elif _is_outbox_task(symbol_by_name(current.task_cls)):
+    elif not has_durable_setting() and _is_outbox_task(symbol_by_name(current.task_cls)):
         yield _base_class_alone(f"The Celery app {current.main!r}")
 
 
@@ -256,7 +288,7 @@ def check_task_classes(**kwargs: Any) -> Iterator[CheckMessage]:
 
     from django_outbox.brokers.celery.state import uses_outbox
     from django_outbox.durable.calls.bypass import is_excluded
-    from django_outbox.durable.calls.task_classes import OutboxTask, is_for_outbox
+    from django_outbox.durable.calls.task_classes import OutboxTask, is_for_outbox, takes_a_lock
 
     app = outbox_app() or _durable_app()
     if app is None and not has_durable_setting():
@@ -274,7 +306,7 @@ def check_task_classes(**kwargs: Any) -> Iterator[CheckMessage]:
         for name, task in sorted(app.tasks.items())
         if is_for_outbox(app, name) and not is_excluded(name)
     }
-    locking = [name for name, task in tasks.items() if _takes_a_lock(task)]
+    locking = [name for name, task in tasks.items() if takes_a_lock(task)]
     if locking:
         yield unsuitable_task_class(
             locking,
@@ -296,10 +328,6 @@ def check_task_classes(**kwargs: Any) -> Iterator[CheckMessage]:
             " django_outbox.contrib.celery.OutboxTask as the last base class. Otherwise list the tasks in"
             " OUTBOX['CELERY']['EXCLUDE'].",
         )
-
-
-def _takes_a_lock(task: Any) -> bool:
-    return any(cls.__module__.partition(".")[0] in _LOCKING_PACKAGES for cls in type(task).__mro__)
 
 
 def _is_integration_loaded() -> bool:
@@ -328,13 +356,13 @@ def invalid_option(task: str, problem: str) -> checks.Error:
     )
 
 
-def options_without_effect(task: str, options: list[str]) -> checks.Warning:
-    return checks.Warning(
+def options_without_effect(task: str, options: list[str]) -> checks.Error:
+    return checks.Error(
         f"The Celery task {task!r} has {' and '.join(options)}, which has no effect because the task"
         " is not durable.",
         hint=f"Add the task to {_SETTING} and remove it from EXCLUDE, or remove the option. A task"
         " with its own Strategy cannot be durable.",
-        id="django_outbox.W307",
+        id="django_outbox.E307",
     )
 
 
@@ -343,6 +371,16 @@ def matches_no_task(pattern: str) -> checks.Warning:
         f"The pattern {pattern!r} in {_SETTING} matches no ordinary task of the Celery app.",
         hint="Use a task's full name. '*' stands for one word of a name, and '#' for any number of words.",
         id="django_outbox.W308",
+    )
+
+
+def pattern_misses_task(pattern: str, task: str) -> checks.Error:
+    return checks.Error(
+        f"The pattern {pattern!r} in {_SETTING} matches no task. Did you mean it to match {task!r},"
+        " which is not durable?",
+        hint="Check the spelling. '*' stands for one word of a name, and '#' for any number of words. If"
+        " that task must not be durable, add it to EXCLUDE.",
+        id="django_outbox.E308",
     )
 
 
@@ -366,20 +404,20 @@ def not_a_glob(key: str, pattern: str, task: str) -> checks.Warning:
     )
 
 
-def never_awaited(task: str) -> checks.Warning:
-    return checks.Warning(
+def never_awaited(task: str) -> checks.Error:
+    return checks.Error(
         f"The durable task {task!r} is an async function, which Celery does not await. Its calls can"
         " count as done although its code has not run.",
         hint="Make the task an ordinary function that calls async_to_sync().",
-        id="django_outbox.W321",
+        id="django_outbox.E321",
     )
 
 
-def option_of_consumers(task: str, option: str, instead: str) -> checks.Warning:
-    return checks.Warning(
+def option_of_consumers(task: str, option: str, instead: str) -> checks.Error:
+    return checks.Error(
         f"The durable task {task!r} has {option}, which only a consumer task uses.",
         hint=f"Use Celery's {instead}. If the attribute is your own, rename it or silence this check.",
-        id="django_outbox.W322",
+        id="django_outbox.E322",
     )
 
 
@@ -411,20 +449,20 @@ def results_need_the_broker() -> checks.Warning:
     )
 
 
-def app_not_loaded(module: str) -> checks.Warning:
-    return checks.Warning(
+def app_not_loaded(module: str) -> checks.Error:
+    return checks.Error(
         f"The module {module} makes a Celery app use the outbox, but Django does not import it at"
         " start-up, so relays would never send the stored calls.",
         hint=f"Import the app in the project's __init__.py: from {module} import app as celery_app",
-        id="django_outbox.W071",
+        id="django_outbox.E071",
     )
 
 
-def app_without_outbox(problem: str, hint: str) -> checks.Warning:
-    return checks.Warning(problem, hint=hint, id="django_outbox.W072")
+def app_without_outbox(problem: str, hint: str) -> checks.Error:
+    return checks.Error(problem, hint=hint, id="django_outbox.E072")
 
 
-def _base_class_alone(subject: str) -> checks.Warning:
+def _base_class_alone(subject: str) -> checks.Error:
     return app_without_outbox(
         f"{subject} uses OutboxTask, but the app does not send its calls through the outbox.",
         "Create the app with OutboxCelery, or pass it to send_through_outbox().",

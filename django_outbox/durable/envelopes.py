@@ -1,7 +1,6 @@
 """The envelope: the broker's message that offers one stored call to a worker.
 
-It is a wake-up with one further argument. A worker of release 0.6 ignores that argument, and finds the
-call in the database. Under the task's own name, it would run the call without a claim.
+It is a wake-up with one further argument. Under the task's own name, a worker could run the call without a claim.
 """
 
 from __future__ import annotations

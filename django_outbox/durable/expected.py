@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from django_outbox.consumers.failures import has_keyring
 from django_outbox.durable.calls.storing import as_stored, call_in
 from django_outbox.messages.routing import DURABLE_TASKS, fitting_topic
 from django_outbox.models import OutboxMessage
+from django_outbox.parts import has_keyring
 
 
 class ExpectedDurableTask:

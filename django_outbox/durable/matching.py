@@ -16,11 +16,11 @@ from celery import Task
 from django.db import Error as DatabaseError
 
 from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.state import durable_apps, is_ordinary
+from django_outbox.brokers.celery.state import durable_apps, is_ordinary, uses_outbox
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries, store_destinations
-from django_outbox.durable.calls.bypass import Bypass, is_excluded, report_bypass
+from django_outbox.durable.calls.bypass import is_excluded
 from django_outbox.durable.calls.side_connection import on_usable_connection
 from django_outbox.durable.calls.tables import may_precede_migrations
 from django_outbox.foundation.libraries.guards import needs
@@ -50,20 +50,28 @@ def has_own_strategy(task: Any) -> bool:
 
 
 def is_durable(app: Any, name: str) -> bool:
-    """Return whether the calls of the named task are to be stored.
+    """Return whether the calls of the named task stay in the database until they have run.
 
     A name that neither this process nor the database knows may belong to another project.
     """
     if app not in durable_apps or not is_selected(name):
         return False
     if (task := app.tasks.get(name)) is not None:
-        if is_ordinary(task) and has_own_strategy(task):
-            report_bypass(name, Bypass.OWN_STRATEGY)
-            return False
-        return is_ordinary(task)
-    if not (is_known := _is_stored(name)):
-        report_bypass(name, Bypass.UNKNOWN_TASK)
-    return is_known
+        return is_ordinary(task) and not has_own_strategy(task)
+    return _is_known(name)
+
+
+def is_stored(app: Any, name: str) -> bool:
+    """Return whether the calls of the named task are stored because of ``DURABLE``.
+
+    If the task is not durable, because it is unknown or has its own strategy, they are stored only until a
+    relay sends them to the broker. ``OutboxCelery`` does that by itself.
+    """
+    if app not in durable_apps or not is_selected(name):
+        return False
+    if uses_outbox(app):
+        return is_durable(app, name)
+    return is_ordinary(app.tasks.get(name))
 
 
 def durable_tasks(app: Any) -> dict[str, Any]:
@@ -89,7 +97,7 @@ def store_names(using: str) -> None:
                 row.save(using=using, update_fields=["patterns"])
 
 
-def _is_stored(name: str) -> bool:
+def _is_known(name: str) -> bool:
     key = alias, _ = outbox_alias(), current_tenant()
     names, read_at = _stored.get(key, (frozenset(), -inf))
     if name in names or monotonic() < read_at + _READ_AGAIN:

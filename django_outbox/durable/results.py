@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from django.db import connections
 
 from django_outbox.databases import Database, compat
 from django_outbox.exceptions import CallNotCommitted
 from django_outbox.foundation.orm.transactions import on_commit
+
+#: The methods of a result backend that wait for results.
+_WAITING: Final = ("wait_for_pending", "iter_native")
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,10 +35,22 @@ def note_uncommitted(database: Database, task_id: str) -> None:
 
 def guard_waiting(backend: Any) -> None:
     """Make a result backend raise ``CallNotCommitted`` instead of waiting for such a call."""
-    for name in ("wait_for_pending", "iter_native"):
+    for name in _WAITING:
         method = getattr(backend, name, None)
         if method is not None and getattr(method, "func", None) is not _wait:
             setattr(backend, name, partial(_wait, method))
+
+
+@contextmanager
+def guarding_waits(backend: Any) -> Iterator[None]:
+    """Apply ``guard_waiting()`` only during the block."""
+    added = [name for name in _WAITING if name not in vars(backend)]
+    guard_waiting(backend)
+    try:
+        yield
+    finally:
+        for name in added:
+            vars(backend).pop(name, None)
 
 
 def _wait(method: Callable[..., Any], result: Any, *args: Any, **kwargs: Any) -> Any:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from celery.exceptions import Ignore, Retry
 
 from django_outbox.brokers.celery.state import is_resending
+from django_outbox.consumers.hooks import hooks
 from django_outbox.databases import database_for, outbox_alias, set_to
 from django_outbox.databases.compat import execute_wrappers
 from django_outbox.databases.joining import Joinable
@@ -33,6 +34,12 @@ def _is_durable(app: Any, name: str) -> bool:
     from django_outbox.durable.matching import is_durable  # It imports the models.
 
     return is_durable(app, name)
+
+
+def _is_stored(app: Any, name: str) -> bool:
+    from django_outbox.durable.matching import is_stored  # It imports the models.
+
+    return is_stored(app, name)
 
 
 class NextCall(NamedTuple):
@@ -62,7 +69,7 @@ class Run:
     revoked_steps: set[str] = field(default_factory=set)
     """The ids of the later steps that the application has withdrawn."""
     has_earlier_result: bool = False
-    """Whether ``returned`` is from the result backend. The run that stored it has sent the steps that are not durable."""
+    """Whether ``returned`` is from the result backend. The run that stored it has sent the steps that are not stored."""
     has_begun: bool = False
     has_returned: bool = False
     returned: Any = field(default=None, repr=False)
@@ -195,9 +202,7 @@ def sending(name: str, message: Any, send: Callable[[], Any]) -> Any:
         sent, held = None, len(run.held)
         if run.is_making_steps and name in run.earlier_steps:
             run.earlier_steps.remove(name)
-        elif not (run.is_making_steps and run.has_earlier_result) or _is_durable(
-            run.task.app, name
-        ):
+        elif not (run.is_making_steps and run.has_earlier_result) or _is_stored(run.task.app, name):
             sent = send()
     if run.is_making_steps and len(run.held) == held:
         run.steps.append(name)
@@ -291,7 +296,7 @@ class _Surrounded:
             own = function if self.outbox_has_own_call else partial(self.run, *args, **kwargs)
             return run.call(own)
         if is_atomic(self) and _is_durable(self.app, self.name):
-            return in_transaction(_atomic(), function)
+            return in_transaction(_atomic(), partial(ending_with_retry, self, function))
         return function()
 
     def before_start(self, *args: Any, **kwargs: Any) -> Any:
@@ -308,17 +313,55 @@ class _Surrounded:
         __traceback_hide__ = True
         parent: Any = super()
         try:
-            return parent.retry(*args, **kwargs)
-        except Exception as error:
-            if (run := _run_of(self)) and not isinstance(error, Retry):
+            retry = parent.retry(*args, **kwargs)
+        except Retry as raised:
+            _note_retry(self, raised)
+            raise
+        except Exception:
+            if run := _run_of(self):
                 run.has_used_up_retries = True
             raise
+        _note_retry(self, retry)
+        return retry
+
+
+#: The atomic task whose function is running, and the retries that it has asked for.
+_retries: ContextVar[tuple[Any, list[Retry]] | None] = ContextVar(
+    "django_outbox_retries", default=None
+)
+
+
+def _note_retry(task: Any, retry: object) -> None:
+    running = _retries.get()
+    if running is not None and running[0] is task and isinstance(retry, Retry):
+        running[1].append(retry)
+
+
+def ending_with_retry(task: Any, function: Callable[[], Any]) -> Any:
+    """Return ``function()``, but raise ``Retry`` if it has called ``task.retry()`` and has not raised that.
+
+    An atomic task would otherwise commit its changes, and repeat them in the retry.
+    """
+    __traceback_hide__ = True
+    retries: list[Retry] = []
+    try:
+        with set_to(_retries, (task, retries)):
+            returned = function()
+        if retries:
+            raise retries[0]
+    except Ignore:
+        if retries:
+            raise retries[0] from None
+        raise
+    finally:
+        retries.clear()  # Their tracebacks refer to this frame.
+    return returned
 
 
 @contextmanager
 def _atomic() -> Iterator[None]:
     database = database_for(outbox_alias())
-    with database.atomic(), Joinable(database):
+    with database.atomic(), Joinable(database), hooks.storing_calls(database):
         yield
 
 

@@ -6,14 +6,12 @@ from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from django_outbox.brokers.celery import state
 from django_outbox.brokers.celery.names import CHORD_TASK
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.failures import has_keyring
-from django_outbox.context import uncommitted_consumer
-from django_outbox.databases import Database, database_for, outbox_alias, set_to
+from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.event_loops import hiding_event_loop, uses_greenlets
 from django_outbox.databases.joining import is_handlers_thread, join
 from django_outbox.databases.outboxes import outbox_in
@@ -31,12 +29,13 @@ from django_outbox.durable.calls.origin import note_origin
 from django_outbox.durable.calls.storing import (
     Captured,
     NewCall,
+    call_for_broker,
     capture,
     new_call,
     topic_of_task,
 )
 from django_outbox.durable.calls.writing import has_transaction, write_call
-from django_outbox.durable.matching import is_durable, is_selected
+from django_outbox.durable.matching import is_durable, is_selected, is_stored
 from django_outbox.durable.queues import queue_of_call, urgency_of
 from django_outbox.durable.results import note_uncommitted
 from django_outbox.durable.run import NextCall, current_run
@@ -44,6 +43,12 @@ from django_outbox.durable.waking import is_offered_at_once
 from django_outbox.exceptions import CallNotStored, MessageTooLarge
 from django_outbox.foundation.orm.transactions import on_commit
 from django_outbox.messages.routing import Kind
+from django_outbox.parts import has_keyring
+
+_NO_SINGLE_QUEUE: Final = (
+    "it is a broadcast, or its exchange and routing key do not lead to exactly one of the app's"
+    " queues. Route it to a queue whose name has at most 100 characters"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,18 +62,27 @@ class Outgoing:
     message: Any = field(repr=False)
     options: Mapping[str, Any] = field(repr=False)
 
-    def bypass(self, reason: Bypass) -> None:
-        """Send a call that cannot be stored to the broker, unless that would break a promise."""
-        task, has_key = self.app.tasks.get(self.name), KEY_OPTION in self.options
-        promises = refusals.promises_of(task, self.message.headers, has_key=has_key)
-        if reason is not Bypass.NO_SINGLE_QUEUE and refusals.would_lose_tenant(
-            self.message.headers
-        ):
-            promises.append("its tenant")
-        # Celery would drop a task from the broker if its retry failed.
-        if promises and not (state.is_resending() and current_run.get() is None):
+    def bypass(self, reason: Bypass, new: NewCall) -> None:
+        """Send a call that cannot be stored to the broker, unless it is too large or that would break a promise."""
+        promises = []
+        if new.row.kind == Kind.DURABLE_TASK:
+            promises = self.promises
+            if refusals.would_lose_tenant(self.message.headers):
+                promises.append("its tenant")
+        if (promises or reason is Bypass.TOO_LARGE) and self.may_be_refused:
             raise CallNotStored(self.name, explain(reason), promises)
         self.send_directly(reason)
+
+    @property
+    def promises(self) -> list[str]:
+        """What the project has asked for that only the call of a durable task has."""
+        task = self.app.tasks.get(self.name)
+        return refusals.promises_of(task, self.message.headers, has_key=KEY_OPTION in self.options)
+
+    @property
+    def may_be_refused(self) -> bool:
+        """False for the retry of a task from the broker, because Celery would then drop that task."""
+        return not (state.is_resending() and current_run.get() is None)
 
     def send_directly(self, reason: Bypass) -> None:
         """Send the message as Celery would have, but only after the commit if it needs that."""
@@ -84,9 +98,7 @@ class Outgoing:
 
     def joins_handler(self, database: Database, write: Callable[[], object]) -> bool:
         """Leave ``write`` with the handler if its async code makes this call, and return whether it does."""
-        # A thread with a connection may have committed the changes that its call belongs to.
-        is_independent = has_transaction(database) or database.connection.connection is not None
-        return self.can_wait and not is_independent and join(database.alias, write)
+        return self.can_wait and not has_transaction(database) and join(database.alias, write)
 
     @property
     def can_wait(self) -> bool:
@@ -105,7 +117,7 @@ class Outgoing:
 
 
 def store_if_durable(*arguments: Any) -> bool:
-    """Take care of a call and return True, or return False if its task is not durable.
+    """Take care of a call and return True, or return False if ``DURABLE`` does not cover its task.
 
     :param arguments: The fields of an ``Outgoing``.
     :raises MessageTooLarge: The call exceeds the size limit. Nothing is stored.
@@ -129,27 +141,33 @@ def _store_if_durable(outgoing: Outgoing) -> bool:
     app, name, message = outgoing.app, outgoing.name, outgoing.message
     run = current_run.get()
     is_retry = run is not None and run.is_retried_by(name, message)
-    if not is_retry and name != CHORD_TASK and not is_durable(app, name):
+    stays = is_retry or name == CHORD_TASK or is_durable(app, name)
+    if stays:
+        refusals.refuse_too_deep(topic_of_task(name, Kind.DURABLE_TASK), message)
+    elif not is_stored(app, name):
         return False
-    refusals.refuse_too_deep(topic_of_task(name, Kind.DURABLE_TASK), message)
     is_held = run is not None and (is_retry or run.holds_calls)
     keyed = outgoing.options.get(KEY_OPTION)
     reason = None
     if not is_held and name != CHORD_TASK:
-        reason = reason_to_bypass(app, name, has_key=keyed is not None, is_durable=True)
+        reason = reason_to_bypass(app, name, has_key=keyed is not None, is_durable=stays)
     note_origin(name, message.headers, is_stored=reason is None)
     if reason:
         outgoing.send_directly(reason)
         return True
     options = {key: value for key, value in outgoing.options.items() if key != KEY_OPTION}
-    # A call that can join its handler's transaction needs no warning, even from async code.
-    with set_to(uncommitted_consumer, "") if outgoing.can_wait else nullcontext():
-        call = capture(outgoing.send, outgoing.producer, name, message, options)
-    new = _row_of(outgoing, call, is_sequel=is_retry or bool(run and run.has_ended))
-    if isinstance(new, Bypass):
-        outgoing.bypass(new)
+    call = capture(outgoing.send, outgoing.producer, name, message, options)
+    queue = queue_of_call(app, call) if stays else None
+    if queue is not None:
+        new = _row_of(outgoing, call, queue, is_sequel=is_retry or bool(run and run.has_ended))
+    elif stays and outgoing.promises and outgoing.may_be_refused:
+        raise CallNotStored(name, _NO_SINGLE_QUEUE, outgoing.promises)
+    else:
+        new = call_for_broker(app, call, keyed, is_encrypted=_is_encrypted())
+    if not refusals.fits_database(new):
+        outgoing.bypass(Bypass.TOO_LARGE, new)
     elif run is not None and is_held and keyed is None:
-        run.hold(NextCall(call, new), is_retry=is_retry)
+        run.hold(NextCall(call, new), is_retry=is_retry and queue is not None)
     else:
         try:
             _write(outgoing, new)
@@ -161,28 +179,28 @@ def _store_if_durable(outgoing: Outgoing) -> bool:
     return True
 
 
-def _row_of(outgoing: Outgoing, call: Captured, *, is_sequel: bool) -> NewCall | Bypass:
-    """Return the call's outbox row, or the reason why it has none.
+def _row_of(outgoing: Outgoing, call: Captured, queue: str, *, is_sequel: bool) -> NewCall:
+    """Return the outbox row of a call that stays in the database until it has run.
 
     A retry or a next step ``is_sequel``. Refusing it for its size would fail a task that has finished.
     """
     __traceback_hide__ = True
-    queue, settings = queue_of_call(outgoing.app, call), outbox_settings()
-    if queue is None:
-        return Bypass.NO_SINGLE_QUEUE
-    run, limit = current_run.get(), settings.max_call_bytes
+    run, limit = current_run.get(), outbox_settings().max_call_bytes
     is_too_large = call.size > limit and not is_sequel
     if is_too_large and not refusals.may_be_sequel(outgoing.app, is_in_stored_call=run is not None):
         raise MessageTooLarge(topic_of_task(call.task, Kind.DURABLE_TASK), call.size, limit)
     priority = urgency_of(call, outgoing.producer.connection)
     fields = {"task": call.task, "queue_name": queue, "priority": priority}
-    fields |= broker_options.apply(outgoing.app, call, queue, outgoing.producer.connection)
+    fields |= broker_options.apply(call, queue, outgoing.producer.connection)
     fields[OFFERED] = is_offered_at_once(outgoing.app, call, has_key=KEY_OPTION in outgoing.options)
     revoked = run.revoked_steps if run else ()
     fields |= steps.fields_for(call.task, str(call.details["id"]), outgoing.message.body, revoked)
-    keyed, is_encrypted = outgoing.options.get(KEY_OPTION), settings.celery.seal or has_keyring()
-    new = new_call(call, Kind.DURABLE_TASK, fields, keyed, is_encrypted=is_encrypted)
-    return new if refusals.fits_database(new) else Bypass.TOO_LARGE
+    keyed = outgoing.options.get(KEY_OPTION)
+    return new_call(call, Kind.DURABLE_TASK, fields, keyed, is_encrypted=_is_encrypted())
+
+
+def _is_encrypted() -> bool:
+    return outbox_settings().celery.seal or has_keyring()
 
 
 def _write(outgoing: Outgoing, new: NewCall) -> None:
@@ -212,7 +230,7 @@ def _commit(outgoing: Outgoing, database: Database, new: NewCall) -> None:
     connection = database.connection
     was_open = connection.connection is not None
     if reason := write_call(database, new, is_beside=has_transaction(database)):
-        outgoing.bypass(reason)
+        outgoing.bypass(reason, new)
     has_opened = not was_open and connection.connection is not None
     if has_opened and state.is_worker_or_beat() and outgoing.app.current_worker_task is None:
         connection.close()  # Nothing else would, and the pool forks from this process.

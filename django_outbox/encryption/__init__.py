@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 from django_outbox.encryption.exceptions import (
     EncryptionError,
     ErasureRefused,
+    IndexIncomplete,
     InvalidSubject,
     JournalError,
     SearchRefused,
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
     from django_outbox.encryption.keys.keyrings import parse_keyring
     from django_outbox.encryption.masking import Undecryptable, mask, masked, stored_values
     from django_outbox.encryption.search import search_encrypted
-    from django_outbox.encryption.subjects import Erased, Subject
+    from django_outbox.encryption.subjects import Erased, Subject, erased_as_blank
     from django_outbox.encryption.typed_fields import (
         EncryptedBinaryField,
         EncryptedBooleanField,
@@ -57,7 +58,7 @@ _NAMES = {
     "keys.keyrings": ["parse_keyring"],
     "masking": ["Undecryptable", "mask", "masked", "stored_values"],
     "search": ["search_encrypted"],
-    "subjects": ["Erased", "Subject"],
+    "subjects": ["Erased", "Subject", "erased_as_blank"],
 }
 
 __all__ = [
@@ -75,6 +76,7 @@ __all__ = [
     "EncryptionError",
     "Erased",
     "ErasureRefused",
+    "IndexIncomplete",
     "InvalidSubject",
     "JournalError",
     "SearchRefused",
@@ -83,6 +85,7 @@ __all__ = [
     "Undecryptable",
     "begin_anew",
     "erase",
+    "erased_as_blank",
     "export_subject",
     "is_erased",
     "keyring",

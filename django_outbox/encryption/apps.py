@@ -18,6 +18,8 @@ from django_outbox.foundation.libraries.secret_settings import check_secrets, ma
 from django_outbox.foundation.migrating.receiver import install as install_migration_rules
 from django_outbox.foundation.startup.lazy import on_use
 
+#: An error of a check with this tag keeps a Celery worker from starting.
+_FOR_WORKERS: Final = "django_outbox_worker"
 #: The path and the tag of each check. Its module is imported when the check runs.
 _CHECKS: Final = (
     ("encryption.checks.check_keyrings", Tags.security),
@@ -56,15 +58,19 @@ class EncryptionConfig(AppConfig):
 
         # Every process runs this, so it imports as little as it can: docs/decisions/start-up.md.
         for path, tag in _CHECKS:
-            register(on_use(path), tag)
+            if tag == Tags.database:
+                register(on_use(path), tag)
+            else:
+                register(on_use(path), tag, _FOR_WORKERS)
         check_deployment = on_use("encryption.conversion.checks.check_deployment")
         register(check_deployment, Tags.security, deploy=True)
         if not apps.is_installed("django_outbox"):  # That app has the same check.
             register(check_secrets, Tags.security)
-        register(_check_subjects, Tags.models)
+        register(_check_subjects, Tags.models, _FOR_WORKERS)
         register(_check_journal, Tags.database)
-        register(compat.check_private_names, Tags.compatibility)
+        register(compat.check_private_names, Tags.compatibility, _FOR_WORKERS)
         hooks.column_finders.add(_subject_sources)
+        hooks.key_guards.add(on_use("encryption.erasure.restored_keys.refuse_restored"))
         debug.install()
         patches.install_used()
         pre_save.connect(
@@ -76,6 +82,9 @@ class EncryptionConfig(AppConfig):
         post_migrate.connect(on_use("encryption.addresses.remember_after_migrate"), sender=self)
         post_migrate.connect(fingerprints.record_after_migrate, sender=self)
         post_migrate.connect(_judge_result, sender=self)
+        post_migrate.connect(
+            on_use("encryption.indexing.building.review_after_migrate"), sender=self
+        )
 
 
 # Erasure is imported only if it has something to do. These functions decide that on each call,

@@ -21,21 +21,27 @@ from typing import Any
 
 from django.core.exceptions import EmptyResultSet, FieldError
 from django.db import models
-from django.db.models import Case, ExpressionWrapper, F, Lookup, Q, Transform, Value, When
+from django.db.models import Case, F, Lookup, Q, Transform, Value, When
 from django.db.models.expressions import Col
 from django.db.models.functions import StrIndex, Substr
-from django.db.models.lookups import Exact, GreaterThan, In, IsNull, Regex
+from django.db.models.lookups import Exact, GreaterThan, IsNull
 from django.db.models.query_utils import DeferredAttribute
 from django.utils.translation import gettext as _
 
-from django_outbox.encryption import crypto, empty_tag, patches, untagged
+from django_outbox.encryption import crypto, patches, shared_tags, untagged
 from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring, require_index
-from django_outbox.encryption.databases import without_like_index
+from django_outbox.encryption.databases import concat, misses_moved_entries, without_like_index
 from django_outbox.encryption.guards.queries import label_of
+from django_outbox.encryption.indexing.state import state_of
 from django_outbox.encryption.keys.fingerprints import verify_for_searching, verify_for_writing
 from django_outbox.encryption.keys.keyrings import Key, blind_tag, format_pae
-from django_outbox.encryption.locking_lookups import warn_if_racy
-from django_outbox.encryption.normalisers import folds_case, normalise, pinned
+from django_outbox.encryption.normalisers import (
+    first_versions,
+    folds_case,
+    normalise,
+    pinned,
+    unknown,
+)
 from django_outbox.encryption.parts import Part
 
 _NAME = re.compile(r"(?=.{1,30}$)[a-z][a-z0-9]*(_[a-z0-9]+)*")
@@ -73,7 +79,7 @@ class BlindIndexField(models.GeneratedField):
     """An indexed column that lets queries find exact values of an encrypted field.
 
     The database computes the column, so you never assign to it. For example:
-    ``BlindIndexField("tax_id", normalisers=["digits"], unique=True)``.
+    ``BlindIndexField("tax_id", normalisers=["identifier"], unique=True)``.
 
     :param source: The name of an encrypted field of the same model.
     :param normalisers: The names of the rules that decide which values count as equal.
@@ -103,7 +109,7 @@ class BlindIndexField(models.GeneratedField):
         self.source_name = source
         self.normalisers = tuple(pinned(name) for name in names)
         try:
-            self.part = Part.parse(part)
+            self.part = Part.parse(part, self.normalisers)
             _validate_name(index_name, part)
         except ValueError as error:
             raise ValueError(f"BlindIndexField({source!r}): {error}") from None
@@ -111,8 +117,9 @@ class BlindIndexField(models.GeneratedField):
         self.is_named = index_name is not None
         self.index_name = index_name or "default"
         # The label includes this hash, so that tags of an earlier definition count as missing
-        # instead of being wrong.
-        definition = sha256(format_pae("index", part or "", *self.normalisers)).hexdigest()[:8]
+        # instead of being wrong. A new version of a normaliser changes few tags, and keeps the label.
+        hashed = format_pae("index", part or "", *first_versions(self.normalisers))
+        definition = sha256(hashed).hexdigest()[:8]
         #: The text under which a named index's tags are stored. It is empty for other indexes.
         self.label = f"{index_name}-{definition}" if self.is_named else ""
         if not kwargs.get("unique"):
@@ -182,6 +189,32 @@ class BlindIndexField(models.GeneratedField):
         """The encrypted field."""
         return self.model._meta.get_field(self.source_name)
 
+    @property
+    def definition(self) -> dict[str, Any]:
+        """Everything but the key that decides the tags, as the database records it."""
+        return {
+            "normalisers": list(self.normalisers),
+            "part": self._given_part,
+            "format": self.source.index_format,
+        }
+
+    @classmethod
+    def recorded(cls, source: Any, name: str, definition: dict[str, Any]) -> BlindIndexField | None:
+        """Return an index with this ``definition``, or None if this process cannot compute its tags."""
+        index = cls(
+            source.name,
+            normalisers=definition["normalisers"],
+            index_name=None if name == "default" else name,
+            part=definition["part"],
+        )
+        index.model = source.model
+        if index.part.kind == "function":
+            try:
+                index.part.function()
+            except ImportError:
+                return None
+        return index if index.definition == definition and not unknown(index.normalisers) else None
+
     def part_of(self, text: str) -> str | None:
         """Return the normalised text that this index hashes for a plaintext value.
 
@@ -246,8 +279,7 @@ class BlindIndexField(models.GeneratedField):
             return None
         part = self.part_of(self.source.index_text(value))
         if not self.is_named:
-            # Only a lookup of the empty text finds every value that has the same tag as it.
-            return Q(**{self.source_name: value if part else ""})
+            return Q(**{self.source_name: _OwnPart(part) if shared_tags.can_share(self) else value})
         if part is None:
             return None
         return Q(**{f"{self.source_name}__{self.index_name}": _OwnPart(part)})
@@ -257,14 +289,6 @@ class BlindIndexField(models.GeneratedField):
         __traceback_hide__ = True
         part = self.part_of(text)
         return None if part is None else self._hashed(key, part)
-
-    def tag(self, text: str, using: str) -> str | None:
-        """Return the blind index tag (a keyed hash) to store for a plaintext value.
-
-        The index key is verified against its fingerprint in the database ``using``.
-        """
-        __traceback_hide__ = True
-        return self.tag_under(verify_for_writing(keyring(INDEX), using), text)
 
     def tags(self, text: str, using: str) -> list[str]:
         """Return the blind index tags (keyed hashes) to search for to find a plaintext value.
@@ -298,7 +322,7 @@ class BlindIndexField(models.GeneratedField):
 
 
 class _OwnPart(str):
-    """A result of ``part_of()``, which a lookup must not normalise again."""
+    """A result of ``part_of()``, for which a lookup finds every value that has its tag."""
 
     __slots__ = ()
 
@@ -325,7 +349,8 @@ def tag_of(value: str, *, context: str, normalisers: Iterable[str] = (), using: 
     :param value: The plaintext value.
     :param context: A name for this kind of value that nothing else uses, such as
         ``crm.customer.tax_id``. Equal values have equal tags only within one context.
-    :param normalisers: The names of the normalisers to apply to the value first.
+    :param normalisers: The names of the normalisers to apply to the value first. Nothing records
+        their versions, so a name without one means version 1 here. For addresses, use ``"email@2"``.
     :param using: The alias of the database that the tag will be written to. The key is verified
         against the fingerprint in that database.
     :returns: The tag under the primary index key, as ``<index kid>:<32 hex>``.
@@ -333,7 +358,7 @@ def tag_of(value: str, *, context: str, normalisers: Iterable[str] = (), using: 
     """
     __traceback_hide__ = True
     key = verify_for_writing(keyring(INDEX), using)
-    return _tag(key, context, normalise(value, normalisers))
+    return _tag(key, context, normalise(value, _as_stored(normalisers)))
 
 
 def tags_of(value: str, *, context: str, normalisers: Iterable[str] = (), using: str) -> list[str]:
@@ -347,8 +372,12 @@ def tags_of(value: str, *, context: str, normalisers: Iterable[str] = (), using:
     :raises EncryptionError: If the keyring ``index`` cannot be loaded or has the wrong key.
     """
     __traceback_hide__ = True
-    text = normalise(value, normalisers)
+    text = normalise(value, _as_stored(normalisers))
     return [_tag(key, context, text) for key in verify_for_searching(keyring(INDEX), using)]
+
+
+def _as_stored(normalisers: Iterable[str]) -> list[str]:
+    return [name if "@" in name else f"{name}@1" for name in normalisers]
 
 
 def _tag(key: Key, context: str, normalised: str) -> str:
@@ -441,21 +470,25 @@ class BlindExact(Lookup):
         """Return SQL that matches the value's tag under any active index key."""
         __traceback_hide__ = True
         index, tags, plaintexts = self._search_terms(connection.alias)
-        warn_if_racy(index.source, compiler.query, connection)
         name, name_params = compiler.compile(index.get_col(self.lhs.alias))
-        sql = f"{name} IN ({_placeholders(tags)})"
-        params = [*name_params, *tags]
-        if self._would_match_empty(index):
-            for condition in self._false_matches(index, connection.alias):
-                other, other_params = compiler.compile(condition)
-                sql, params = f"({sql} AND NOT ({other}))", [*params, *other_params]
-        if not (index.is_named or allows_plaintext(index.source.seal_context)):
-            return sql, params
-        # The tag is NULL if a value is plaintext or lacks the part. The negated condition must be
-        # true for such a row.
-        sql, params = f"({name} IS NOT NULL AND {sql})", [*name_params, *params]
+        raw, raw_params = compiler.compile(self.lhs)
+        # A value has no tag if it is erased, is plaintext or lacks the part. The negated condition
+        # must be true for it. For NULL the condition is unknown, as it is on a plain column.
+        is_known, params = f"{name} IS NOT NULL", [*name_params, *tags, *name_params]
+        if not index.is_named:
+            is_known = f"({is_known} OR {raw} IS NULL)"
+            params += raw_params
+        sql = f"({name} IN ({_placeholders(tags)}) AND {is_known})"
+        if by_key := self._rows_to_lock(index, tags, compiler):
+            keys, key_params = compiler.compile(by_key)
+            unindexed = concat(connection, name, "''")
+            sql = f"({keys} AND COALESCE({unindexed}, '') IN ({_placeholders(tags)}))"
+            params = [*key_params, *name_params, *tags]
+        for condition in self._false_matches(index, tags, connection.alias):
+            other, other_params = compiler.compile(condition)
+            sql = f"({sql} AND NOT ({other}))"
+            params += other_params
         if plaintexts:
-            raw, raw_params = compiler.compile(self.lhs)
             sql = f"({sql} OR {raw} IN ({_placeholders(plaintexts)}))"
             params += [*raw_params, *plaintexts]
         return sql, params
@@ -473,37 +506,43 @@ class BlindExact(Lookup):
                 either.append({"$in": [name, {"$literal": texts}]})
             else:  # MongoDB's unique index is partial, and serves only queries that name the type.
                 either.append({name: {"$in": texts, "$type": "string"}})
-        if self._would_match_empty(index):
-            for condition in self._false_matches(index, connection.alias):
-                is_meant = {"$not": [condition.as_mql(compiler, connection, as_expr=True)]}
-                either[0] = {"$and": [either[0], is_meant if as_expr else {"$expr": is_meant}]}
+        for condition in self._false_matches(index, tags, connection.alias):
+            is_meant = {"$not": [condition.as_mql(compiler, connection, as_expr=True)]}
+            either[0] = {"$and": [either[0], is_meant if as_expr else {"$expr": is_meant}]}
         return {"$or": either}
 
-    def _would_match_empty(self, index: Any) -> bool:
-        """Return whether no value is blank, but one has the tag of the empty text.
+    def _rows_to_lock(self, index: Any, tags: list[str], compiler: Any) -> Any:
+        if not misses_moved_entries(compiler.connection) or len(keyring(INDEX).active) == 1:
+            return None
+        # Only a key rotation on MySQL needs this module.
+        from django_outbox.encryption.indexing.locking import rows_to_lock
 
-        For example, the normaliser ``digits`` leaves nothing of "undefined".
-        """
-        __traceback_hide__ = True
-        if index.is_named or not index.normalisers:
-            return False
-        texts = list(map(index.source.index_text, self.values()))
-        return all(map(str.strip, texts)) and not all(map(index.part_of, texts))
+        return rows_to_lock(index, self.lhs.alias, tags, compiler)
 
-    def _false_matches(self, index: Any, using: str) -> Iterator[Any]:
-        """Yield conditions for the other values that have the tag of the empty text."""
+    def _searched(self, index: Any) -> shared_tags.Searched | None:
+        """Return the texts to compare after decrypting, or None if their tags are enough."""
         __traceback_hide__ = True
-        stored = ExpressionWrapper(self.lhs, models.TextField())
-        yield Regex(stored, crypto.EMPTY_PATTERN)
-        texts = list(map(index.source.index_text, self.values()))
-        if tokens := empty_tag.false_matches(index, texts, using):
-            yield In(stored, tokens)
+        if isinstance(self.rhs, _OwnPart) or not shared_tags.can_share(index):
+            return None
+        return shared_tags.Searched(index, list(map(index.source.index_text, self.values())))
+
+    def _false_matches(self, index: Any, tags: list[str], using: str) -> Iterable[Any]:
+        """Return conditions for the values that have one of the tags, but are different."""
+        __traceback_hide__ = True
+        searched = self._searched(index)
+        placeholders = [tag for tag in tags if tag.startswith(f"{crypto.VERSION}.")]
+        return searched.false_matches(self.lhs, placeholders, using) if searched else ()
+
+    def _meant(self, index: Any, plaintexts: list[str]) -> list[str]:
+        __traceback_hide__ = True
+        searched = self._searched(index) if plaintexts else None
+        return list(filter(searched.is_meant, plaintexts)) if searched else plaintexts
 
     def _search_terms(self, using: str) -> tuple[Any, list[str], list[str]]:
-        """Return the blind index, its tags and the plaintext values to search for.
+        """Return the blind index, its tags and the stored texts to search for.
 
-        The plaintext values find rows that have not been encrypted yet. That list is empty unless
-        the field is in ``ALLOW_PLAINTEXT`` or ``WRITE_PLAINTEXT``.
+        The texts find the rows that have not been encrypted or indexed yet. Raise
+        ``IndexIncomplete`` if the lookup could miss a row.
         """
         __traceback_hide__ = True
         column = self.lhs
@@ -528,24 +567,35 @@ class BlindExact(Lookup):
             if not parts:
                 raise EmptyResultSet
             tags = list(chain.from_iterable(map(index.tags_of_part, sorted(parts), repeat(using))))
-            placeholders, plaintexts = untagged.matching(index, parts, using)
+            placeholders, plaintexts = self._untagged(index, parts, using)
             return index, [*tags, *placeholders], plaintexts
         texts = list(map(field.index_text, self.values()))
         if not texts:
             raise EmptyResultSet
         tags = list(chain.from_iterable(map(index.tags, texts, repeat(using))))
+        _, tokens = self._untagged(index, map(index.part_of, texts), using)
         if not allows_plaintext(field.seal_context):
-            return index, tags, []
+            return index, tags, tokens
         # Only a column that is being converted needs this module.
         from django_outbox.encryption.conversion.spellings import stored_spellings
 
-        is_meant = partial(empty_tag.is_meant, index, texts)
-        texts = sorted({*texts, *stored_spellings(index, texts, tags, using)})
-        if self._would_match_empty(index):
-            texts = list(filter(is_meant, texts))
+        texts = self._meant(index, sorted({*texts, *stored_spellings(index, texts, tags, using)}))
         # Do not search for valid ciphertext as if it were plaintext, because that would find the
         # row that the ciphertext was copied from.
-        return index, tags, list(compress(texts, map(field.is_clear, texts, repeat(using))))
+        return index, tags, [*tokens, *compress(texts, map(field.is_clear, texts, repeat(using)))]
+
+    def _untagged(
+        self, index: Any, parts: Iterable[Any], using: str
+    ) -> tuple[list[str], list[str]]:
+        """Verify the stored tags, and return the placeholders and texts of the matches that have none."""
+        __traceback_hide__ = True
+        state = state_of(index.source, using)
+        state.verify(index)
+        may_be_null = state.may_lack_tags(index)
+        if not untagged.count(index, using, may_be_null=may_be_null):
+            return [], []
+        rows = untagged.lacking(index, using, may_be_null=may_be_null)
+        return untagged.matching(index, rows, set(parts), self._searched(index))
 
     def values(self) -> Iterable[Any]:
         """Return the values that the lookup searches for."""
@@ -684,11 +734,7 @@ def _unsupported(field: Any, name: str) -> FieldError:
             " To find a part of a value, use search_encrypted(), or a BlindIndexField with a part."
         )
     elif field.blind_index is None:
-        advice = (
-            " To use exact and in, add a BlindIndexField without an index_name to the model. Then"
-            " run manage.py outbox_reencrypt --index, because lookups miss the existing rows until"
-            " they are indexed."
-        )
+        advice = " To use exact and in, add a BlindIndexField without an index_name to the model."
     elif name == "iexact":
         advice = (
             " To use iexact, give the blind index a normaliser that folds case, such as casefold."

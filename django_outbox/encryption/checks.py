@@ -311,7 +311,6 @@ def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
                     )
                     hint = "Use an EncryptedJSONField, which can also store lists."
                     found.append(finding("E029", text, hint, column))
-            found += _check_str(model)
     return [*found, *_check_contexts()]
 
 
@@ -434,10 +433,11 @@ def _check_conversions(field: EncryptedField) -> Iterator[CheckMessage]:
         if (owner := _custom_class(among, method)) and not _custom_class(classes, replacement):
             text = f"{label_of(field)} is encrypted, so {owner.__name__}.{method}() is not called."
             hint = (
-                f"Do the conversion in {replacement}() of the field's class. See “Custom fields” in"
-                " docs/howto/other-packages.md, which also covers the values that are stored."
+                f"Do the conversion in {replacement}() of the field's class. If none is needed, let it"
+                " only call super(). See “Custom fields” in docs/howto/other-packages.md, which also"
+                " covers the values that are stored."
             )
-            yield finding("W295", text, hint, field)
+            yield finding("E295", text, hint, field)
 
 
 def _custom_class(classes: Iterable[type], method: str) -> type | None:
@@ -535,25 +535,6 @@ def check_part(index: BlindIndexField) -> Iterator[CheckMessage]:
             yield finding("E034", text, 'Write the part as "package.module.function@1".', index)
 
 
-def _check_str(model: type[Model]) -> Iterator[CheckMessage]:
-    # Inspect the names that __str__ uses instead of calling it, which could have side effects.
-    names = getattr(getattr(model.__str__, "__code__", None), "co_names", ())
-    if "get_username" in names:  # the __str__ of Django's user models
-        names = (*names, getattr(model, "USERNAME_FIELD", ""))
-    for field in model._meta.concrete_fields:
-        if isinstance(field, EncryptedField) and field.name in names:
-            text = (
-                f"{model._meta.label}.__str__ includes the value of {field.name!r}, which is"
-                " encrypted."
-            )
-            hint = (
-                "The result of __str__ appears in plaintext in the admin's log table, in"
-                " logs and on exception pages. Return the primary key instead. For autocomplete"
-                " widgets, define get_autocomplete_label() in an admin with BlindSearchMixin."
-            )
-            yield finding("W020", text, hint, model)
-
-
 def _check_contexts() -> Iterator[CheckMessage]:
     by_context: dict[str, list[EncryptedField]] = defaultdict(list)
     for field in encrypted_fields():
@@ -643,11 +624,3 @@ def _check_admin_class(admin: Any) -> Iterator[CheckMessage]:
             text = f"{name}.blind_search_fields names {path!r}, which has no blind index."
             hint = "Add a BlindIndexField, correct the index_name, or use decrypt_search_fields."
             yield finding("W033", text, hint, type(admin))
-    sortable = admin.list_display if admin.sortable_by is None else admin.sortable_by
-    for field in _encrypted(admin.model, sortable):
-        text = (
-            f"{name}: the list offers sorting by {field.name!r}, which is encrypted. Clicking"
-            " the column heading has no effect."
-        )
-        hint = "Leave the field out of sortable_by (or list_display)."
-        yield finding("W030", text, hint, type(admin))

@@ -8,6 +8,7 @@ APIs are not enough.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from functools import wraps
 from typing import Any
@@ -223,6 +224,16 @@ def is_in_test_case(using: str) -> bool:
     """Return whether the database with this alias is in the transaction of a ``TestCase``."""
     blocks: list[Any] = connections[using].atomic_blocks
     return any(getattr(block, "_from_testcase", False) for block in blocks[:1])
+
+
+def is_historical(model: type[Model]) -> bool:
+    """Return whether a migration has built the model from its state."""
+    return model.__module__ == "__fake__"
+
+
+def is_under_test() -> bool:
+    """Return whether a test runner has called ``setup_test_environment()`` in this process."""
+    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
 
 
 def on_commit_first(callback: Callable[[], object], using: str) -> None:

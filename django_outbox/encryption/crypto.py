@@ -64,9 +64,10 @@ TAG_LENGTH = KID_LENGTH + 1 + TAG_HEX_DIGITS
 BEFORE_NAMED = "~"
 #: The length of an encrypted empty value: 28 bytes of nonce and authentication tag, in base64.
 _SHORTEST_BODY = 38
-#: Regular expressions for the database: the end of an encrypted empty value, and a character that
-#: no token contains.
+#: Regular expressions for the database: the end of an encrypted empty value, the end of any other
+#: value, and a character that no token contains.
 EMPTY_PATTERN = f"[.][A-Za-z0-9_-]{{{_SHORTEST_BODY}}}({BEFORE_NAMED}|$)"
+FILLED_PATTERN = f"[.][A-Za-z0-9_-]{{{_SHORTEST_BODY}}}[A-Za-z0-9_-]+({BEFORE_NAMED}|$)"
 STRAY_PATTERN = "[^A-Za-z0-9_.:|~=!-]"
 
 _KID = rf"[{KID_CHARACTERS}]{{1,{KID_LENGTH}}}"

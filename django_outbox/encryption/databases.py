@@ -11,13 +11,15 @@ from pathlib import Path
 from traceback import walk_tb
 from typing import Any, Final
 
-from django.db import DatabaseError, transaction
+from django.db import DatabaseError, OperationalError, transaction
 from django.db.utils import DatabaseErrorWrapper
 
 _IS_REPLICA: Final = {
     "postgresql": "SELECT pg_is_in_recovery()",
     "mysql": "SELECT @@GLOBAL.read_only",
 }
+#: The errors of a statement that ran out of time on MySQL and MariaDB.
+_TIMED_OUT: Final = (1205, 1969, 3024)
 _TEXT_AFTER: Final = {
     "postgresql": "SUBSTR({value}, STRPOS({value}, '{prefix}') + {skip}, {length})",
     "sqlite": "SUBSTR({value}, INSTR({value}, '{prefix}') + {skip}, {length})",
@@ -43,6 +45,38 @@ def fresh_read_clause(connection: Any) -> str:
     the row, and an exclusive lock would deadlock with other processes that do the same.
     """
     return "LOCK IN SHARE MODE" if connection.vendor == "mysql" else ""
+
+
+def share_lock_clause(connection: Any) -> str:
+    """Return the clause that keeps others from changing the selected rows, or "" if there is none."""
+    return {"postgresql": "FOR SHARE", "mysql": "LOCK IN SHARE MODE"}.get(connection.vendor, "")
+
+
+def try_to_lock(connection: Any, table: str, pk: str) -> bool:
+    """Lock a row until the transaction ends, or return False after a quarter of a second. This connects.
+
+    On MySQL, everybody who asks for a shared lock on the row queues behind a statement that waits.
+    """
+    if not share_lock_clause(connection):
+        return True
+    row = f"id FROM {table} WHERE id = %s FOR UPDATE"
+    try:
+        with transaction.atomic(connection.alias), connection.cursor() as cursor:
+            if connection.vendor == "postgresql":
+                cursor.execute("SET LOCAL lock_timeout = 250")
+                cursor.execute(f"SELECT {row}", [pk])
+                cursor.execute("SET LOCAL lock_timeout = DEFAULT")
+            elif connection.mysql_is_mariadb:
+                cursor.execute(f"SET STATEMENT max_statement_time = 0.25 FOR SELECT {row}", [pk])
+            else:
+                cursor.execute(f"SELECT /*+ MAX_EXECUTION_TIME(250) */ {row}", [pk])
+    except OperationalError as error:
+        cause = error.__cause__
+        state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
+        if state == "55P03" or (error.args and error.args[0] in _TIMED_OUT):
+            return False
+        raise
+    return True
 
 
 def without_like_index(connection: Any, db_type: str) -> str:

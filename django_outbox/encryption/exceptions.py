@@ -6,8 +6,8 @@ message, and the key id, and they say what to do.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextvars import ContextVar
+import re
+from contextlib import suppress
 from typing import Any
 
 
@@ -138,16 +138,22 @@ class SearchRefused(EncryptionError):
         self.advice = advice
 
 
+class IndexIncomplete(SearchRefused):
+    """A blind index could miss a row, so a lookup or a write was refused. Nothing was changed.
+
+    Either ``outbox_reencrypt --index`` has yet to run, or this process has outdated code or keys.
+    """
+
+
 class InvalidSubject(EncryptionError, ValueError):
     """The id of the person who owns a value is missing or invalid. Nothing was written."""
 
 
 class SubjectErased(EncryptionError):
-    """The person has been erased, so no data can be stored for them. The value was not written.
+    """Data was to be stored for an erased person, or an erased value was used. Nothing was written.
 
-    If a consumer's handler raises this error, its changes are rolled back and the message is
-    acknowledged, unless that rolls an erasure back. To store data for a person who has come back,
-    call ``begin_anew()`` first.
+    If a handler or task raises this error, its message becomes a dead letter. To store data for a
+    person who has come back, call ``begin_anew()`` first.
     """
 
 
@@ -156,14 +162,19 @@ class ErasureRefused(EncryptionError):
 
 
 def is_about_erased(error: BaseException) -> bool:
-    """Return whether the error is ``SubjectErased``, or has one as its direct cause."""
-    return isinstance(error, SubjectErased) or isinstance(error.__cause__, SubjectErased)
-
-
-#: Code that handles ``SubjectErased`` sets this to a list. Each erasure then adds a function that
-#: returns whether the erasure is still in effect, which it is not after a rollback.
-erasures_made: ContextVar[list[Callable[[], bool]] | None] = ContextVar("erasures", default=None)
+    """Return whether the error, or its direct cause, comes from an erased person or value."""
+    for each in (error, error.__cause__):
+        if isinstance(each, SubjectErased):
+            return True
+        # Python, json and pydantic refuse a handler's marker without calling it, and name its class.
+        with suppress(Exception):
+            if re.search(r"\bErasedValue\b", str(each)):
+                return True
+    return False
 
 
 class JournalError(EncryptionError):
-    """The erasure journal, which records erasures outside the database, is not accessible."""
+    """The erasure journal, which records erasures outside the database, is not accessible.
+
+    It is also raised for an erased person's key that a restore has brought back.
+    """

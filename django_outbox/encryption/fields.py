@@ -13,7 +13,7 @@ not show their variables.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import Any
@@ -24,10 +24,9 @@ from django.db import DatabaseError, models
 from django.db.models.lookups import Exact
 from django.utils.translation import gettext_lazy as _
 
-from django_outbox.encryption import crypto, patches
+from django_outbox.encryption import crypto, patches, shared_tags
 from django_outbox.encryption.blind_index import BlindIndexField, lookup_for, transform_for
 from django_outbox.encryption.conf import (
-    INDEX,
     allows_plaintext,
     encryption_settings,
     keyring,
@@ -40,6 +39,7 @@ from django_outbox.encryption.exceptions import (
     DecryptionFailed,
     EncryptionError,
     EncryptionSettingsError,
+    JournalError,
     KeyringError,
     PlaintextFound,
     SubjectErased,
@@ -47,6 +47,7 @@ from django_outbox.encryption.exceptions import (
 )
 from django_outbox.encryption.guards import overwrites, uniqueness
 from django_outbox.encryption.guards.queries import expression_to_save, stored_text
+from django_outbox.encryption.indexing import writing
 from django_outbox.encryption.keys import persons
 from django_outbox.encryption.keys.fingerprints import (
     key_problem,
@@ -67,7 +68,7 @@ from django_outbox.encryption.masking import (
     needs_key,
 )
 from django_outbox.encryption.other_packages.event_tables import tracked_field
-from django_outbox.encryption.subjects import Erased, Owned, declaration
+from django_outbox.encryption.subjects import Erased, Owned, declaration, is_erased_in_message
 from django_outbox.foundation.libraries.loggers import lasting_logger
 
 logger = lasting_logger("django_outbox.encryption")
@@ -208,6 +209,18 @@ class EncryptedField(models.Field):
         """The ``BlindIndexField`` without a name, which answers ``exact``, or None."""
         return self.blind_indexes.get("default")
 
+    @property
+    def index_format(self) -> str:
+        """A name for the way in which values become the text that a blind index hashes."""
+        if isinstance(self, models.CharField | models.TextField):
+            return "text"
+        names = (
+            each.__name__
+            for each in type(self).__mro__
+            if each.__module__ == models.Field.__module__
+        )
+        return f"{next(names)}{getattr(self, 'decimal_places', '')}"
+
     # Conversions that each field type implements.
 
     def to_plaintext(self, value: Any) -> str | bytes:
@@ -344,7 +357,9 @@ class EncryptedField(models.Field):
         if isinstance(value, StoredValue):
             is_final = isinstance(value, Undecryptable | VerifiedValue)
             if is_final or not self.is_clear(value.raw, connection.alias):
-                return self.verified_text(value, connection.alias)
+                raw = self.verified_text(value, connection.alias)
+                is_loaded = carries_stored() and not is_final
+                return writing.loaded(self, raw, connection.alias) if is_loaded else raw
             value = self.read_plaintext(value.raw)
         plaintext = self.plaintext_of(value)
         if (text := self.clear_text(plaintext, connection)) is not None:
@@ -355,15 +370,19 @@ class EncryptedField(models.Field):
     def tags_for(self, plaintext: bytes, using: str) -> crypto.Tags:
         """Return the blind index tags to store with the plaintext in the database ``using``."""
         __traceback_hide__ = True
-        if not self.blind_indexes:
-            return crypto.Tags()
-        return self.tags_under(verify_for_writing(keyring(INDEX), using), plaintext)
+        return writing.tags_for(self, plaintext, using)
 
-    def tags_under(self, key: Key, plaintext: bytes) -> crypto.Tags:
-        """Return the tags of all blind indexes of this field, computed with this index key."""
+    def tags_under(
+        self, key: Key, plaintext: bytes, indexes: Iterable[BlindIndexField] | None = None
+    ) -> crypto.Tags:
+        """Return the tags of the ``indexes``, by default all of this field, under this index key."""
         __traceback_hide__ = True
         text, tag, named = plaintext.decode(), None, ""
-        for index in self.blind_indexes.values():
+        # The value may have been stored with other decimal places, or by a field of another type.
+        if not isinstance(self, models.CharField | models.TextField):
+            with suppress(ValueError):
+                text = self.index_text(self.from_plaintext(plaintext))
+        for index in indexes or self.blind_indexes.values():
             if index.is_named:
                 named += crypto.named_entry(index.label, index.tag_under(key, text))
             else:
@@ -374,13 +393,17 @@ class EncryptedField(models.Field):
         """Encrypt the value for an INSERT or UPDATE, including the literals in an expression."""
         __traceback_hide__ = True
         owner = None
+        is_checked = isinstance(value, Owned) and value.may_be_duplicate
         if isinstance(value, Owned):
-            if value.may_be_duplicate:
+            if is_checked:
                 uniqueness.refuse_taken(self, value, connection.alias)
             value, owner = value.value, value.instance
         if hasattr(value, "resolve_expression"):
             return expression_to_save(self, value)
         overwrites.refuse_mask(value)
+        shared_tags.refuse_new_letters(self, value, owner, connection.alias)
+        if not is_checked:
+            writing.renew_equal(self, value, connection.alias)
         if self.subject is not None:
             from django_outbox.encryption.erasure.fields import text_to_store
 
@@ -391,8 +414,9 @@ class EncryptedField(models.Field):
         """Return the value to save, paired with its instance if ``get_db_prep_save()`` needs that.
 
         The value is wrapped in ``Owned`` if duplicates must be checked in Python, because a
-        unique blind index can miss them while index keys rotate or the column still holds
-        plaintext. It is also wrapped if a person's own key must encrypt it.
+        unique blind index can miss them while the column still holds
+        plaintext. It is also wrapped if a person's own key must encrypt it, or if it has letters
+        that only its row may keep.
 
         Raise ``ValidationError`` if the value may have been computed from an unreadable one.
         """
@@ -403,10 +427,14 @@ class EncryptedField(models.Field):
         if add and overwrites.has_mask(value):
             value = model_instance.__dict__[self.attname] = overwrites.replacing(None, value)
         if not needs_key(value):
-            return value
-        if uniqueness.index_may_miss_duplicates(self):
+            return Owned(value, model_instance) if is_erased_in_message(value) else value
+        if uniqueness.index_may_miss_duplicates(self, is_new=add):
             return Owned(value, model_instance, may_be_duplicate=True)
-        return value if self.subject is None else Owned(value, model_instance)
+        # The wrapper also keeps a duplicate out of the variables of Django's frames.
+        is_wrapped = self.subject is not None or writing.is_unique_in_rotation(self)
+        if is_wrapped or shared_tags.index_dropping_letters(self, value):
+            return Owned(value, model_instance)
+        return value
 
     def _forget_tag(self, instance: models.Model) -> None:
         """Drop the instance's cached index tags, so that Django does not validate outdated ones."""
@@ -512,12 +540,17 @@ class EncryptedField(models.Field):
             return self._without_decrypting(value)
         # Outside of the try: a missing keyring is a configuration error, not an unreadable row.
         default_keyring = keyring()
+        is_keyless = wrapped is None and value != crypto.ERASED
+        if self.subject is not None and is_keyless and not crypto.is_per_subject(value):
+            from django_outbox.encryption.erasure.restored_keys import refuse_lost_value
+
+            refuse_lost_value(self, value)
         try:
             plaintext = self.decrypt(value, default_keyring, connection.alias, wrapped)
         except SubjectErased:
             return Erased()
-        except (KeyringError, EncryptionSettingsError):
-            raise  # The keyring of the persons' keys is missing.
+        except (KeyringError, EncryptionSettingsError, JournalError):
+            raise  # The persons' keys cannot be used, which is not the fault of this row.
         except EncryptionError as error:
             return self._unreadable(value, error, connection)
         try:
@@ -643,6 +676,7 @@ class EncryptedField(models.Field):
         value = super().clean(value, model_instance)
         if is_instance:
             overwrites.refuse_derived(self, model_instance)
+            shared_tags.refuse_new_letters(self, value, model_instance)
             self._forget_tag(model_instance)
             if self.subject is not None:
                 from django_outbox.encryption.erasure.fields import validate
@@ -681,7 +715,7 @@ class EncryptedField(models.Field):
         __traceback_hide__ = True
         value = self.value_from_object(obj)
         if isinstance(value, Erased):
-            return crypto.ERASED if carries_stored() else ""
+            return crypto.ERASED if carries_stored() else str(value)  # A handler's refuses.
         if isinstance(value, Undecryptable) and not carries_stored():
             return MASK
         return value.raw if isinstance(value, StoredValue) else super().value_to_string(obj)

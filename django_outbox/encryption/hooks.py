@@ -42,6 +42,10 @@ class Registry(Generic[Item]):
 sources: Registry[Any] = Registry()
 #: Functions that return the ``rotation.Source`` objects of model fields that need special treatment.
 column_finders: set[Callable[[], Iterable[Any]]] = set()
+#: Functions that get the id of a person's key before a value is read with it, and may raise.
+key_guards: set[Callable[[str], None]] = set()
+#: Functions that get the task's name and the headers of a Celery call, and may add to the headers.
+call_markers: set[Callable[[str, dict[str, Any]], None]] = set()
 
 #: Sent before an audited action starts, with the arguments ``report`` and ``request``. Each
 #: receiver must return a context manager, inside which the action then runs.

@@ -164,6 +164,14 @@ _searching: ContextVar[bool] = ContextVar("django_outbox_encryption_searched", d
 #: Return whether the code is running inside ``searched_values()``.
 is_searching = _searching.get
 
+_hiding: ContextVar[bool] = ContextVar("django_outbox_encryption_hidden", default=False)
+#: Return whether the code is running inside ``hidden_values()``.
+is_hiding = _hiding.get
+
+
+class ValueHidden(Exception):
+    """Code inside ``hidden_values()`` has read the attribute of an encrypted field."""
+
 
 def needs_key(value: Any) -> bool:
     """Return whether the value is plaintext that must be encrypted when it is saved.
@@ -181,6 +189,13 @@ def needs_key(value: Any) -> bool:
 def searched_values() -> Iterator[None]:
     """Decrypt values inside the block, and read unreadable ones as ``Undecryptable``, unlogged."""
     with set_to(_searching, True), set_to(_carrying, False):
+        yield
+
+
+@contextmanager
+def hidden_values() -> Iterator[None]:
+    """Decrypt nothing inside the block, and make the attributes of encrypted fields raise ``ValueHidden``."""
+    with set_to(_hiding, True), stored_values():
         yield
 
 

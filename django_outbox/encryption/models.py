@@ -1,4 +1,4 @@
-"""Models for key fingerprints, key exports and persons' keys. None stores a key in plaintext."""
+"""Models for key fingerprints, blind indexes, key exports and persons' keys. None stores a key in plaintext."""
 
 from __future__ import annotations
 
@@ -38,6 +38,31 @@ class KeyFingerprint(models.Model):
 
     def __str__(self) -> str:
         return f"{self.ring} {self.kid} {self.fingerprint}"
+
+
+class IndexRecord(models.Model):
+    """How the blind index tags of one encrypted column are made. ``indexing.records`` has the details."""
+
+    # A hash of the table and the column, so that dumps of different ages can be loaded over each other.
+    id = models.CharField(primary_key=True, max_length=32)
+    table = models.CharField(_("table"), max_length=255, db_column="table_name")
+    column = models.CharField(_("column"), max_length=255, db_column="column_name")
+    indexes = models.JSONField(_("indexes"), null=True)
+    kids = models.JSONField(_("key ids"))
+    stale = models.JSONField(_("stale indexes"))
+    unsettled_for = models.PositiveIntegerField(_("unsettled for"))
+    changed_at = models.DateTimeField(_("changed at"), db_default=Now())
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        app_label = "django_outbox_encryption"
+        verbose_name = _("index record")
+        verbose_name_plural = _("index records")
+        default_permissions = ()
+        indexes = [models.Index(name="django_outbox_index_table", fields=["table"])]
+
+    def __str__(self) -> str:
+        return f"{self.table}.{self.column}"
 
 
 class ExportedKey(models.Model):

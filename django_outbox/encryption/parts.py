@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pkgutil import resolve_name
 
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.normalisers import casefold
+from django_outbox.encryption.normalisers import Normaliser, casefold_1, email
 
 _END = re.compile(r"(first|last):([1-9][0-9]{0,2})")
 _FUNCTION = re.compile(r"(\w+(?:\.\w+)+)@[1-9][0-9]*")
@@ -30,13 +30,17 @@ class Part:
     length: int = 0
     #: The dotted path of the project's function.
     path: str = ""
+    #: How the part ``domain`` ignores case.
+    fold: Normaliser = casefold_1
 
     @classmethod
-    def parse(cls, option: object) -> Part:
+    def parse(cls, option: object, normalisers: tuple[str, ...] = ()) -> Part:
         """Return the part that the option names, or raise ``ValueError``. None is the whole value."""
         if option is None:
             return cls("whole")
         if isinstance(option, str):
+            if option == "domain" and "email@2" in normalisers:
+                return cls(option, fold=email)
             if option in ("domain", "year"):
                 return cls(option)
             if match := _END.fullmatch(option):
@@ -67,7 +71,7 @@ class Part:
             case "last":
                 return text[-self.length :]
             case "domain":
-                return casefold(text.rpartition("@")[2]).strip() if "@" in text else ""
+                return self.fold(text.rpartition("@")[2]).strip() if "@" in text else ""
             case "year":
                 return text[:4]
             case "function":
@@ -100,4 +104,4 @@ class Part:
             return year.zfill(4)
         if not isinstance(term, str):
             raise ValueError(f"expected text, got {type(term).__name__}.")
-        return casefold(term).strip().removeprefix("@") if self.kind == "domain" else term
+        return self.fold(term).strip().removeprefix("@") if self.kind == "domain" else term

@@ -15,6 +15,7 @@ Feature = Literal["fields", "blind indexes", "events with a subject"]
 #: The modules of this app whose ``install()`` each feature needs.
 _MODULES: Final[dict[Feature, tuple[str, ...]]] = {
     "fields": (
+        "admin_log",
         "autodetector",
         "guards.statements",
         "guards.overwrites",
@@ -22,10 +23,12 @@ _MODULES: Final[dict[Feature, tuple[str, ...]]] = {
         "guards.ordering",
         "xml_serializer",
         "rest_framework",
+        "other_packages.audit_names",
         "other_packages.field_maps",
     ),
-    "blind indexes": ("guards.uniqueness", "column_comments"),
-    "events with a subject": ("rest_framework",),  # A serializer may be given an erased value.
+    "blind indexes": ("guards.uniqueness", "indexing.writing", "column_comments"),
+    # A serializer may be given an erased value.
+    "events with a subject": ("rest_framework", "erased"),
 }
 
 _used: set[Feature] = set()

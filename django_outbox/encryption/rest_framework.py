@@ -12,7 +12,7 @@ from typing import Any
 from django.core.exceptions import FieldDoesNotExist, ValidationError
 from django.db.models import Model
 
-from django_outbox.encryption import compat
+from django_outbox.encryption import compat, shared_tags
 from django_outbox.encryption.guards.overwrites import refuse_mask, replacing
 from django_outbox.encryption.guards.uniqueness import (
     UniqueRule,
@@ -69,7 +69,7 @@ def _represent(original: Any, field: Any, *args: Any, **kwargs: Any) -> Any:
     """Serialise an unreadable value as ``••••••`` and an erased one as null, in any DRF field."""
     __traceback_hide__ = True
     if args and isinstance(args[0], Erased):
-        return None
+        return args[0] or None  # In a handler, this raises SubjectErased.
     if not (args and isinstance(args[0], StoredValue)):
         return original(field, *args, **kwargs)
     # In the forms of the browsable API, a checkbox or a number input would post a value of its own.
@@ -101,6 +101,7 @@ def _to_internal_value(original: Any, serializer: Any, data: Any) -> Any:
     values = original(serializer, data)
     model, instance = serializer.Meta.model, _instance_of(serializer)
     names = {each.source: name for name, each in serializer.fields.items() if each.source in values}
+    _refuse_new_letters(serializer, values, names)
     errors = {}
     for source in subject_fields_of(model):
         from django_outbox.encryption.erasure.fields import is_for_erased  # It is optional.
@@ -125,6 +126,24 @@ def _to_internal_value(original: Any, serializer: Any, data: Any) -> Any:
 
         raise exceptions.ValidationError(errors, code="erased")
     return values
+
+
+def _refuse_new_letters(serializer: Any, values: Any, names: dict[str, str]) -> None:
+    """Raise DRF's ``ValidationError`` for a value that saving would refuse because of its letters."""
+    __traceback_hide__ = True
+    for name in names.values():
+        field = serializer.fields[name]
+        source = _encrypted_source(field)
+        if source is None or not shared_tags.index_dropping_letters(source, values[field.source]):
+            continue
+        is_new = serializer.root.instance is None
+        instance = source.model() if is_new else _instance_of(serializer)
+        try:
+            shared_tags.refuse_new_letters(source, values[field.source], instance)
+        except ValidationError as error:
+            from rest_framework import exceptions  # The framework is optional.
+
+            raise exceptions.ValidationError({name: error.messages}, code=error.code) from None
 
 
 def _encrypted_source(field: Any) -> Any:

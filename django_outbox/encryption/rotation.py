@@ -46,6 +46,7 @@ from django_outbox.encryption.exceptions import (
 )
 from django_outbox.encryption.fields import EncryptedField, column_text, encrypted_fields
 from django_outbox.encryption.guards.queries import stored_text
+from django_outbox.encryption.indexing.building import Build, release_key
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.encryption.keys.keyrings import KID_LENGTH, Key, KeyState
@@ -75,10 +76,6 @@ class UnchangedRow:
 
     pk: Any
     reason: str
-
-
-#: The public name of ``UnchangedRow``, which custom ``Source`` classes import.
-Failure = UnchangedRow
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,6 +222,9 @@ def reencrypt_together(
         for source in together
         if not (isinstance(source, FieldSource) and shows_another_field(source.field, task.using))
     ]
+    builds = index_builds(active, task)
+    for build in builds.values():
+        build.begin()
     for _ in range(1 if task.dry_run else _MAX_PASSES):
         moved: Counter[str] = Counter()
         for source in active:
@@ -239,7 +239,22 @@ def reencrypt_together(
         for source in active:
             results[source.name].left = source.remaining(task)
         active = [each for each in active if results[each.name].left and moved[each.name]]
+    for source, build in builds.items():
+        result = results[source.name]
+        kids = source.census(task.using).index_kids if result.left else ()
+        build.finish(kids, result.failures)
     return list(results.values())
+
+
+def index_builds(among: Iterable[Source], task: Task) -> dict[Source, Build]:
+    """Return an object that changes the record of each column whose tags the task renews."""
+    if task.dry_run or not task.index:
+        return {}
+    return {
+        source: Build(source.field, task.using)
+        for source in among
+        if isinstance(source, FieldSource) and source.renews_tags
+    }
 
 
 def _steps(together: Sequence[Any], task: Task) -> Iterator[tuple[Source, Step]]:
@@ -310,6 +325,8 @@ def destroy(
         for location in marked:
             with location.entered():
                 fingerprints.mark_destroyed(ring, key, location.alias)
+                if ring_name == INDEX:
+                    release_key(kid, ring.primary.kid, location.alias)
         wait(NOTICED_AFTER)
         _refuse_used(ring_name, kid, ignore)
     except BaseException:
@@ -352,6 +369,9 @@ class Rewrite(NamedTuple):
 
 class FieldSource:
     """Counts and re-encrypts the stored values of one encrypted model field, for key rotation."""
+
+    #: Whether a run with ``task.index`` reaches every value.
+    renews_tags = True
 
     def __init__(self, field: EncryptedField) -> None:
         self.field = field

@@ -22,6 +22,7 @@ from django_outbox.encryption.conf import encryption_settings
 from django_outbox.encryption.exceptions import SearchRefused
 from django_outbox.encryption.guards.queries import encrypted_field_at, label_of
 from django_outbox.encryption.masking import Undecryptable, searched_values
+from django_outbox.encryption.shared_tags import unreadable_value
 from django_outbox.encryption.spelling import BETWEEN_VALUES, Word, fold, words_of
 from django_outbox.encryption.untagged import log_unreadable
 
@@ -48,7 +49,7 @@ def search_encrypted(
     """Return the rows in which every word of the text occurs in one of the encrypted fields.
 
     The search runs at once. It ignores case, accents, invisible characters and the separators in
-    names and numbers. It skips erased and unreadable values.
+    names and numbers. It skips erased values.
 
     These spellings find each other: ``Łukasz`` and ``Lukasz``, ``Strauß`` and ``Strauss``,
     ``O'Brien`` and ``OBrien``, ``Anne-Marie`` and ``Anne Marie``, Arabic and Persian forms, and
@@ -62,7 +63,8 @@ def search_encrypted(
     :param max_rows: The most rows to decrypt. The default is the setting ``SEARCH_MAX_ROWS``.
     :param max_matches: The most rows to return. The default is the setting ``SEARCH_MAX_MATCHES``.
     :returns: The queryset, filtered by the primary keys of the matches.
-    :raises SearchRefused: If there are more rows or more matches than the limits allow.
+    :raises SearchRefused: If there are more rows or more matches than the limits allow, or if a value
+        cannot be decrypted. With ``"ON_ERROR": "sentinel"``, such a value is logged and skipped.
     :raises FieldError: If a name is not an encrypted field that can be searched.
     :raises TypeError: If the queryset is sliced, or combined as by ``union()``.
     """
@@ -150,7 +152,7 @@ def searched_fields(model: type[Model], names: Sequence[str]) -> list[Any]:
 
 
 def _texts(batch: list[Any], fields: list[Any], unreadable: Counter[Any]) -> list[_Row]:
-    """Return what is searched in each row, and count the unreadable values."""
+    """Return what is searched in each row, and count the unreadable values, if they may be skipped."""
     __traceback_hide__ = True
     pks, *columns = zip(*batch, strict=True)
     texts: list[Iterable[str]] = []
@@ -158,7 +160,10 @@ def _texts(batch: list[Any], fields: list[Any], unreadable: Counter[Any]) -> lis
     for field, column in zip(fields, columns, strict=True):
         kinds = set(map(type, column))
         if Undecryptable in kinds:
-            unreadable[field] += sum(isinstance(each, Undecryptable) for each in column)
+            places = [n for n, each in enumerate(column) if isinstance(each, Undecryptable)]
+            if encryption_settings().on_error != "sentinel":
+                raise unreadable_value(column[places[0]], field, pks[places[0]])
+            unreadable[field] += len(places)
         # Their separators have a meaning: 2001 is not in 2020-01-05, and 1250 is not 12.50.
         group = figures if isinstance(field, DateField | DecimalField) else texts
         group.append(column if kinds == {str} else map(_as_text, column))

@@ -13,9 +13,10 @@ from django.db.models import Model, Q, QuerySet
 from django.db.models.constants import LOOKUP_SEP
 from django.utils.translation import gettext as _
 
-from django_outbox.encryption import untagged
+from django_outbox.encryption import shared_tags, untagged
 from django_outbox.encryption.exceptions import SearchRefused
 from django_outbox.encryption.guards.queries import encrypted_field_at
+from django_outbox.encryption.indexing.state import state_of
 from django_outbox.encryption.search import search_beside
 from django_outbox.encryption.spelling import trim, words_of
 from django_outbox.foundation.orm.databases import uses_sql
@@ -102,8 +103,12 @@ def blind_condition(queryset: QuerySet[Any], path: str, term: str) -> Q:
             can_match = bool(index.part_of(index.source.index_text(term)))
     except (TypeError, ValueError):
         can_match = False
-    if can_match and index.is_named:
-        untagged.count(index, queryset.db)
+    if can_match:
+        state = state_of(index.source, queryset.db)
+        state.verify(index)
+        untagged.count(index, queryset.db, may_be_null=state.may_lack_tags(index))
+        if shared_tags.can_share(index):
+            shared_tags.Searched(index, [term]).verify(queryset.db)
     return Q(**{path: term}) if can_match else Q()
 
 

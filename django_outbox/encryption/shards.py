@@ -25,6 +25,8 @@ class _Shards:
 
     listed: Callable[[], Sequence[str]] = tuple
     serving: Callable[[str], AbstractContextManager[object]] = nullcontext
+    repeatable: Callable[[], AbstractContextManager[object]] = nullcontext
+    """Returns a block in which a consumer's handler may write to other databases than its own."""
 
 
 shards = _Shards()
@@ -43,13 +45,17 @@ def shard_aliases() -> list[str]:
 
 @contextmanager
 def in_shard(alias: str) -> Iterator[None]:
-    """Use the keys and the outbox of this database during the block, if it is a listed one."""
+    """Use the keys and the outbox of this database during the block, if it is a listed one.
+
+    The block's work must be safe to repeat, as an erasure is, because it may commit beside a handler.
+    """
     if alias not in shard_aliases():
-        yield
+        with shards.repeatable():
+            yield
         return
     token = _active.set(alias)
     try:
-        with shards.serving(alias):
+        with shards.repeatable(), shards.serving(alias):
             yield
     finally:
         _active.reset(token)

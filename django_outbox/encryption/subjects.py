@@ -8,9 +8,15 @@ values and declarations that all code may meet, and performs no I/O. Pickles nam
 from __future__ import annotations
 
 import re
+from abc import ABCMeta
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
+from datetime import datetime, timedelta
+from decimal import Decimal
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, cast
 from uuid import UUID
 
 from django.utils.functional import Promise
@@ -163,41 +169,132 @@ class Owned:
     """Whether a query must check that the value is unique, because the blind index cannot."""
 
 
-class Erased(str, Promise):
-    """The value that is read in place of an encrypted value of an erased person.
+# Erased values.
+#
+# A page shows an erased value as a blank, but a handler would file or book that blank. A handler's marker
+# therefore refuses to be used. It is no ``str``, which ``json`` and pydantic would write without asking it.
 
-    Test for it with ``isinstance(value, Erased)``. Whatever the type of the field, it is falsy and
-    behaves like an empty string, so that templates and JSON responses keep working.
+_REFUSED = "the value belongs to an erased person. Test for it with isinstance(value, Erased)."
 
-    If it came from a model field, you can save it in an encrypted field, which then reads as
-    ``Erased`` too. Saving it in an unencrypted field raises ``SubjectErased``. If it came from the
-    payload of a message, saving it in an encrypted field raises that error as well.
+#: Whether model fields are read as ``ErasedValue``. It is true while a handler or task runs.
+refuses_blanks = ContextVar("django_outbox_refuses_blanks", default=False)
+#: While a template is rendered, the errors that erased values have raised.
+template_refusals: ContextVar[list[SubjectErased] | None] = ContextVar(
+    "django_outbox_erased_refusals", default=None
+)
 
-    It is read whatever ``ON_ERROR`` says. Forms and the admin show it as "(erased)", and refuse a
-    new value.
-    """
 
+class _Marker(Promise):
     #: Whether this marker came from a message's payload rather than from a model field.
     is_from_message = False
-
-    def __new__(cls, *, is_from_message: bool = False) -> Erased:
-        """Create the marker for an erased value. It is equal to an empty string."""
-        marker = super().__new__(cls)
-        marker.is_from_message = is_from_message
-        return marker
 
     def __repr__(self) -> str:
         return "<erased>"
 
-    def __getnewargs__(self) -> Any:
-        return ()
+    def __deepcopy__(self, memo: object) -> _Marker:
+        return self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # A row that a task has cached may be read by a view, and the other way round.
+        return type(self) if self.is_from_message else Erased, (), vars(self)
 
     def _proxy____cast(self) -> NoReturn:
         """Raise ``SubjectErased``, so that this value is not saved in an unencrypted column.
 
         Django calls this method on lazy objects when it prepares them for a query.
         """
-        raise SubjectErased(
-            "the value belongs to an erased person, so it cannot be stored or searched for. Test"
-            " for it with isinstance(value, Erased)."
-        )
+        raise SubjectErased(_REFUSED)
+
+
+class Erased(_Marker, str, metaclass=ABCMeta):
+    """The value that is read in place of an encrypted value of an erased person.
+
+    Test for it with ``isinstance(value, Erased)``. It is read whatever ``ON_ERROR`` says.
+
+    In a handler, a durable or Django task, and the Celery tasks that they call, using it as if it
+    were the value raises ``SubjectErased``. Elsewhere it is an empty string, whatever the type of
+    the field, so that lists and pages keep working. Forms and the admin show it as "(erased)", and
+    refuse a new value.
+
+    You can save it in an encrypted field, which then reads as ``Erased`` too. If it came from the
+    payload of a message, that field must have a subject, and it replaces no value of a person who is
+    not erased. Saving it anywhere else raises ``SubjectErased``.
+    """
+
+    def __new__(cls, *, is_from_message: bool = False) -> Erased:
+        """Create the marker for an erased value."""
+        # Upcasters get a blank, and ErasedMessage replaces it for the handler.
+        if refuses_blanks.get() and not is_from_message:
+            return cast("Erased", ErasedValue())
+        marker = str.__new__(cls)
+        marker.is_from_message = is_from_message
+        return marker
+
+
+class _NoAttribute(SubjectErased, AttributeError):
+    """An erased value has no attributes. Django must still be able to ask it with ``hasattr()``."""
+
+
+#: The attributes that a real value may have. Not even ``getattr()`` with a default may ask for them.
+_VALUE_ATTRIBUTES = frozenset(
+    name
+    for cls in (str, bytes, int, float, Decimal, datetime, timedelta, UUID, dict, list)
+    for name in dir(cls)
+    if not name.startswith("_")
+)
+
+
+@Erased.register
+class ErasedValue(_Marker):
+    """An ``Erased`` that raises ``SubjectErased`` when it is used as if it were the value.
+
+    Code that accepts only certain types raises its own error, which ``is_about_erased()`` recognises
+    by the name of this class.
+    """
+
+    def __init__(self, *, is_from_message: bool = False) -> None:
+        self.is_from_message = is_from_message
+
+    def __eq__(self, other: object) -> bool:
+        return other is not None and (isinstance(other, Erased) or self._refuse())
+
+    def __hash__(self) -> int:
+        self._refuse()
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name in _VALUE_ATTRIBUTES:
+            self._refuse()
+        raise _NoAttribute(_REFUSED)
+
+    def _refuse(self, *args: object) -> NoReturn:
+        error = SubjectErased(_REFUSED)
+        if (refusals := template_refusals.get()) is not None:
+            refusals.append(error)
+        raise error
+
+
+_USES = """
+    str format bytes bool int float complex index len iter contains getitem lt le gt ge
+    add radd sub rsub mul rmul truediv rtruediv floordiv rfloordiv mod pow rpow neg pos abs round
+"""
+for _name in _USES.split():
+    setattr(ErasedValue, f"__{_name}__", ErasedValue._refuse)
+
+
+def is_erased_in_message(value: object) -> bool:
+    """Return whether the value is a marker from a payload, which must not replace a living value."""
+    return isinstance(value, Erased) and value.is_from_message
+
+
+@contextmanager
+def erased_as_blank() -> Iterator[None]:
+    """Let a handler or task read erased model fields as a view does, as empty strings.
+
+    Use it as a ``with`` block or a decorator, for example around a report that lists all customers. It
+    applies to the rows that are loaded inside the block, and not to the payload of a message.
+    """
+    token = refuses_blanks.set(False)
+    try:
+        yield
+    finally:
+        refuses_blanks.reset(token)

@@ -8,6 +8,12 @@ from collections.abc import Mapping
 WRAPPER = "$jwe"
 
 
+class Placeholder:
+    """The base class of objects that replace an encrypted field which could not be decrypted."""
+
+    __slots__ = ()
+
+
 def wrap(token: str) -> dict[str, str]:
     """Return the JSON object that replaces an encrypted field in a payload.
 
@@ -23,7 +29,7 @@ def is_wrapper(value: object) -> bool:
     :param value: Any value from a payload.
     :returns: True if the value looks like a result of ``wrap()``. The content is not verified.
     """
-    return (
+    return isinstance(value, Placeholder) or (
         isinstance(value, Mapping)
         and value.keys() == {WRAPPER}
         and isinstance(value[WRAPPER], str)

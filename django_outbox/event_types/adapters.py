@@ -20,9 +20,8 @@ from functools import cache, partial
 from importlib.util import find_spec
 from typing import Any, ClassVar, Protocol, TypeAlias
 
-from django.core.serializers.json import DjangoJSONEncoder
-
 from django_outbox.event_types.schemas import Schema, escape_step
+from django_outbox.event_types.sealed_member import BodyEncoder
 from django_outbox.event_types.sensitive_fields import Mark, SensitiveFields, mark_meant_by
 
 #: A temporary JSON Schema keyword that flags fields such as pydantic's ``SecretStr`` during schema
@@ -170,6 +169,20 @@ def _refuse_one_way_fields(kind: type[Any]) -> None:
             )
 
 
+def aliases_of(definition: type[Any]) -> dict[str, set[str]]:
+    """Return the other names of pydantic's fields in a class, each with the names that it is written as."""
+    found: dict[str, set[str]] = {}
+    with suppress(NameError, TypeError):  # A class with a schema may have unresolvable type hints.
+        for kind in _classes_within(definition, set()):
+            for name, field in getattr(kind, "__pydantic_fields__", {}).items():
+                written = field.serialization_alias or name
+                choices = getattr(field.validation_alias, "choices", [field.validation_alias])
+                read = [getattr(each, "path", [each])[0] for each in choices]
+                for alias in {name, *read} - {written, None}:
+                    found.setdefault(alias, set()).add(written)
+    return found
+
+
 def _classes_within(kind: Any, seen: set[Any]) -> Iterator[type[Any]]:
     """Yield the classes that a type mentions, also in the fields of those classes."""
     for part in _parts(kind, set()):
@@ -181,8 +194,8 @@ def _classes_within(kind: Any, seen: set[Any]) -> Iterator[type[Any]]:
 
 
 @cache
-def field_values(root: Any) -> Callable[[Any], list[Any]]:
-    """Return a function that lists the field values of an object, to estimate a payload's size.
+def field_values(root: Any) -> Callable[[Any], dict[str, Any]]:
+    """Return a function that returns an object's field values by name, to estimate a payload's size.
 
     ``root`` is the payload's class, and the object is the payload or one nested in it. Values that
     serialisation might omit or change are left out, so that the estimate is never too high.
@@ -197,7 +210,7 @@ def field_values(root: Any) -> Callable[[Any], list[Any]]:
         known = (base for base in kind.__mro__ if base in known_classes and _plain_fields(base))
         return _plain_fields(next(known, kind))
 
-    return lambda value: [getattr(value, name, None) for name in names_of(value.__class__)]
+    return lambda value: {name: getattr(value, name, None) for name in names_of(value.__class__)}
 
 
 def _plain_fields(kind: type[Any]) -> tuple[str, ...]:
@@ -385,7 +398,7 @@ def _types_within(type_info: Any, seen: set[int]) -> Iterator[Any]:
 def _as_django_writes(value: Any) -> Any:
     """Convert values that msgspec does not support, such as lazy strings, as Django does."""
     __traceback_hide__ = True
-    return json.loads(json.dumps(value, cls=DjangoJSONEncoder))
+    return json.loads(json.dumps(value, cls=BodyEncoder))
 
 
 class _Pydantic:
@@ -705,17 +718,17 @@ def refuse_annotations_beside_schema(definition: type[Any], fields: SensitiveFie
             )
 
 
-def unprotected_field(kind: Any, tree: Any, is_protected: _IsProtected) -> str:
+def unprotected_field(kind: Any, tree: Any, is_protected: _IsProtected, at: str) -> str:
     """Return the path of a field that the payload's class marks but the topic does not protect.
 
-    ``kind`` is the class, and ``tree`` is the serialised payload. Such a field has an x-gdpr
-    annotation in the class, but would be sent in plaintext because the topic's schema has none.
+    ``kind`` is the class, and ``tree`` is its instance, serialised at the JSON pointer ``at``. Such a
+    field is marked in the class, but would be sent in plaintext because the topic's schema has none.
     Return an empty string if there is no such field.
     """
     __traceback_hide__ = True
     fields = _fields_of(kind)
     annotated = (field for mark in Mark for field in fields.members(tree, mark)) if fields else ()
-    return next((field.shown for field in annotated if not is_protected(field.pointer)), "")
+    return next((field.shown for field in annotated if not is_protected(at + field.pointer)), "")
 
 
 @cache

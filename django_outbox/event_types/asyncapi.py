@@ -223,6 +223,8 @@ def _changes(old: Any, new: Any, pointer: str) -> Iterator[str]:
             yield from _property_changes(old, new, at)
         elif keyword == "required":
             yield from _required_changes(old.get(keyword, []), new.get(keyword, []), at)
+        elif keyword == "additionalProperties" and _is_open(old) and _is_open(new):
+            continue  # Writing out the default changes only what enqueue() accepts.
         elif keyword not in old:
             yield f"{at}: added"
         elif keyword not in new:
@@ -240,6 +242,10 @@ def _changes(old: Any, new: Any, pointer: str) -> Iterator[str]:
                 yield f"{at}: changed"
         else:
             yield from _changes(old[keyword], new[keyword], at)
+
+
+def _is_open(schema: Mapping[str, Any]) -> bool:
+    return schema.get("additionalProperties", schema.get("unevaluatedProperties", True)) is True
 
 
 def _property_changes(old: Mapping[str, Any], new: Mapping[str, Any], at: str) -> Iterator[str]:

@@ -43,6 +43,12 @@ def instance_with_erased(kind: Any, payload: Any) -> Any:
     return _Builder(reading_library(kind).read).build(kind, payload)
 
 
+def with_erased(kind: Any, payload: Any) -> Any:
+    """Return the payload for a library to convert to ``kind``, or the instance if it has markers."""
+    __traceback_hide__ = True
+    return instance_with_erased(kind, payload) if _contains_erased(payload) else payload
+
+
 class _Builder:
     def __init__(self, read: Callable[[Any, str], Any]) -> None:
         self._read = read
@@ -80,8 +86,8 @@ class _Builder:
         is_fixed = kind is tuple and len(arguments) == len(value) and ... not in arguments
         item_types = arguments if is_fixed else [(*arguments, Any)[0]] * len(value)
         items = list(map(self.build, item_types, value))
-        if kind in (tuple, set, frozenset):
-            return kind(items)
+        if kind is tuple:  # A set stays a list, because a marker cannot be hashed.
+            return tuple(items)
         if not hasattr(kind, "__iter__"):
             raise UnreadablePayload("")
         return items

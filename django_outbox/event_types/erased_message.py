@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from django_outbox.encryption.subjects import Erased
+from django_outbox.encryption.subjects import ErasedValue
 from django_outbox.event_types.schemas import member_at, unescape_step
-from django_outbox.messages import Message, read_json
+from django_outbox.messages import Message
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -24,10 +24,12 @@ class ErasedMessage(Message):
     @cached_property
     def payload(self) -> Any:
         """The payload, with ``Erased`` in place of each personal field."""
-        payload = read_json(self.body)
+        from django_outbox.event_types.sealing import payload_with_placeholders
+
+        payload = payload_with_placeholders(self)
         for pointer in self.erased:
             parent, _, step = pointer.rpartition("/")
             container = member_at(payload, parent)
             key = int(step) if isinstance(container, list) else unescape_step(step)
-            container[key] = Erased(is_from_message=True)
+            container[key] = ErasedValue(is_from_message=True)
         return payload

@@ -7,7 +7,7 @@ from dataclasses import fields
 from typing import Any, TypeVar
 
 from django_outbox.encryption.wrapper import WRAPPER
-from django_outbox.event_types.adapters import UnreadablePayload, instance_reader
+from django_outbox.event_types.adapters import UnreadablePayload, instance_reader, plain_payload
 from django_outbox.event_types.erased_message import ErasedMessage
 from django_outbox.event_types.registry import EventType, event_types_of
 from django_outbox.event_types.schemas import escape_step
@@ -67,9 +67,26 @@ def _instance(message: Message, kind: Any, event_type: EventType) -> Any:
             from django_outbox.event_types.erased_instances import instance_with_erased
 
             return instance_with_erased(kind, message.unread().payload)
-        return instance_reader(kind)(message.body)
+        instance = instance_reader(kind)(message.body)
+        if WRAPPER in message.body:
+            _refuse_ciphertext(instance, message)
+        return instance
     except UnreadablePayload as error:
         is_declared = error.field in event_type.sensitive_fields.names
         what = f"/{escape_step(error.field)}" if is_declared else "the payload"
     reason = f"{kind.__name__} rejects {what}, although the payload matches the schema"
     raise InvalidReceivedPayload(message.topic, event_type.version, reason)
+
+
+def _refuse_ciphertext(instance: Any, message: Message) -> None:
+    """Raise ``UnknownKey`` if an unmarked field, such as a ``dict``, has taken in an undecrypted value."""
+    __traceback_hide__ = True
+    from django_outbox.event_types.sealing import find_encrypted_fields
+
+    found = [field.value for field in find_encrypted_fields(message.payload)]
+    sealed = {each[WRAPPER]: each for each in found if isinstance(each, SealedMember)}
+    if not sealed:
+        return
+    for field in find_encrypted_fields(plain_payload(instance)):
+        if field.value[WRAPPER] in sealed:
+            sealed[field.value[WRAPPER]].refuse()

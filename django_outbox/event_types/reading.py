@@ -7,7 +7,6 @@ service's key that this service does not have. The fields of an erased person be
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from copy import deepcopy
@@ -32,20 +31,23 @@ from django_outbox.event_types.registry import (
     upcast,
 )
 from django_outbox.event_types.schemas import Violation
-from django_outbox.event_types.sealed_member import SealedMember
+from django_outbox.event_types.sealed_member import BodyEncoder, SealedMember
 from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.exceptions import InvalidReceivedPayload, MalformedMessage, UnknownSchemaVersion
 from django_outbox.messages import Message, json_fault, read_json
 from django_outbox.messages.cloudevents import is_envelope
+from django_outbox.messages.routing import CALL_PREFIXES, DJANGO_TASKS
 
 #: Errors that a retry cannot fix. A missing or disabled key is not among them, because the key can
 #: be added or enabled later.
 _PERMANENT_ERRORS = (DecryptionFailed, KeyDestroyed, PlaintextFound)
+_TASK_PREFIXES = (f"{DJANGO_TASKS}.", *CALL_PREFIXES)
 #: A dummy value that has the form of an encrypted field.
 _ANY_ENCRYPTED = wrap("x.x.x.x.x")
 #: Functions that decrypt messages which have no event type, such as incoming webhooks. The key is
 #: the part of the topic before the first dot.
 _readers: dict[str, Callable[[Message], Message]] = {}
+_write_body = BodyEncoder(ensure_ascii=False).encode
 
 
 def register_reader(first_word: str, reader: Callable[[Message], Message]) -> None:
@@ -100,7 +102,7 @@ def read_message(message: Message, *, may_decrypt: bool = True) -> Message:
         # Converting an upcaster's result to JSON has turned the markers into empty strings.
         _mark_erased(find_event_type(message.topic, version), payload)
         return _erased_message(message, payload, version)
-    read = replace(message, body=json.dumps(payload, ensure_ascii=False), schema_version=version)
+    read = replace(message, body=_write_body(payload), schema_version=version)
     return _with_placeholders(read) if is_foreign else read
 
 
@@ -125,7 +127,7 @@ def _with_decrypted_envelope(message: Message) -> Message:
         if is_receivers_member(field.value[WRAPPER]) and not is_marked:
             with suppress(DecryptionFailed):  # The field then becomes a placeholder.
                 decrypt_fields([field], keyring(), message.topic, message.canonical_event_id)
-    return replace(message, body=json.dumps(payload, ensure_ascii=False))
+    return replace(message, body=_write_body(payload))
 
 
 def _read_undescribed(message: Message) -> Message:
@@ -144,7 +146,9 @@ def _read_undescribed(message: Message) -> Message:
 
     topic, event_id = message.topic, message.canonical_event_id
     if not topic_keys(topic):
-        return _with_placeholders(message) if _other_source(message) else message
+        # An event from a broker may be that of another service with the same SOURCE.
+        is_ours = message.is_own or topic.startswith(_TASK_PREFIXES)
+        return message if is_ours and not _other_source(message) else _with_placeholders(message)
     from django_outbox.event_types.sealing import (
         decrypt_fields,
         find_encrypted_fields,
@@ -158,7 +162,7 @@ def _read_undescribed(message: Message) -> Message:
             decrypt_fields([field], None, topic, event_id, message.source or "/")
     if any(find_erased_fields(payload)):
         return _erased_message(message, payload, message.schema_version)
-    return _with_placeholders(replace(message, body=json.dumps(payload, ensure_ascii=False)))
+    return _with_placeholders(replace(message, body=_write_body(payload)))
 
 
 def _with_placeholders(message: Message) -> Message:
@@ -185,12 +189,9 @@ class PartlySealedMessage(Message):
     @cached_property
     def payload(self) -> Any:
         """The payload, with a ``SealedMember`` for each field that could not be decrypted."""
-        from django_outbox.event_types.sealing import find_encrypted_fields
+        from django_outbox.event_types.sealing import payload_with_placeholders
 
-        payload = read_json(self.body)
-        for field in find_encrypted_fields(payload):
-            field.replace(SealedMember(field.value[WRAPPER], self.topic, self.source))
-        return payload
+        return payload_with_placeholders(self)
 
 
 def _erased_message(message: Message, payload: Any, version: int) -> ErasedMessage:
@@ -199,7 +200,7 @@ def _erased_message(message: Message, payload: Any, version: int) -> ErasedMessa
 
     erased = null_erased(payload)
     given = {each.name: getattr(message, each.name) for each in fields(Message)}
-    given |= {"body": json.dumps(payload, ensure_ascii=False), "schema_version": version}
+    given |= {"body": _write_body(payload), "schema_version": version}
     return ErasedMessage(**given, erased=erased)
 
 

@@ -7,22 +7,22 @@ rather than when the first event is enqueued.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any, Literal, TypeVar
-
-from django.core.serializers.json import DjangoJSONEncoder
 
 from django_outbox.encryption.normalisers import unknown
 from django_outbox.encryption.subjects import TopicSubject, declaration, topic_subjects
 from django_outbox.event_types.adapters import (
+    aliases_of,
     has_schema,
     plain_payload,
     refuse_annotations_beside_schema,
     schema_of,
 )
 from django_outbox.event_types.schemas import FORMATS_OF_MODELS, CompiledSchema, Schema
+from django_outbox.event_types.sealed_member import BodyEncoder
 from django_outbox.event_types.sensitive_fields import Mark, SensitiveFields
 from django_outbox.exceptions import InvalidReceivedPayload, OutboxError, UnknownSchemaVersion
 from django_outbox.messages.routing import form_problem
@@ -54,7 +54,7 @@ class InvalidEventType(ValueError):
     __reduce__ = OutboxError.__reduce__
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class EventType:
     """A registered event type: one version of a topic, with its class and payload validators."""
 
@@ -67,6 +67,8 @@ class EventType:
     """The validator for the plaintext payload, which producers write and handlers read."""
     wire: CompiledSchema = field(repr=False)
     """The validator for the stored and sent payload, whose personal fields are encrypted."""
+    aliases: Mapping[str, Set[str]] = field(repr=False)
+    """The other names that the class has for its fields, each with the field's names in the schema."""
     index_by: str = ""
     """The JSON pointer of the field used to search for a person's messages, or an empty string."""
     index_normalisers: tuple[str, ...] = ()
@@ -163,6 +165,7 @@ def event_type(
             topic_subjects[topic, version] = made.subject
         _latest[topic] = max(version, _latest.get(topic, 0))
         _event_types_of.cache_clear()
+        marking_event_types.cache_clear()
         return definition
 
     return register
@@ -201,6 +204,12 @@ def all_event_types() -> list[EventType]:
     return [_registered[key] for key in sorted(_registered)]
 
 
+@cache
+def marking_event_types() -> tuple[EventType, ...]:
+    """Return the event types that have a personal or forbidden field."""
+    return tuple(each for each in all_event_types() if each.sensitive_fields.root.marks_below)
+
+
 def _make(topic: str, version: int, definition: type[Any]) -> EventType:
     """Compile the class's schema, and return an event type without options."""
     if type(version) is not int or not 1 <= version <= 32_767:
@@ -216,7 +225,9 @@ def _make(topic: str, version: int, definition: type[Any]) -> EventType:
     if has_schema(definition):
         refuse_annotations_beside_schema(definition, fields)
     wire = CompiledSchema(fields.wire_schema(SEALED_MEMBER, sealed_secret), formats)
-    return EventType(topic, version, definition, schema, fields, clear, wire)
+    return EventType(
+        topic, version, definition, schema, fields, clear, wire, aliases_of(definition)
+    )
 
 
 def _with_subject(made: EventType, subject: object, encrypt_with: str) -> EventType:
@@ -332,7 +343,7 @@ def _upcast_result(topic: str, version: int, step: Upcaster, result: Any) -> tup
             )
         reached = later[0]
     try:
-        text = json.dumps(plain_payload(result), cls=DjangoJSONEncoder, allow_nan=False)
+        text = json.dumps(plain_payload(result), cls=BodyEncoder, allow_nan=False)
     except (TypeError, ValueError, RecursionError):
         text = ""  # The error is not chained, because it may quote a value.
     if not text:

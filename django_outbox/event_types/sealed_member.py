@@ -2,33 +2,30 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any, NoReturn
 
 from django_outbox.encryption.exceptions import EncryptionError, UnknownKey
-from django_outbox.encryption.wrapper import WRAPPER, wrap
-
-#: The modules of serialisers that call ``len()`` on every dictionary. They may do so on a
-#: ``SealedMember`` without an error.
-_WRITERS = frozenset({"json.encoder", "celery.utils.saferepr"})
+from django_outbox.encryption.wrapper import WRAPPER, Placeholder, is_wrapper, wrap
+from django_outbox.foundation.libraries.json_encoder import ExactJSONEncoder
 
 
-class SealedMember(dict[str, str]):
+class SealedMember(Placeholder):
     """A placeholder for a field in another service's event that this service cannot decrypt.
 
-    Its ``repr()`` names the missing key and the service that owns the key. In JSON it is written as
-    it was received, ``{"$jwe": "…"}``, so a handler can still store the whole payload. Using it as
-    if it were the decrypted value raises ``UnknownKey``, which explains how to get the key.
+    Its ``repr()`` names the missing key and the service that owns the key. Using it as if it were the
+    decrypted value raises ``UnknownKey``, which explains how to get the key. It cannot be written as
+    JSON either. To store an event as it was received, use ``message.body``.
 
-    :param token: The encrypted value, as a JWE in compact form.
+    :param token: The encrypted value, as a JWE in compact form. ``member["$jwe"]`` returns it.
     :param topic: The topic of the event.
     :param source: The service that sent the event.
     """
 
-    __slots__ = ("source", "topic")
+    # Do not derive this class from dict, whose items JSON libraries read without calling any method.
+    __slots__ = ("_token", "source", "topic")
 
     def __init__(self, token: str, topic: str, source: str) -> None:
-        super().__init__(wrap(token))
+        self._token = token
         self.topic = topic
         self.source = source
 
@@ -48,20 +45,16 @@ class SealedMember(dict[str, str]):
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self[WRAPPER], self.topic, self.source)
 
-    def __eq__(self, other: object) -> bool:
-        return super().__eq__(other) if isinstance(other, dict) else self.refuse()
+    def __eq__(self, other: Any) -> bool:
+        if not is_wrapper(other) or other[WRAPPER] != self._token:
+            self.refuse()
+        return True
 
-    def __ne__(self, other: object) -> bool:
-        return not self == other
+    def __hash__(self) -> NoReturn:
+        self.refuse()
 
-    def __len__(self) -> int:
-        """Raise ``UnknownKey``, because the length of the decrypted value is not known.
-
-        This also makes a truth test fail. Only serialisers such as ``json`` get the dictionary's
-        real length, 1, so that the payload can still be stored.
-        """
-        caller = sys._getframe(1).f_globals.get("__name__")
-        return 1 if caller in _WRITERS else self.refuse()
+    def __getitem__(self, name: str) -> str:
+        return self._token if name == WRAPPER else self.refuse()
 
     def __contains__(self, name: object) -> bool:
         return name == WRAPPER or self.refuse()
@@ -112,8 +105,16 @@ class SealedMember(dict[str, str]):
 #: must therefore raise. They are set on the class, because Python does not look them up through
 #: ``__getattr__``.
 _READING = """
-    str format bytes int float index iter missing hash lt le gt ge
+    str format bytes bool len int float index iter lt le gt ge
     add radd sub rsub mul rmul truediv rtruediv floordiv rfloordiv mod rmod neg abs round
 """
-for _name in ("values", *(f"__{name}__" for name in _READING.split())):
-    setattr(SealedMember, _name, SealedMember.refuse)
+for _name in _READING.split():
+    setattr(SealedMember, f"__{_name}__", SealedMember.refuse)
+
+
+class BodyEncoder(ExactJSONEncoder):
+    """The JSON encoder for the body of a received message, in which undecrypted fields stay as they were."""
+
+    def default(self, o: Any) -> Any:
+        __traceback_hide__ = True
+        return wrap(o[WRAPPER]) if isinstance(o, SealedMember) else super().default(o)

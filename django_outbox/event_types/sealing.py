@@ -32,6 +32,7 @@ from django_outbox.encryption.exceptions import (
 )
 from django_outbox.encryption.jwe import (
     WRAPPER,
+    erased_member,
     is_wrapper,
     member_binding,
     open_member,
@@ -50,6 +51,7 @@ from django_outbox.event_types.schemas import escape_step, member_at
 from django_outbox.event_types.sealed_member import SealedMember
 from django_outbox.event_types.sensitive_fields import Mark, Member
 from django_outbox.exceptions import InvalidPayload
+from django_outbox.messages import Message, read_json
 from django_outbox.messages.routing import CALL_PREFIXES, DJANGO_TASKS, DOCUMENT_PREFIXES
 
 #: The name of the payload field that holds the content of an e-mail or an incoming webhook.
@@ -79,7 +81,10 @@ def encrypt_payload(
             )
             raise InvalidPayload(event_type.topic, "payload", reason)
         if fetches_key:
-            [key] = keys_for([(subject, event_type.topic)], using)
+            [key] = keys_for([subject], using)
+            if key is None:
+                mark_as_erased(event_type, payload, message_id, using)
+                return "", subject
         else:
             key = SubjectSecret("0" * KEY_ID_LENGTH, os.urandom(32))
     if event_type.has_personal:
@@ -87,20 +92,37 @@ def encrypt_payload(
     return index_tag, subject
 
 
-def keys_for(events: Sequence[tuple[Subject, str]], using: str) -> Iterator[SubjectSecret]:
-    """Fetch the keys for these (person, topic) pairs at once, and yield them in the same order.
-
-    :raises SubjectErased: If the next person was erased.
-    """
+def keys_for(subjects: Sequence[Subject], using: str) -> Iterator[SubjectSecret | None]:
+    """Fetch these persons' keys at once, and yield them in order, with None for an erased person."""
     __traceback_hide__ = True
     # Only a project with subjects loads erasure.
-    from django_outbox.encryption.erasure.keys import erased_error, secrets_for_writing
+    from django_outbox.encryption.erasure.keys import secrets_for_writing
+    from django_outbox.encryption.erasure.restored_keys import refuse_restored
 
-    keys = secrets_for_writing({subject for subject, _ in events}, using)
-    for subject, topic in events:
-        if (key := keys[subject]) is None:
-            raise erased_error(subject, topic)
+    keys = secrets_for_writing(set(subjects), using)
+    for subject in subjects:
+        if (key := keys[subject]) is not None:
+            refuse_restored(key.key_id)
         yield key
+
+
+def mark_as_erased(event_type: EventType, payload: Any, message_id: UUID, using: str) -> None:
+    """Replace the empty personal fields of a new event about an erased person, as an erasure does.
+
+    :raises SubjectErased: If a personal field has a value.
+    """
+    __traceback_hide__ = True
+    for field in event_type.sensitive_fields.members(payload, Mark.SENSITIVE):
+        if field.value not in (None, "", [], {}):
+            raise SubjectErased(
+                f"the person has been erased, so {field.shown} cannot have a value. Pass None or"
+                " leave the field out. Only if the person has come back, call begin_anew() first.",
+                place=event_type.topic,
+            )
+        default_keyring = keyring()
+        verify_for_writing(default_keyring, using)
+        binding = field.binding(event_type.topic, message_id)
+        field.replace(wrap(erased_member(keyring=default_keyring, **binding)))
 
 
 def encrypt_fields(
@@ -222,6 +244,15 @@ def find_encrypted_fields(payload: Any, pointer: str = "") -> Iterator[Member]:
     """
     __traceback_hide__ = True
     return _fields_matching(is_wrapper, payload, pointer)
+
+
+def payload_with_placeholders(message: Message) -> Any:
+    """Return the message's payload, with a ``SealedMember`` for each field that is still encrypted."""
+    __traceback_hide__ = True
+    payload = read_json(message.body)
+    for field in find_encrypted_fields(payload):
+        field.replace(SealedMember(field.value[WRAPPER], message.topic, message.source))
+    return payload
 
 
 def find_erased_fields(payload: Any) -> Iterator[Member]:

@@ -74,13 +74,13 @@ _CONDITIONS = ("if", "then", "else")
 #: Keywords whose subschemas describe the same value as the enclosing schema.
 _OF_THE_VALUE = ("allOf", "anyOf", "oneOf", *_CONDITIONS, "dependentSchemas")
 #: Keywords for the fields that match neither ``properties`` nor ``patternProperties``.
-_OF_OTHER_MEMBERS = ("additionalProperties", "unevaluatedProperties")
+OF_OTHER_MEMBERS = ("additionalProperties", "unevaluatedProperties")
 #: Keywords for the array items that follow the items described by ``prefixItems``.
-_OF_OTHER_ITEMS = ("items", "unevaluatedItems")
+OF_OTHER_ITEMS = ("items", "unevaluatedItems")
 _OF_ANYTHING = (
     *_OF_THE_VALUE,
-    *("properties", "patternProperties", *_OF_OTHER_MEMBERS),
-    *("prefixItems", *_OF_OTHER_ITEMS),
+    *("properties", "patternProperties", *OF_OTHER_MEMBERS),
+    *("prefixItems", *OF_OTHER_ITEMS),
 )
 #: The keywords that refer to another part of the schema. A nested ``$id`` is not allowed, so
 #: ``$dynamicRef`` has only one possible target and can be treated like ``$ref``.
@@ -127,11 +127,11 @@ class SensitiveFields:
     def __init__(self, schema: Schema) -> None:
         self._schema: Schema = _copied(schema)
         self._refuse_nested_ids()
-        self._positions: dict[frozenset[int], _PayloadPosition] = {}
-        self._root = self.position([self._schema])
+        self._positions: dict[frozenset[int], PayloadPosition] = {}
+        self.root = self.position([self._schema])
         self._reached = {id(node) for node in self.reachable([self._schema], _OF_ANYTHING)}
         self._refuse_marks_without_effect()
-        if self._root.marks:
+        if self.root.marks:
             raise ValueError(
                 "an x-gdpr annotation cannot be applied to the whole payload. Annotate each"
                 " personal field instead."
@@ -143,24 +143,45 @@ class SensitiveFields:
 
         Fields nested inside a marked field are not yielded separately.
         """
-        if mark in self._root.marks_below:
-            yield from _walk(self._root, payload, "", "", mark)
+        if mark in self.root.marks_below:
+            yield from _walk(self.root, payload, "", "", mark)
 
     def any(self, mark: Mark) -> bool:
         """Return whether the schema marks any field with ``mark`` (personal or forbidden)."""
-        return mark in self._root.marks_below
+        return mark in self.root.marks_below
 
     @property
     def names(self) -> frozenset[str]:
         """The names of the payload's top-level fields that the schema declares."""
-        return self._root.names
+        return self.root.names
 
     def marked_steps(self) -> set[str]:
         """Return the top-level fields that are or contain a personal or forbidden field.
 
         Each name is escaped as a segment of a JSON pointer.
         """
-        return {step for step, position in self._root.below() if position.marks_below}
+        return {step for step, position in self.root.below() if position.marks_below}
+
+    def marked_names(self) -> set[tuple[str, str]]:
+        """Return the name of each personal or forbidden field, after that of the field that contains it.
+
+        The first name is empty at the top level. A marked array item counts under its array's name.
+        """
+        seen: set[tuple[str, str, PayloadPosition]] = set()
+        waiting = [("", "", self.root)]
+        while waiting:
+            parent, name, position = entry = waiting.pop()
+            if entry in seen or not position.marks_below:
+                continue
+            seen.add(entry)
+            if position.marks:
+                continue
+            for step, below in position.below():
+                if unescape_step(step) in position.names:
+                    waiting.append((name, unescape_step(step), below))
+                else:
+                    waiting.append((parent, name, below))
+        return {(parent, name) for parent, name, position in seen if position.marks and name}
 
     def cover(self, pointer: str, mark: Mark) -> bool:
         """Return whether the schema puts ``mark`` on the field at the JSON pointer or on a parent."""
@@ -178,12 +199,18 @@ class SensitiveFields:
         """Return whether the schema describes the field at the JSON pointer."""
         return pointer != "" and all(position.described for position in self._along(pointer))
 
+    def is_uuid(self, pointer: str) -> bool:
+        """Return whether the schema says that the field at the JSON pointer holds a UUID."""
+        *_, position = self._along(pointer)
+        nodes = self.reachable(position.described, _OF_THE_VALUE)
+        return any(node.get("format") == "uuid" for node in nodes)
+
     def can_select(self, pattern: str) -> bool:
         """Return whether a JSON pointer, in which ``*`` is any name or index, can match a described field.
 
         A field inside a personal field does not count, because that is encrypted as a whole.
         """
-        positions = {self._root}
+        positions = {self.root}
         for step in pattern.split("/")[1:]:
             plain = [each for each in positions if not each.marks]
             if step == "*":
@@ -237,8 +264,8 @@ class SensitiveFields:
 
     # These methods treat the schema as a graph in which each JSON object is a node.
 
-    def position(self, described: list[Any]) -> _PayloadPosition:
-        """Return the ``_PayloadPosition`` for the subschemas that describe one value in a payload.
+    def position(self, described: list[Any]) -> PayloadPosition:
+        """Return the ``PayloadPosition`` for the subschemas that describe one value in a payload.
 
         It tells which ``x-gdpr-…`` annotations apply to that value, and leads to the positions of
         its fields and items. Positions are cached because every ``enqueue()`` walks a payload.
@@ -248,7 +275,7 @@ class SensitiveFields:
         key = frozenset(map(id, described))
         found = self._positions.get(key)
         if found is None:
-            found = self._positions[key] = _PayloadPosition(self, described)
+            found = self._positions[key] = PayloadPosition(self, described)
         return found
 
     def reachable(self, nodes: Iterable[Any], keywords: Iterable[str]) -> list[Schema]:
@@ -263,13 +290,13 @@ class SensitiveFields:
                 waiting += [self._resolve(str(node[key])) for key in REFERENCES if key in node]
         return list(found.values())
 
-    def _along(self, pointer: str) -> Iterator[_PayloadPosition]:
-        position = self._root
+    def _along(self, pointer: str) -> Iterator[PayloadPosition]:
+        position = self.root
         for step in pointer.split("/")[1:]:
             position = self._step(position, step)
             yield position
 
-    def _step(self, position: _PayloadPosition, step: str) -> _PayloadPosition:
+    def _step(self, position: PayloadPosition, step: str) -> PayloadPosition:
         name = unescape_step(step)
         index = position_of(name)
         items = [] if index is None else position.describing_item(index)
@@ -334,7 +361,7 @@ class SensitiveFields:
 
     def _refuse_half_marked(self) -> None:
         seen: set[int] = set()
-        waiting = [("", self._root)]
+        waiting = [("", self.root)]
         while waiting:
             shown, position = waiting.pop()
             if id(position) in seen:
@@ -350,18 +377,18 @@ class SensitiveFields:
             waiting += [(f"{shown}/{step}", below) for step, below in position.below()]
 
 
-class _PayloadPosition:
+class PayloadPosition:
     """The subschemas that describe one value in a payload, and their x-gdpr annotations."""
 
     def __init__(self, fields: SensitiveFields, described: list[Any]) -> None:
         self._fields = fields
         self.described = described
-        self._nodes = fields.reachable(described, _OF_THE_VALUE)
+        self.nodes = fields.reachable(described, _OF_THE_VALUE)
         # Use a tuple because a set would hash the enum in Python code, which is slow, for every
         # field of every payload.
-        self.marks = _marks(self._nodes)
-        self._members: dict[str, _PayloadPosition] = {}
-        self._items: dict[int, _PayloadPosition] = {}
+        self.marks = _marks(self.nodes)
+        self._members: dict[str, PayloadPosition] = {}
+        self._items: dict[int, PayloadPosition] = {}
 
     @cached_property
     def marks_below(self) -> tuple[Mark, ...]:
@@ -371,18 +398,28 @@ class _PayloadPosition:
     @cached_property
     def is_secret(self) -> bool:
         """Whether this value was declared with a pydantic secret type, such as ``SecretStr``."""
-        return any(node.get("writeOnly") is True for node in self._nodes)
+        return any(node.get("writeOnly") is True for node in self.nodes)
 
     @cached_property
     def names(self) -> frozenset[str]:
         """The field names that the schema lists under ``properties`` for this value."""
-        return frozenset(name for node in self._nodes for name in node.get("properties", ()))
+        return frozenset(name for node in self.nodes for name in node.get("properties", ()))
+
+    @cached_property
+    def marking_nodes(self) -> list[Schema]:
+        """The subschemas of this value that mark one of its fields or items, or something inside those."""
+        keywords = [each for each in _OF_ANYTHING if each not in _OF_THE_VALUE]
+        return [
+            node
+            for node in self.nodes
+            if self._fields.position(list(_subschemas(node, keywords))).marks_below
+        ]
 
     @cached_property
     def _leading(self) -> int:
-        return max((len(node.get("prefixItems", ())) for node in self._nodes), default=0)
+        return max((len(node.get("prefixItems", ())) for node in self.nodes), default=0)
 
-    def member(self, name: str) -> _PayloadPosition:
+    def member(self, name: str) -> PayloadPosition:
         """Return the subschemas and annotations that apply to this object's field ``name``."""
         found = self._members.get(name)
         if found is None:
@@ -391,7 +428,7 @@ class _PayloadPosition:
                 self._members[name] = found
         return found
 
-    def item(self, index: int) -> _PayloadPosition:
+    def item(self, index: int) -> PayloadPosition:
         """Return the subschemas and annotations that apply to this array's item at ``index``."""
         index = min(index, self._leading)  # All items after prefixItems share one position.
         found = self._items.get(index)
@@ -402,33 +439,31 @@ class _PayloadPosition:
     def describing_member(self, name: str) -> list[Any]:
         """Return the schema nodes that describe the field with this name."""
         found: list[Any] = []
-        for node in self._nodes:
+        for node in self.nodes:
             members, patterns = node.get("properties", {}), node.get("patternProperties", {})
             named = [members[name]] if name in members else []
             named += [below for pattern, below in patterns.items() if name_matches(pattern, name)]
-            found += named or _subschemas(node, _OF_OTHER_MEMBERS)
+            found += named or _subschemas(node, OF_OTHER_MEMBERS)
         return found
 
     def describing_item(self, index: int) -> list[Any]:
         """Return the schema nodes that describe the array item at this index."""
         found: list[Any] = []
-        for node in self._nodes:
+        for node in self.nodes:
             leading = node.get("prefixItems", ())
-            found += (
-                [leading[index]] if index < len(leading) else _subschemas(node, _OF_OTHER_ITEMS)
-            )
+            found += [leading[index]] if index < len(leading) else _subschemas(node, OF_OTHER_ITEMS)
         return found
 
-    def below(self) -> Iterator[tuple[str, _PayloadPosition]]:
+    def below(self) -> Iterator[tuple[str, PayloadPosition]]:
         """Yield a pair for each field or array item that the schema describes inside this value.
 
-        The pair holds the path segment to show in error messages and the ``_PayloadPosition``.
+        The pair holds the path segment to show in error messages and the ``PayloadPosition``.
         """
         yield from ((escape_step(name), self.member(name)) for name in self.names)
         yield from ((str(index), self.item(index)) for index in range(self._leading + 1))
-        patterns = _subschemas_of_all(self._nodes, ("patternProperties",))
+        patterns = _subschemas_of_all(self.nodes, ("patternProperties",))
         yield from (("*", self._fields.position([below])) for below in patterns)
-        yield "*", self._fields.position(_subschemas_of_all(self._nodes, _OF_OTHER_MEMBERS))
+        yield "*", self._fields.position(_subschemas_of_all(self.nodes, OF_OTHER_MEMBERS))
 
 
 def _subschemas_of_all(nodes: Iterable[Schema], keywords: Iterable[str]) -> list[Any]:
@@ -440,7 +475,7 @@ def _marks(nodes: Iterable[Schema]) -> tuple[Mark, ...]:
 
 
 def _walk(
-    position: _PayloadPosition, value: Any, pointer: str, shown: str, mark: Mark
+    position: PayloadPosition, value: Any, pointer: str, shown: str, mark: Mark
 ) -> Iterator[Member]:
     """Yield the fields inside ``value`` that have the annotation ``mark``, at any depth.
 

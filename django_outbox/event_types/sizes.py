@@ -29,13 +29,13 @@ class SizeEstimate:
     """Estimates a payload's size as JSON, so that a huge one is rejected before it is serialised.
 
     Pass ``field_values`` if the payload still contains objects, such as dataclass instances. It is
-    a function that returns the values of an object's fields. With it, the estimate also counts the
+    a function that returns an object's field values by name. With it, the estimate also counts the
     contents of these objects and of every mapping, sequence and set.
     """
 
     __slots__ = ("_field_values", "keeps_its_shape")
 
-    def __init__(self, field_values: Callable[[Any], Collection[Any]] | None = None) -> None:
+    def __init__(self, field_values: Callable[[Any], Mapping[str, Any]] | None = None) -> None:
         self._field_values = field_values
         self.keeps_its_shape = True
         """Whether writing the payload as JSON and parsing it again would keep its structure. It is
@@ -106,5 +106,5 @@ class SizeEstimate:
             return self._after_keys(value, budget), value.values()
         elif self._field_values:
             is_array = isinstance(value, Sequence | Set)
-            return budget, value if is_array else self._field_values(value) or None
+            return budget, value if is_array else self._field_values(value).values() or None
         return budget, None

@@ -101,7 +101,7 @@ def resolve_page(
     if not request.user.has_perm("django_outbox.requeue_outboxmessage"):
         del form.fields["requeue"]
     if not form.is_valid():
-        keys = [(call, idempotency_key(call.message_id, call.name)) for call in calls]
+        keys = [(call, idempotency_key(call.message_id, call.name, call.repeats)) for call in calls]
         context = {"title": gettext("Did the call take effect?"), "calls": keys, "form": form}
         return admin.respond(request, "resolve.html", context | {"has_rest": len(found) > MOST})
     took_effect = form.cleaned_data["effect"] == "yes"

@@ -13,10 +13,11 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import Enum, auto
+from functools import partial
+from types import FunctionType, MethodType
 from typing import Any, Final, TypeAlias, TypeVar
 from uuid import UUID, uuid4, uuid5
 
-from django.core.serializers.json import DjangoJSONEncoder
 from django.db import Error as DatabaseError
 from django.db import IntegrityError
 from django.db.models import F, Model, Q, QuerySet
@@ -24,27 +25,29 @@ from django.db.models import F, Model, Q, QuerySet
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import database_answers
 from django_outbox.consumers.outages import Requests, current_requests
-from django_outbox.consumers.registry import is_registered
 from django_outbox.context import current_context
 from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.mysql_json import is_short
 from django_outbox.exceptions import (
+    AmbiguousCall,
+    CallClosed,
     CallInProgress,
-    CallOfOtherConsumer,
     CallRefused,
     InTransaction,
     MessageInProgress,
     OutcomeUnknown,
     PostponeConsumer,
-    UnknownConsumer,
+    PostponeMessage,
 )
-from django_outbox.foundation.logs.error_details import error_summary
+from django_outbox.foundation.libraries.json_encoder import ExactJSONEncoder
+from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.logs.text import shortened
 from django_outbox.idempotency.sealing import outcome_binding
 from django_outbox.messages import Message, original_id
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet, ProcessedMessage
 from django_outbox.models.encrypted_json import ENCRYPTED, token_in, verify_key
+from django_outbox.parts import should_encrypt
 from django_outbox.producer.validation import MAX_DEPTH
 from django_outbox.tenants import current_tenant, restoring_tenant, scope_of, scoped_id
 
@@ -116,7 +119,7 @@ MAX_NAME = 100
 
 #: The longest time for which a message is postponed while another worker is making its external
 #: request.
-_ASK_AGAIN = timedelta(seconds=30)
+ASK_AGAIN = timedelta(seconds=30)
 #: How long a worker keeps trying to store the outcome of an external request while the database is
 #: down.
 _DATABASE_TIMEOUT: Final = timedelta(seconds=30)
@@ -191,7 +194,8 @@ def once_outside(
         ``Infinity``. It can raise ``CallRefused`` if the request certainly had no effect.
     :param look_up: A function that is called with the key if the outcome of an earlier request is
         unknown. It returns ``Found(outcome)`` or ``NOT_MADE``.
-    :param name: Distinguishes several requests for one message. Each name has its own key.
+    :param name: Distinguishes several requests for one message, also those of different consumers. Each
+        name has its own key.
     :param lease: How long the request stays reserved before its outcome counts as unknown. It must
         be longer than the request can take.
     :param using: The alias of the database that records the request. By default, the database
@@ -199,10 +203,12 @@ def once_outside(
     :returns: The outcome, after conversion to JSON and back.
     :raises ValueError: ``name`` has more than 100 characters, or ``lease`` is not positive.
     :raises InTransaction: A transaction is open.
+    :raises AmbiguousCall: This attempt or another consumer has already used ``name`` for the message.
+    :raises CallClosed: ``find_call()`` has reported the request as not made.
     :raises CallInProgress: Another worker is making the request.
     :raises OutcomeUnknown: An earlier request has an unknown outcome, and no ``look_up`` was given.
     :raises TypeError: The request took effect, but its outcome is not JSON-serializable.
-    :raises EncryptionError: ``SEAL_OUTCOMES`` is on and the key is unavailable, or the stored
+    :raises EncryptionError: The key that encrypts the outcome is unavailable, or the stored
         outcome cannot be decrypted. No request is made.
     :raises django.db.DatabaseError: The database failed. If this happened after the request took
         effect, the error's message says so.
@@ -218,78 +224,64 @@ def once_outside(
     alias = using or alias_for(ExternalCall)
     # Two tenants may use the same message id, but their requests need different idempotency keys.
     message_id = scoped_id(
-        _stored_id(alias, message.identified(), current_context().consumer, name),
+        stored_id(alias, message.identified(), current_context().consumer, name),
         scope_of(current_tenant()),
     )
     original = original_id(message.identified(), outbox_settings().source)
-    return _CallReservation(alias, message_id, original, name, lease).make(call, look_up)
+    with _using_key(idempotency_key(message_id, name), call):
+        return _CallReservation(alias, message_id, original, name, lease).make(call, look_up)
 
 
-def find_call(
-    message: Message | UUID | str,
-    *,
-    consumer: str,
-    look_up: LookUp | None = None,
-    name: str = "",
-    using: str | None = None,
-) -> Found | NotMade:
-    """Return whether a request of ``once_outside`` took effect, without ever making the request.
-
-    Use it in a compensation, such as a refund. It can be called inside a transaction. A request whose
-    record has been pruned counts as not made.
-
-    :param message: The message for which the request may have been made, or its ``id``.
-    :param consumer: The name of the consumer that calls ``once_outside``.
-    :param look_up: Asks the other system if the outcome is unknown. Its answer is stored.
-    :param name: The ``name`` that is passed to ``once_outside``. Requests with other names are ignored.
-    :param using: The ``using`` that is passed to ``once_outside``.
-    :returns: ``Found(outcome)`` or ``NOT_MADE``.
-    :raises ValueError: ``look_up`` is ``same_key_again``, which does not ask the other system.
-    :raises UnknownConsumer: No such consumer is declared, and another one has made the request.
-    :raises CallOfOtherConsumer: Only another consumer may have made the request, for example under a former name.
-    :raises CallInProgress: A worker is making the request.
-    :raises OutcomeUnknown: The outcome is unknown, and no ``look_up`` was given.
-    """
+@contextmanager
+def _using_key(key: str, call: Call) -> Iterator[None]:
+    """Refuse a second request with one key in an attempt. A handler may retry one that has raised."""
     __traceback_hide__ = True
-    if look_up is same_key_again:
-        raise ValueError(
-            "find_call() cannot use same_key_again. Pass a look_up that asks the other system."
+    requests = current_requests.get(Requests())
+    used = requests.used_keys
+    inputs = _inputs_of(call)
+    if key in used or not _are_same(inputs, requests.unknown.get(key, inputs)):
+        raise AmbiguousCall(
+            "The handler has called once_outside() twice with the same name, so the second request was"
+            " not made. Give each request its own name. The first request may have been made, so keep"
+            " its name for this message, or a requeue will make it again."
         )
-    alias = using or alias_for(ExternalCall)
-    if isinstance(message, Message):
-        message = _stored_id(alias, message.identified(), consumer, name)
-    message_id = scoped_id(UUID(str(message)), scope_of(current_tenant()))
-    of_message = ExternalCall.objects.using(alias).filter(message_id=message_id, name=name)
-    rows = of_message.filter(consumer=consumer)
-    call = rows.first()
-    if call is None or call.state == CallState.FAILED:
-        others = dict(of_message.exclude(consumer=consumer).values_list("consumer", "state"))
-        if others and call is None and not is_registered(consumer):
-            names = ", ".join(map(repr, sorted(others)))
-            raise UnknownConsumer(consumer, [], hint=f"The request is recorded for {names}.")
-        if makers := sorted(each for each, state in others.items() if state != CallState.FAILED):
-            raise CallOfOtherConsumer(consumer, makers)
-        return NOT_MADE
-    if call.state == CallState.SUCCEEDED:
-        return Found(outcome_in(call))
-    if not rows.unresolved().exists():
-        raise CallInProgress(_ASK_AGAIN)
-    if look_up is None:
-        raise OutcomeUnknown
-    answer, outcome = _ask(look_up, idempotency_key(message_id, name)), None
-    if isinstance(answer, Found):
-        if (written := _as_json(answer.outcome)) is None:
-            raise TypeError("The outcome that look_up has found is not JSON-serializable.")
-        answer = Found(outcome := written[1])
-    unchanged = rows.filter(attempts=call.attempts)
-    if not resolve(
-        unchanged, took_effect=answer is not NOT_MADE, outcome=outcome, reason="look_up"
-    ):
-        raise CallInProgress(_ASK_AGAIN)  # A worker has taken the request up meanwhile.
-    return answer
+    used.add(key)
+    try:
+        yield
+    except BaseException as error:
+        used.discard(key)
+        if not isinstance(error, CallRefused | PostponeMessage):
+            requests.unknown[key] = inputs
+        raise
+    requests.unknown.pop(key, None)
 
 
-def _ask(look_up: LookUp, key: str) -> Found | NotMade:
+def _inputs_of(call: object) -> list[object]:
+    """Return the values that are bound to a function, which tell a loop's next request from a retry."""
+    __traceback_hide__ = True
+    if isinstance(call, partial):
+        return [*_inputs_of(call.func), call.args, call.keywords]
+    if isinstance(call, MethodType):
+        return [call.__self__]
+    if not isinstance(call, FunctionType):
+        return []
+    inputs: list[object] = [call.__defaults__, call.__kwdefaults__]
+    for cell in call.__closure__ or ():
+        with suppress(ValueError):  # The variable has no value yet.
+            inputs.append(cell.cell_contents)
+    return inputs
+
+
+def _are_same(inputs: list[object], others: list[object]) -> bool:
+    __traceback_hide__ = True
+    try:
+        return inputs == others
+    except Exception:  # Some objects, such as arrays, refuse to be compared.
+        return False
+
+
+def ask(look_up: LookUp, key: str) -> Found | NotMade:
+    """Return the answer of ``look_up`` for the idempotency key, or raise ``TypeError`` if it is invalid."""
     with _requesting():
         answer = look_up(key)
     if not isinstance(answer, Found | NotMade):
@@ -312,7 +304,7 @@ def _requesting() -> Iterator[Requests]:
         raise
 
 
-def _stored_id(alias: str, message: Message, consumer: str, name: str) -> UUID:
+def stored_id(alias: str, message: Message, consumer: str, name: str) -> UUID:
     """Return the message id under which the external request is recorded.
 
     This is normally ``message.id``. An older release may have recorded the request under
@@ -331,9 +323,12 @@ def _stored_id(alias: str, message: Message, consumer: str, name: str) -> UUID:
     return message.id if inbox.filter(**noted).exclude(topic=message.topic).exists() else unbound
 
 
-def idempotency_key(message_id: UUID, name: str) -> str:
-    """Return the ``Idempotency-Key`` for a message id and the ``name`` given to ``once_outside``."""
-    return str(uuid5(message_id, name) if name else message_id)
+def idempotency_key(message_id: UUID, name: str, repeats: int = 0) -> str:
+    """Return the ``Idempotency-Key`` for the columns of an ``ExternalCall`` that have these names."""
+    key = uuid5(message_id, name) if name else message_id
+    if repeats:
+        key = uuid5(key, f"\0repeat {repeats}")  # No name can contain NUL.
+    return str(key)
 
 
 class _CallReservation:
@@ -352,14 +347,18 @@ class _CallReservation:
             "message_id": message_id,
             "name": name,
         }
-        self.key = idempotency_key(message_id, name)
+        self.repeats = 0
         self.binding = outcome_binding(message_id, name)
-        self.encrypts = outbox_settings().seal_outcomes
+        self.encrypts = should_encrypt(outbox_settings().seal_outcomes)
         self.lease = lease
         self.token = uuid4()
         self.took_effect = False
         """Whether the external request is known to have taken effect, even if no outcome is stored.
         """
+
+    @property
+    def key(self) -> str:
+        return idempotency_key(self.identity["message_id"], self.identity["name"], self.repeats)
 
     def make(self, call: Call, look_up: LookUp | None) -> Any:
         if self.encrypts:
@@ -379,7 +378,7 @@ class _CallReservation:
 
     def _look_up(self, look_up: LookUp) -> Found | NotMade:
         try:
-            return _ask(look_up, self.key)
+            return ask(look_up, self.key)
         except Exception as error:
             self._mark_unknown(error)
             raise
@@ -407,8 +406,19 @@ class _CallReservation:
         ``can_look_up`` is true. Raise ``CallInProgress`` if another worker holds the reservation.
         """
         new = {**self.identity, **self._lease(attempts=1), "original_id": self.original_id}
+        other = self._other_consumer()
+        # If both have a row, an earlier release has sent the key, and the request must keep it.
+        if other is not None and not self._rows().exists():
+            raise AmbiguousCall(
+                f"The request was not made, because the consumer {other!r} has used its idempotency key"
+                " for this message. Give this call of once_outside() its own name. If it is the same"
+                " request of a renamed consumer, run manage.py outbox_consumers --merge instead."
+            )
         try:
             if insert_if_missing(self._rows(), new, _REMEDY):
+                if self._other_consumer() is not None:  # Both have reserved the key at once.
+                    self._rows().filter(lease_token=self.token).delete()
+                    raise self._in_progress()
                 return None
             database = database_for(self.alias)
             return database.retrying(lambda: self._take_over(can_look_up=can_look_up))
@@ -418,15 +428,27 @@ class _CallReservation:
     def _take_over(self, *, can_look_up: bool) -> Any:
         """Reserve an external request that was attempted before, and return its row as it was.
 
-        A request that has succeeded is left unchanged. One whose outcome is unknown is reserved
-        only if ``can_look_up`` is true. Raise ``CallInProgress`` if another worker's lease has not
-        expired.
+        A request that has succeeded is left unchanged, unless a repeat is due. That is a new request,
+        so None is returned. One whose outcome is unknown is reserved only if ``can_look_up`` is true.
+        Raise ``CallInProgress`` if another worker's lease has not expired.
         """
         is_live = Q(lease_expires_at__gt=DatabaseNow())
         with own_transaction(self.alias, _REMEDY):
             found: Any = self._rows().select_for_update().annotate(is_live=is_live).get()
             if found.state == CallState.RESERVED and found.is_live:
                 raise self._in_progress()
+            if found.state == CallState.FAILED and found.is_closed:
+                raise CallClosed
+            self.repeats = found.repeats
+            if found.state == CallState.SUCCEEDED and found.is_repeat_due:
+                self.repeats += 1
+                self._rows().update(
+                    **self._lease(attempts=F("attempts") + 1),
+                    repeats=self.repeats,
+                    is_repeat_due=False,
+                    outcome=None,
+                )
+                return None
             if found.state == CallState.FAILED:
                 self._rows().update(**self._lease(attempts=F("attempts") + 1))
             elif found.state != CallState.SUCCEEDED:
@@ -435,8 +457,16 @@ class _CallReservation:
         self.took_effect = found.last_error.startswith(_TOOK_EFFECT)
         return found
 
+    def _other_consumer(self) -> str | None:
+        """Return the name of another consumer that has a request with the same key, if there is one."""
+        same_key = ExternalCall.objects.using(self.alias).filter(
+            message_id=self.identity["message_id"], name=self.identity["name"]
+        )
+        others = same_key.exclude(consumer=self.identity["consumer"])
+        return next(iter(others.values_list("consumer", flat=True)), None)
+
     def _in_progress(self) -> CallInProgress:
-        return CallInProgress(min(self.lease, _ASK_AGAIN))
+        return CallInProgress(min(self.lease, ASK_AGAIN))
 
     def _rows(self) -> QuerySet[ExternalCall]:
         return ExternalCall.objects.using(self.alias).filter(**self.identity)
@@ -458,7 +488,7 @@ class _CallReservation:
             raise self._in_progress()
 
     def _mark_unknown(self, error: Exception) -> None:
-        kind = error_summary(error)
+        kind = class_name(error)
         # If this write fails too, the lease expires, which also marks the outcome as unknown.
         with suppress(DatabaseError):
             self._finish(CallState.UNKNOWN, f"{_TOOK_EFFECT}: {kind}" if self.took_effect else kind)
@@ -475,7 +505,7 @@ class _CallReservation:
             "The call was made, but what it returned is not JSON-serializable and cannot be stored."
             " Return only simple values, such as an id."
         )
-        if (written := _as_json(outcome)) is not None:
+        if (written := as_json(outcome)) is not None:
             text, read = written
             for stored in self._stored_forms(text, read):
                 error_class = self._store(stored)
@@ -512,9 +542,9 @@ class _CallReservation:
                 with database_for(self.alias).atomic():
                     # Do not check the token. The call took effect, whichever worker holds the
                     # reservation now.
-                    self._rows().exclude(state=CallState.SUCCEEDED).update(
-                        **_no_lease(CallState.SUCCEEDED), outcome=outcome, last_error=""
-                    )
+                    self._rows().filter(repeats=self.repeats).exclude(
+                        state=CallState.SUCCEEDED
+                    ).update(**_no_lease(CallState.SUCCEEDED), outcome=outcome, last_error="")
                 return None
             except DatabaseError as error:
                 error_class = type(error)
@@ -542,10 +572,10 @@ def _no_lease(state: CallState) -> dict[str, Any]:
     }
 
 
-def _as_json(outcome: Any) -> tuple[str, Any] | None:
+def as_json(outcome: Any) -> tuple[str, Any] | None:
     """Return the outcome as ASCII JSON text and as its parsed value, or None if encoding fails."""
     try:
-        text = json.dumps(outcome, cls=DjangoJSONEncoder)
+        text = json.dumps(outcome, cls=ExactJSONEncoder)
         return text, json.loads(text)
     except Exception:  # Converting an object to a string can raise any exception.
         return None
@@ -614,10 +644,10 @@ def resolve(
     state = CallState.SUCCEEDED if took_effect else CallState.FAILED
     columns = {**_no_lease(state), "last_error": note[:255]}
     unresolved = calls.unresolved()
-    if not (took_effect and outbox_settings().seal_outcomes):
+    if not (took_effect and should_encrypt(outbox_settings().seal_outcomes)):
         return unresolved.update(**columns, outcome=to_stored(outcome) if took_effect else None)
     verify_key(calls.db)
-    text, resolved = json.dumps(outcome, cls=DjangoJSONEncoder), 0
+    text, resolved = json.dumps(outcome, cls=ExactJSONEncoder), 0
     for pk, message_id, name in list(unresolved.values_list("pk", "message_id", "name")):
         encrypted = outcome_binding(message_id, name).encrypt(text)
         resolved += unresolved.filter(pk=pk).update(**columns, outcome=encrypted)

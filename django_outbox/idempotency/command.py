@@ -17,6 +17,7 @@ from django_outbox.management.arguments import (
     full_ids,
     outbox_errors_in_words,
 )
+from django_outbox.management.outboxes import refuse_shared
 from django_outbox.management.output import OutboxCommand, lines
 from django_outbox.models import AuditEntry, AuditOutcome, ExternalCall, ExternalCallQuerySet
 from django_outbox.operations.audit import audited
@@ -78,6 +79,7 @@ class Command(OutboxCommand):
 
     @database_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
+        refuse_shared(ExternalCall)
         filters = {
             "message_id__in": full_ids(options["message_ids"]) or None,
             "consumer": options["consumer"],
@@ -139,7 +141,9 @@ class Command(OutboxCommand):
             error = call.last_error or "its worker ended without recording an outcome"
             self.stdout.write(f"{call.message_id}  {call.consumer} {call.name}".rstrip())
             self.stdout.write(f"    since {shown(call.updated_at)}, {error}")
-            self.stdout.write(f"    Idempotency-Key: {idempotency_key(call.message_id, call.name)}")
+            self.stdout.write(
+                f"    Idempotency-Key: {idempotency_key(call.message_id, call.name, call.repeats)}"
+            )
         if not calls:
             self.stdout.write("There are no external requests with an unknown outcome.")
         elif (more := sum(each.count() for each in found) - len(calls)) > 0:

@@ -13,14 +13,28 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cache, wraps
-from typing import Any
+from http import HTTPStatus
+from typing import Any, Protocol
 
 from asgiref.sync import sync_to_async
-from django.http import HttpRequest
+from django.http import HttpRequest, HttpResponse
 
 from django_outbox.idempotency import compat
 
 _ATTRIBUTE = "_outbox_watch"
+
+
+class Answered(Exception):
+    """The decorator answers the request itself, and discards what the framework returns."""
+
+
+class Waiter(Protocol):
+    """What is told about the checks, in this order. The last two steps need checks that pass."""
+
+    def begin_checks(self) -> None: ...
+    def end_checks(self) -> None: ...
+    def pass_checks(self) -> None: ...
+    def begin_view(self, request: Any) -> None: ...
 
 
 @dataclass(slots=True)
@@ -29,16 +43,8 @@ class Watch:
 
     converted: list[Any] = field(default_factory=list)
     """The responses that were made from exceptions."""
-    after_checks: dict[str, Callable[..., None]] = field(default_factory=dict)
-    """For each database alias, the function to call with ``is_refused`` when the checks have ended."""
-    have_checks_begun: bool = False
-    """Whether the checks have begun. Before that, a decorator or an override of the project is running."""
-
-    def end_checks(self, *, is_refused: bool) -> None:
-        """Call each waiting function once, so that a view that this view calls has no effect on it."""
-        while self.after_checks:
-            _alias, function = self.after_checks.popitem()
-            function(is_refused=is_refused)
+    waiting: dict[str, Waiter] = field(default_factory=dict)
+    """The transactions that wait for the checks, by database alias."""
 
 
 def watch(request: HttpRequest) -> Watch:
@@ -74,43 +80,81 @@ def _recording(watched: Watch, convert: Callable[..., Any]) -> Callable[..., Any
     return record
 
 
+def _waiters(request: Any) -> list[Waiter]:
+    watched = getattr(request, _ATTRIBUTE, None)
+    return list(watched.waiting.values()) if watched else []
+
+
+def _begin_checks(request: Any) -> list[Waiter]:
+    """Take the waiting transactions, so that a view that this view calls has no effect on them."""
+    if waiters := _waiters(request):
+        getattr(request, _ATTRIBUTE).waiting.clear()
+    for waiter in waiters:
+        waiter.begin_checks()
+    return waiters
+
+
+def _end_checks(waiters: list[Waiter], *, have_passed: bool) -> None:
+    for waiter in waiters:
+        waiter.end_checks()
+        if have_passed:
+            waiter.pass_checks()
+
+
 def _rest_framework_checks(original: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
-    def initial(view: Any, request: Any, *args: Any, **kwargs: Any) -> Any:
-        watched = _begin_checks(request)
-        is_refused = True
+    def initial(view: Any, request: Any, *args: Any, **kwargs: Any) -> None:
+        waiters = _begin_checks(request)
+        have_passed = False
         try:
-            result = original(view, request, *args, **kwargs)
-            is_refused = False
-            return result
+            original(view, request, *args, **kwargs)
+            have_passed = True
         finally:
-            if watched:
-                watched.end_checks(is_refused=is_refused)
+            _end_checks(waiters, have_passed=have_passed)
 
     return initial
 
 
-def _begin_checks(request: Any) -> Watch | None:
-    watched: Watch | None = getattr(request, _ATTRIBUTE, None)
-    if watched:
-        watched.have_checks_begun = True
-    return watched
+def _watch_view(view: Any, watched: Watch) -> None:
+    """Wrap the methods of this one view, which includes the project's overrides of them."""
+    from rest_framework.response import Response
+
+    own_initial = view.initial
+    convert = _recording(watched, view.handle_exception)
+
+    def initial(request: Any, *args: Any, **kwargs: Any) -> None:
+        waiters = _waiters(request)
+        own_initial(request, *args, **kwargs)
+        watched.waiting.clear()
+        for waiter in waiters:
+            waiter.pass_checks()  # The override may have caught a refusal.
+            waiter.begin_view(request)
+
+    def handle_exception(exc: Exception) -> Any:
+        if isinstance(exc, Answered):  # The view's finalize_response() may need to clean up.
+            return Response({"detail": "The request is a repeat."}, status=HTTPStatus.CONFLICT)
+        return convert(exc)
+
+    view.initial = initial
+    view.handle_exception = handle_exception
 
 
 @cache
 def _patch_rest_framework() -> None:
     from rest_framework.views import APIView  # The framework is optional.
 
-    original = APIView.initialize_request
+    # Not initialize_request(), which calls this method, because adrf replaces that one.
+    original = APIView.get_parser_context
 
     @wraps(original)
-    def initialize_request(view: Any, request: Any, *args: Any, **kwargs: Any) -> Any:
-        if watched := getattr(request, _ATTRIBUTE, None):
-            view.handle_exception = _recording(watched, view.handle_exception)
-        return original(view, request, *args, **kwargs)
+    def get_parser_context(view: Any, http_request: Any) -> Any:
+        watched = getattr(http_request, _ATTRIBUTE, None)
+        if watched and "initial" not in vars(view):
+            _watch_view(view, watched)
+        return original(view, http_request)
 
-    APIView.initialize_request = initialize_request
-    # What an override of initial() does around this method is the view's work.
+    APIView.get_parser_context = get_parser_context
+    # What an override of initial() writes around this method is the view's work.
     APIView.initial = _rest_framework_checks(APIView.initial)
 
 
@@ -132,18 +176,28 @@ def _patch_ninja() -> None:
     compat.wrap_ninja_checks(AsyncOperation, _async_ninja_checks)
 
 
+def _end_ninja_checks(waiters: list[Waiter], request: Any, refusal: Any) -> Any:
+    """Return the response that ends the operation, or None to let its function run."""
+    _end_checks(waiters, have_passed=refusal is None)
+    if refusal is None:
+        try:
+            for waiter in waiters:
+                waiter.begin_view(request)
+        except Answered:
+            return HttpResponse(status=HTTPStatus.CONFLICT)
+    return refusal
+
+
 def _ninja_checks(original: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
     def run_checks(operation: Any, request: Any, *args: Any, **kwargs: Any) -> Any:
-        watched = _begin_checks(request)
-        is_refused = True
+        waiters = _begin_checks(request)
         try:
             refusal = original(operation, request, *args, **kwargs)
-            is_refused = refusal is not None
-            return refusal
-        finally:
-            if watched:
-                watched.end_checks(is_refused=is_refused)
+        except Exception:
+            _end_checks(waiters, have_passed=False)
+            raise
+        return _end_ninja_checks(waiters, request, refusal)
 
     return run_checks
 
@@ -151,14 +205,13 @@ def _ninja_checks(original: Callable[..., Any]) -> Callable[..., Any]:
 def _async_ninja_checks(original: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
     async def run_checks(operation: Any, request: Any, *args: Any, **kwargs: Any) -> Any:
-        watched = _begin_checks(request)
-        is_refused = True
+        if not (waiters := _begin_checks(request)):
+            return await original(operation, request, *args, **kwargs)
         try:
             refusal = await original(operation, request, *args, **kwargs)
-            is_refused = refusal is not None
-            return refusal
-        finally:
-            if watched:
-                await sync_to_async(watched.end_checks)(is_refused=is_refused)
+        except Exception:
+            await sync_to_async(_end_checks)(waiters, have_passed=False)
+            raise
+        return await sync_to_async(_end_ninja_checks)(waiters, request, refusal)
 
     return run_checks

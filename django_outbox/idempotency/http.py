@@ -1,4 +1,9 @@
-"""``@idempotent_request``, which lets clients safely repeat an HTTP request."""
+"""``@idempotent_request``, which lets clients safely repeat an HTTP request.
+
+It follows draft-ietf-httpapi-idempotency-key-header and Stripe's API. A repeated request gets the
+stored response, or 409 if the first one is still running. A key that is reused for a different
+request gets 422. A malformed key, or a missing key that is required, gets 400.
+"""
 
 from __future__ import annotations
 
@@ -7,237 +12,31 @@ import sys
 from collections.abc import Callable, Collection, Iterator
 from contextlib import nullcontext, suppress
 from contextvars import copy_context
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial, wraps
 from http import HTTPStatus
 from typing import Any, TypeVar, overload
-from uuid import UUID, uuid4
 
 from asgiref.sync import async_to_sync, iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
-from django.db import Error as DatabaseError
-from django.db.models import Q, QuerySet
-from django.http import HttpRequest, HttpResponse, JsonResponse
+from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 
-from django_outbox.conf import outbox_settings
-from django_outbox.databases import alias_for, database_for
-from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases import alias_for
 from django_outbox.databases.features import uses_sql
-from django_outbox.exceptions import (
-    ImproperlyConfiguredOutbox,
-    MessageInProgress,
-    ResponseNotStorable,
-)
-from django_outbox.foundation.logs import forget_frames
+from django_outbox.exceptions import ImproperlyConfiguredOutbox, ResponseNotStorable
 from django_outbox.idempotency import compat, frameworks, rendering
-from django_outbox.idempotency.calls import insert_if_missing, own_transaction
-from django_outbox.idempotency.identity import (
-    MalformedKey,
-    RequestIdentity,
-    default_scope,
-    identify,
-    parse_key,
-)
-from django_outbox.idempotency.sealing import encrypted_response, response_in
+from django_outbox.idempotency.identity import MalformedKey, fingerprint, parse_key
+from django_outbox.idempotency.owners import Owner
+from django_outbox.idempotency.reservation import HEADER, Reservation, problem
 from django_outbox.idempotency.view_transaction import ViewTransaction
 from django_outbox.models import StoredResponse
-from django_outbox.models.encrypted_json import verify_key
 from django_outbox.tenants import current_tenant
 
-# Reserving an idempotency key, storing the response and replaying it.
-#
-# The reservation is committed before the view runs, so that a second request sees it and is told to
-# wait. The response is stored in the view's transaction, so it exists only if the view's changes
-# were committed. If a lease expires without a stored response, the request had no effect, and the
-# key can be used again.
-
-REPLAYED = "Idempotent-Replayed"
-#: The response headers that are stored. Cookies and headers that middleware adds are not stored.
-KEPT_HEADERS = frozenset(
-    {
-        "cache-control",
-        "content-disposition",
-        "content-encoding",
-        "content-language",
-        "content-location",
-        "content-type",
-        "etag",
-        "last-modified",
-        "link",
-        "location",
-        "retry-after",
-    }
-)
-#: Headers that describe the body. They are not stored if the body is not stored.
-_BODY_HEADERS = frozenset(
-    {"content-disposition", "content-encoding", "content-language", "content-type", "etag"}
-)
-_REMEDY = (
-    "@idempotent_request opens the view's transaction itself, so do not wrap it in transaction.atomic."
-    " With ATOMIC_REQUESTS, put it on the function that the URL pattern calls (above @api_view), or on"
-    " dispatch() of the class. With django-ninja, apply it to the callbacks of the API's URL patterns."
-)
-
-
-class _LeaseLost(Exception):
-    """Raised to roll back a view whose lease expired and whose idempotency key a retry has taken."""
-
-
-@dataclass(frozen=True, slots=True)
-class Reservation:
-    """One request's hold on an idempotency key, which keeps retries from running the view too.
-
-    A retry can take the key over once the lease has expired.
-    """
-
-    alias: str
-    key_digest: str
-    token: UUID
-
-    def store(self, response: HttpResponse, body: bytes | None, extra: Collection[str]) -> None:
-        """Store the response for replay, in the caller's transaction.
-
-        ``body`` is the content to store, or None to store only the status and headers. ``extra``
-        names headers to store in addition to ``KEPT_HEADERS``. Raise ``_LeaseLost`` if a retry has
-        taken over the idempotency key.
-
-        Database errors are raised without their inner stack frames, because error reports would
-        show the response among the local variables.
-        """
-        __traceback_hide__ = True
-        kept = KEPT_HEADERS.union(name.lower() for name in extra)
-        if body is None:
-            kept -= _BODY_HEADERS
-        headers = {name: value for name, value in response.items() if name.lower() in kept}
-        content: dict[str, Any] = {"headers": headers, "body": body}
-        if outbox_settings().seal_responses:
-            content = encrypted_response(self.key_digest, headers, body)
-        try:
-            stored = self._reserved_row().update(
-                status_code=response.status_code,
-                lease_token=None,
-                lease_expires_at=None,
-                **content,
-            )
-        except DatabaseError as error:
-            forget_frames(error)
-            raise
-        if not stored:
-            raise _LeaseLost
-
-    def release(self) -> None:
-        """Release the idempotency key, so that the request can be retried.
-
-        If releasing fails, the key becomes available when its lease expires.
-        """
-        with suppress(DatabaseError):
-            self._reserved_row().delete()
-
-    def _reserved_row(self) -> QuerySet[StoredResponse]:
-        rows = StoredResponse.objects.using(self.alias)
-        return rows.filter(key_digest=self.key_digest, lease_token=self.token)
-
-
-def reserve(
-    alias: str, identity: RequestIdentity, method: str, *, lease: timedelta, expires: timedelta
-) -> Reservation | HttpResponse:
-    """Reserve the idempotency key in a transaction of its own, and return the ``Reservation``.
-
-    If the key is already in use, return the response to send instead of running the view: the
-    stored response, 409 if the first request is still running, or 422 if the key was used for a
-    different request. ``lease`` is how long the reservation lasts, and ``expires`` is how long the
-    response will be replayed. Raise ``InTransaction`` if a transaction is already open.
-    """
-    if not uses_sql(connections[alias]):
-        raise ImproperlyConfiguredOutbox(
-            f"@idempotent_request cannot store responses in MongoDB ({alias!r}). Pass using=… with"
-            " the alias of an SQL database, and write the view's changes to that database too."
-        )
-    if outbox_settings().seal_responses:
-        verify_key(alias)
-    reservation = Reservation(alias, identity.key_digest, uuid4())
-    fresh: dict[str, Any] = {
-        "fingerprint": identity.fingerprint,
-        "method": method,
-        "lease_token": reservation.token,
-        "lease_expires_at": DatabaseNow() + lease,
-        "expires_at": DatabaseNow() + expires,
-    }
-    rows = StoredResponse.objects.using(alias).filter(key_digest=identity.key_digest)
-    while True:
-        try:
-            if insert_if_missing(rows, {"key_digest": identity.key_digest, **fresh}, _REMEDY):
-                return reservation
-            return database_for(alias).retrying(
-                lambda: _take_over(rows, identity, fresh) or reservation
-            )
-        except StoredResponse.DoesNotExist:
-            continue  # The reservation was released in the meantime.
-        except MessageInProgress:
-            return _in_progress()
-
-
-def _take_over(
-    rows: QuerySet[StoredResponse], identity: RequestIdentity, fresh: dict[str, Any]
-) -> HttpResponse | None:
-    """Return the stored response or an error response for an idempotency key that is in use.
-
-    If the stored response or the lease has expired, reserve the key again by writing the column
-    values ``fresh``, and return None.
-    """
-    is_answered = Q(status_code__isnull=False, expires_at__gt=DatabaseNow())
-    is_live = Q(status_code=None, lease_expires_at__gt=DatabaseNow())
-    with own_transaction(rows.db, _REMEDY):
-        found: Any = (
-            rows.select_for_update().annotate(is_answered=is_answered, is_live=is_live).get()
-        )
-        if not (found.is_answered or found.is_live):
-            rows.update(status_code=None, headers={}, body=None, created_at=DatabaseNow(), **fresh)
-            return None
-    if found.fingerprint != identity.fingerprint:
-        return _problem(
-            HTTPStatus.UNPROCESSABLE_ENTITY,
-            "reused",
-            f"This {HEADER} was used for another request. Use a new one.",
-        )
-    return _replay(found) if found.is_answered else _in_progress()
-
-
-def can_be_stored(response: HttpResponseBase) -> bool:
-    """Return whether the response's status is final, so that it can be replayed to every retry.
-
-    That is true for every status below 500, except 401, 403, 408, 409, 423, 425 and 429, after
-    which a retry may succeed.
-    """
-    return response.status_code < 500 and response.status_code not in _TRY_AGAIN
-
-
-#: The statuses that ask the client to authenticate or to retry, and that are therefore never
-#: stored: Unauthorized, Forbidden, Request Timeout, Conflict, Locked, Too Early and Too Many
-#: Requests.
+#: The statuses that ask the client to authenticate or to retry: Unauthorized, Forbidden, Request
+#: Timeout, Conflict, Locked, Too Early and Too Many Requests.
 _TRY_AGAIN = frozenset({401, 403, 408, 409, 423, 425, 429})
-
-
-def _replay(found: StoredResponse) -> HttpResponse:
-    __traceback_hide__ = True
-    headers, body = response_in(found)
-    replay = HttpResponse(body, status=found.status_code, headers=headers)
-    if "Content-Type" not in headers:
-        del replay["Content-Type"]
-    replay[REPLAYED] = "true"
-    return replay
-
-
-# The decorator.
-#
-# It follows draft-ietf-httpapi-idempotency-key-header and Stripe's API. A repeated request gets the
-# stored response, or 409 if the first one is still running. A key that is reused for a different
-# request gets 422. A malformed key, or a missing key that is required, gets 400. Error responses
-# use the format of RFC 9457.
-
-HEADER = "Idempotency-Key"
 _POLICIES = "_outbox_idempotency_policies"
 View = TypeVar("View", bound=Callable[..., Any])
 
@@ -255,10 +54,10 @@ class IdempotencyPolicy:
     expires: timedelta = timedelta(hours=24)
     """How long the stored response is replayed. After this time, the key counts as unused."""
     lease: timedelta = timedelta(minutes=1)
-    """How long an unfinished request blocks its retries. It must exceed the view's run time."""
-    max_body: int = 256 * 1024
-    """The size in bytes of the largest response body that is stored. If the body is larger, a retry
-    receives only the status and the headers.
+    """This has no effect. A request holds its key until its transaction ends."""
+    max_body: int | None = None
+    """The size in bytes of the largest response body that is stored, or None for no limit. If the
+    body is larger, a retry receives only the status and the headers.
     """
     max_request_body: int | None = 100 * 1024 * 1024
     """The size in bytes of the largest request body, or None for no limit. A larger request with a
@@ -270,9 +69,9 @@ class IdempotencyPolicy:
     """
     keep_headers: Collection[str] = ()
     """Additional response headers to store and replay. ``Set-Cookie`` is not allowed."""
-    scope: Callable[[HttpRequest], str] = field(default=default_scope)
-    """A function that returns a string to identify the request's client. Equal idempotency keys
-    from different clients are then kept apart.
+    scope: Callable[[HttpRequest], str] | None = None
+    """A function that returns the owner of the request's key as a string, after the authentication.
+    By default, the owner is the user.
     """
     using: str = DEFAULT_DB_ALIAS
     """The database that the view writes to, on which its transaction is opened. While a tenant is
@@ -280,8 +79,8 @@ class IdempotencyPolicy:
     """
 
     def __post_init__(self) -> None:
-        for option, problem in self._problems():
-            raise ImproperlyConfiguredOutbox(f"@idempotent_request({option}=…): {problem}")
+        for option, advice in self._problems():
+            raise ImproperlyConfiguredOutbox(f"@idempotent_request({option}=…): {advice}")
 
     def _problems(self) -> Iterator[tuple[str, str]]:
         if isinstance(self.methods, str) or not all(name.isupper() for name in self.methods):
@@ -315,14 +114,6 @@ class _Call:
     def is_atomic_on(self, alias: str) -> bool:
         return self.is_atomic and _has_atomic_requests(alias)
 
-    def transaction_on(self, alias: str) -> ViewTransaction:
-        return ViewTransaction(
-            self.request,
-            alias,
-            has_checks=self.has_checks,
-            is_atomic_request=self.is_atomic_on(alias),
-        )
-
 
 @overload
 def idempotent_request(view: View, /) -> View: ...
@@ -333,7 +124,7 @@ def idempotent_request(view: Any = None, /, **options: Any) -> Any:
     header.
 
     A repeated request gets the stored response of the first one, and the view does not run again.
-    Server errors, and statuses that ask the client to authenticate or to retry, are not stored.
+    If no response was stored, the first request's view has had no effect on the database.
 
     The decorator works on view functions and on methods of class-based views, synchronous or
     asynchronous, in Django and in Django REST framework. With django-ninja, use
@@ -341,7 +132,7 @@ def idempotent_request(view: Any = None, /, **options: Any) -> Any:
 
     The view runs in a transaction, with or without a key. If there is a key, the transaction also
     stores the response. It replaces the one that ``ATOMIC_REQUESTS`` would open on the same database.
-    If the view fails, the work of REST framework's or django-ninja's authentication and throttles is kept.
+    REST framework's and django-ninja's checks run in it too, but their work is kept if the view fails.
 
     :param view: The view, if the decorator is used without parentheses.
     :param options: Any of ``required``, ``methods``, ``expires``, ``lease``, ``max_body``,
@@ -483,11 +274,11 @@ def _answer(call: _Call, policy: IdempotencyPolicy) -> Any:
 def _answer_without_key(call: _Call, alias: str) -> Any:
     connection = connections[alias]
     # If an outer decorator still waits for the framework's checks, it covers the same view.
-    if not uses_sql(connection) or alias in frameworks.watch(call.request).after_checks:
+    if not uses_sql(connection) or alias in frameworks.watch(call.request).waiting:
         return call.run()
     # With ATOMIC_REQUESTS, Django lets a view call set_rollback() and still report success.
     may_be_undone = _has_atomic_requests(alias) and (call.is_atomic or connection.in_atomic_block)
-    work = call.transaction_on(alias)
+    work = ViewTransaction(call.request, alias, has_checks=call.has_checks)
     with work.opened():
         response = call.run()
         if not work.has_failed(response) and not work.is_broken():
@@ -500,24 +291,34 @@ def _answer_once(call: _Call, policy: IdempotencyPolicy) -> HttpResponseBase:
     request = call.request
     header = request.headers.get(HEADER)
     if header is None:
-        return _problem(HTTPStatus.BAD_REQUEST, "missing", f"This request needs an {HEADER}.")
+        return problem(HTTPStatus.BAD_REQUEST, "missing", f"This request needs an {HEADER}.")
     try:
         key = parse_key(header)
     except MalformedKey as error:
-        return _problem(HTTPStatus.BAD_REQUEST, "malformed", f"The {HEADER} {error}.")
+        return problem(HTTPStatus.BAD_REQUEST, "malformed", f"The {HEADER} {error}.")
     try:
-        identity = identify(request, key, policy.scope(request), policy.max_request_body)
+        content = fingerprint(request, key, policy.max_request_body)
     except compat.BodyTooLarge:
         detail = f"A request with an {HEADER} can have at most {policy.max_request_body} bytes."
-        return _problem(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "body_too_large", detail)
-    reserved = reserve(
-        policy.using, identity, request.method or "", lease=policy.lease, expires=policy.expires
-    )
-    if not isinstance(reserved, Reservation):
-        return reserved
+        return problem(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "body_too_large", detail)
+    if not uses_sql(connections[policy.using]):
+        raise ImproperlyConfiguredOutbox(
+            f"@idempotent_request cannot store responses in MongoDB ({policy.using!r}). Pass using=…"
+            " with the alias of an SQL database, and write the view's changes to that database too."
+        )
+    owner = Owner(request, key, policy.scope)
+    reservation = Reservation(policy.using, owner, content, has_checks=call.has_checks)
     _reserved_in(request).add(policy.using)
     try:
-        return _handle(call, reserved, policy)
+        with reservation.locks:
+            response = _handle(call, reservation, policy)
+        if not reservation.is_held and response.status_code < HTTPStatus.INTERNAL_SERVER_ERROR:
+            return reservation.recall() or response
+        return response
+    except frameworks.Answered:
+        if reservation.answer is None:
+            raise
+        return reservation.answer
     finally:
         _reserved_in(request).discard(policy.using)
 
@@ -543,57 +344,49 @@ def _has_atomic_requests(alias: str) -> bool:
 
 
 def _handle(call: _Call, reservation: Reservation, policy: IdempotencyPolicy) -> HttpResponseBase:
-    try:
-        work = call.transaction_on(policy.using)
-        with work.opened():
+    """Run the view and store its response. Raise ``Answered`` if the key is in use."""
+    __traceback_hide__ = True
+    work = ViewTransaction(
+        call.request, policy.using, has_checks=call.has_checks, before_view=reservation.take
+    )
+    with work.opened():
+        try:
             response = rendering.rendered(call.run())
-            work.judge(response)
-            is_stored = not work.is_refused and _store(reservation, response, policy)
-    except _LeaseLost:
-        return _in_progress()
-    except BaseException:
-        reservation.release()
-        raise
-    if not is_stored:
-        reservation.release()
+        except Exception:
+            if reservation.answer is None:
+                raise
+        if reservation.answer is not None:
+            raise frameworks.Answered  # The framework has returned a placeholder, or failed on it.
+        work.judge(response)
+        if work.is_refused or work.is_broken():
+            return response
+        if not reservation.is_held:  # The project's code has bypassed the framework's checks.
+            if response.status_code >= HTTPStatus.BAD_REQUEST and not work.has_written():
+                transaction.set_rollback(True, using=policy.using)
+                return response
+            reservation.take(call.request)
+        if response.status_code in _TRY_AGAIN and not work.has_written():
+            # This also undoes a write that cannot be seen, such as one in an SQL function.
+            transaction.set_rollback(True, using=policy.using)
+        else:
+            is_success = response.status_code < HTTPStatus.MULTIPLE_CHOICES
+            is_turned_away = not is_success and not work.has_written()
+            _store(reservation, response, policy, is_turned_away=is_turned_away)
     return response
 
 
-def _store(reservation: Reservation, response: HttpResponseBase, policy: IdempotencyPolicy) -> bool:
-    """Store the response in the view's transaction, and return True.
-
-    Return False without storing it if its status is not final or the transaction will be rolled
-    back. Raise ``ResponseNotStorable`` for a streaming response.
-    """
+def _store(
+    reservation: Reservation,
+    response: HttpResponseBase,
+    policy: IdempotencyPolicy,
+    *,
+    is_turned_away: bool,
+) -> None:
     __traceback_hide__ = True  # The body may contain personal data.
-    if not can_be_stored(response) or transaction.get_rollback(using=policy.using):
-        return False
     if not isinstance(response, HttpResponse):
         raise ResponseNotStorable(type(response).__name__)
-    body = response.content if policy.store_body else None
-    if body is not None and len(body) > policy.max_body:
-        body = None
-    reservation.store(response, body, policy.keep_headers)
-    return True
-
-
-def _in_progress() -> HttpResponse:
-    response = _problem(
-        HTTPStatus.CONFLICT,
-        "in_progress",
-        f"A request with this {HEADER} is in progress. Send it again later.",
+    is_too_large = policy.max_body is not None and len(response.content) > policy.max_body
+    body = response.content if policy.store_body and not is_too_large else None
+    reservation.store(
+        response, body, policy.keep_headers, policy.expires, is_turned_away=is_turned_away
     )
-    response["Retry-After"] = "1"
-    return response
-
-
-def _problem(status: HTTPStatus, code: str, detail: str) -> HttpResponse:
-    """Return an error response in the RFC 9457 format, with a machine-readable ``code``."""
-    content = {
-        "type": "about:blank",
-        "title": status.phrase,
-        "status": status.value,
-        "detail": detail,
-        "code": f"idempotency_key_{code}",
-    }
-    return JsonResponse(content, status=status, content_type="application/problem+json")

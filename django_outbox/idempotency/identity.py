@@ -1,4 +1,4 @@
-"""Identify an HTTP request by its idempotency key, its client (the scope) and its content.
+"""Identify an HTTP request by its idempotency key and its content.
 
 The client chooses the key (draft-ietf-httpapi-idempotency-key-header). The key is either a quoted
 RFC 9651 string, or unquoted, as Stripe's clients send it. Only digests are stored, not the key. If
@@ -13,7 +13,6 @@ import json
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
 from io import SEEK_END, BytesIO
 from typing import IO, Any
@@ -26,7 +25,6 @@ from django.http.multipartparser import MultiPartParser, MultiPartParserError
 from django.utils.datastructures import MultiValueDict
 
 from django_outbox.idempotency import compat
-from django_outbox.tenants import current_tenant, scope_of
 
 _CHUNK = 64 * 1024
 #: The maximum length of a key, which is the same as Stripe's.
@@ -38,20 +36,6 @@ _ESCAPE = re.compile(r"\\(.)")
 
 class MalformedKey(ValueError):
     """The ``Idempotency-Key`` header is invalid. The error message does not quote the header."""
-
-
-@dataclass(frozen=True, slots=True)
-class RequestIdentity:
-    """Two digests that identify a request: one of its idempotency key and one of its content."""
-
-    key_digest: str
-    """The digest of the client's identity, HTTP method, path and idempotency key. It is the same
-    for every retry.
-    """
-    fingerprint: str = field(repr=False)
-    """The HMAC of the query string, content type and body. It detects a key that is reused for a
-    different request.
-    """
 
 
 def parse_key(header: str) -> str:
@@ -68,45 +52,23 @@ def parse_key(header: str) -> str:
     return key
 
 
-def identify(
-    request: HttpRequest, key: str, scope: str, limit: int | None = None
-) -> RequestIdentity:
-    """Compute the digests of a Django or REST framework request without consuming its body.
+def fingerprint(request: HttpRequest, key: str, limit: int | None = None) -> str:
+    """Return the HMAC of the query string, content type and body, without consuming the body.
 
-    ``key`` is the idempotency key, and ``scope`` identifies the client. Raise
-    ``compat.BodyTooLarge`` if ``Content-Length`` or the body exceeds ``limit`` bytes.
+    It detects a key that is reused for a different request. Raise ``compat.BodyTooLarge`` if
+    ``Content-Length`` or the body exceeds ``limit`` bytes.
     """
-    __traceback_hide__ = True  # The scope may contain credentials.
+    __traceback_hide__ = True
     plain = compat.django_request(request) or request
     with suppress(ValueError):  # Django treats an invalid length as an empty body.
         if limit is not None and int(plain.META.get("CONTENT_LENGTH") or 0) > limit:
             raise compat.BodyTooLarge
-    parts = [scope, plain.method or "", plain.path, key]
-    if (tenant := scope_of(current_tenant())) is not None:
-        parts.append(tenant)  # User 7 of one tenant is not user 7 of another.
-    fingerprint = hmac.new(key.encode(), digestmod=hashlib.sha256)
-    fingerprint.update(_packed([plain.META.get("QUERY_STRING", ""), plain.content_type or ""]))
+    digest = hmac.new(key.encode(), digestmod=hashlib.sha256)
+    head = [plain.META.get("QUERY_STRING", ""), plain.content_type or ""]
+    digest.update(json.dumps(head).encode())
     for piece in _content(request, plain, limit):
-        fingerprint.update(piece)
-    return RequestIdentity(hashlib.sha256(_packed(parts)).hexdigest(), fingerprint.hexdigest())
-
-
-def default_scope(request: HttpRequest) -> str:
-    """Return a string that identifies the client, to keep clients' idempotency keys apart.
-
-    It is based on the authenticated user, or else on the ``Authorization`` header. All other
-    clients share one scope. If your clients have no Django session and renew their tokens between
-    retries, pass a ``scope`` function that returns the owner of the token.
-    """
-    user = getattr(request, "user", None)
-    if user is not None and user.is_authenticated:
-        return f"user {user.pk}"
-    credentials = request.headers.get("Authorization", "")
-    return f"credentials {credentials}" if credentials else "anybody"
-
-
-def _packed(parts: list[str]) -> bytes:
-    return json.dumps(parts).encode()
+        digest.update(piece)
+    return digest.hexdigest()
 
 
 def _content(request: Any, plain: HttpRequest, limit: int | None) -> Iterator[bytes]:

@@ -1,7 +1,6 @@
 """Let ``outbox_keys`` and ``outbox_reencrypt`` process stored responses and outcomes.
 
-Encrypted rows are always counted and re-encrypted. Plaintext rows are encrypted only while their
-setting, ``SEAL_RESPONSES`` or ``SEAL_OUTCOMES``, is on.
+Encrypted rows are always counted and re-encrypted. Plaintext rows are encrypted if new ones are.
 
 Every ``migrate`` with encryption inspects these columns, so the rest of the feature is imported only
 when a row is read.
@@ -18,6 +17,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.encryption.rotation import Source
 from django_outbox.models import CallState, ExternalCall, StoredResponse
 from django_outbox.operations.personal_data.answer_reencryption import JsonColumnSource
+from django_outbox.parts import should_encrypt
 
 
 class ResponseSource(JsonColumnSource):
@@ -40,7 +40,7 @@ class ResponseSource(JsonColumnSource):
         """Return whether stored responses should be encrypted, which ``OUTBOX["SEAL_RESPONSES"]``
         decides.
         """
-        return outbox_settings().seal_responses
+        return should_encrypt(outbox_settings().seal_responses)
 
     def encrypted(self, row: Any) -> dict[str, Any]:
         """Encrypt the response with the current key, and return the new values of ``headers`` and
@@ -69,7 +69,7 @@ class OutcomeSource(JsonColumnSource):
         """Return whether stored outcomes should be encrypted, which ``OUTBOX["SEAL_OUTCOMES"]``
         decides.
         """
-        return outbox_settings().seal_outcomes
+        return should_encrypt(outbox_settings().seal_outcomes)
 
     def encrypted(self, row: Any) -> dict[str, Any]:
         """Encrypt the stored result with the current key, and return the new value of ``outcome``."""

@@ -9,17 +9,14 @@ from typing import Any
 
 from django.conf import settings
 from django.core import checks
-from django.db import router
 from django.urls import URLPattern, URLResolver, get_resolver
 
 
 def check_views(**kwargs: Any) -> Iterator[checks.CheckMessage]:
-    """Warn if a rollback would undo a throttle's count, or would not cover a failure to render."""
+    """Warn if a rollback would not cover a failure to render."""
     patterns = get_resolver().url_patterns if getattr(settings, "ROOT_URLCONF", None) else []
     if "django_outbox.idempotency.http" not in sys.modules:
         return
-    from django.contrib.auth.signals import user_login_failed
-
     from django_outbox.idempotency import compat, frameworks, http, rendering
 
     decorated = [
@@ -29,19 +26,6 @@ def check_views(**kwargs: Any) -> Iterator[checks.CheckMessage]:
         for policy in http.policies_of(part)
     ]
     plain = [(view, policy) for view, policy in decorated if not frameworks.is_entry(view)]
-    caching = _databases_with_cache()
-    if names := _names_of(view for view, policy in plain if policy.using in caching):
-        yield _counts_are_undone(
-            f"If one of these views fails, @idempotent_request also rolls back its writes to the"
-            f" database cache, such as the count of a throttle: {names}.",
-            "Put the throttle's decorator above @idempotent_request, or use another cache for it.",
-        )
-    if decorated and user_login_failed.has_listeners():
-        yield _counts_are_undone(
-            "If a view with @idempotent_request calls authenticate() and then raises an exception,"
-            " the receivers of user_login_failed are rolled back too, and cannot throttle logins.",
-            "Remove the decorator from login views, or return the error instead of raising it.",
-        )
     names = _names_of(view for view, policy in plain if not policy.required)
     if names and (middleware := rendering.template_middleware()):
         yield _is_rendered_late(
@@ -66,15 +50,6 @@ def _is_rendered_late(names: str, cause: str, remedy: str) -> checks.Warning:
         f" to render, because {cause}: {names}.",
         hint=f"{remedy}, or pass required=True. Otherwise, silence this check.",
         id="django_outbox.W381",
-    )
-
-
-def _counts_are_undone(problem: str, remedy: str) -> checks.Warning:
-    return checks.Warning(
-        problem,
-        hint=f"{remedy} The authentication and throttle classes of REST framework and django-ninja are"
-        " not affected. If nothing else counts attempts, silence this check.",
-        id="django_outbox.W380",
     )
 
 
@@ -114,14 +89,3 @@ def _names_of(views: Iterable[Any]) -> str:
         f"{each.__module__}.{getattr(each, '__name__', type(each).__name__)}" for each in named
     }
     return ", ".join(sorted(paths))
-
-
-def _databases_with_cache() -> set[str]:
-    from django.core.cache import caches
-    from django.core.cache.backends.db import DatabaseCache
-
-    return {
-        router.db_for_write(cache.cache_model_class)
-        for cache in caches.all()
-        if isinstance(cache, DatabaseCache)
-    }

@@ -1,20 +1,17 @@
 """The transaction of an idempotent view. It rolls back the view's work, and nothing before it.
 
-REST framework and django-ninja run their checks inside the decorator. A throttle or a counter of
-failed logins must keep its count although the view fails, so the checks' work is separated from the
-view's when the checks end. Normally it is committed then, because other requests must see the count
-and must not wait for its row. If the checks need the view's transaction, a savepoint separates the two.
+REST framework and django-ninja run their checks inside the decorator. They share its transaction, so a
+lock or a role that they take lasts for the view. A savepoint begins when they end, so that a throttle or
+a counter of failed logins keeps its count although the view fails.
 
-If the project's own code has written before the checks, nothing is separated, because each retry would
-repeat that write.
+If the project's own code has written before the checks, there is no savepoint, because each retry would
+repeat that write. The checks' statements are then run again after a rollback.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
-from functools import cache
+from contextlib import ExitStack, contextmanager
 from http import HTTPStatus
 from typing import Any
 
@@ -23,9 +20,12 @@ from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 
 from django_outbox.databases import compat, database_for
+from django_outbox.databases.features import has_one_writer
 from django_outbox.exceptions import EffectUndone, TransactionMisused
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.idempotency import frameworks
+from django_outbox.idempotency.writes import Writes
+from django_outbox.models import StoredResponse
 
 logger = get_logger("django_outbox.consumers")
 
@@ -34,67 +34,121 @@ _COMMITTED_EARLY = (
     " the request may have taken effect, and a retry repeats it. On MySQL and MariaDB, TRUNCATE, LOCK"
     " TABLES, other DDL and some procedures do that. Remove that statement from the view."
 )
-#: Statements whose effect ends with the transaction. A permission may lock a row for the view, and
-#: an authentication may choose the tenant for row-level security. A false match costs only the
-#: early commit.
-_LASTS_UNTIL_COMMIT = re.compile(
-    r"\b(FOR\s+(NO\s+KEY\s+|KEY\s+)?(UPDATE|SHARE)|LOCK|SET\s+(LOCAL|CONSTRAINTS|TRANSACTION)"
-    r"|set_config|pg_(try_)?advisory_xact_lock\w*)\b",
-    re.IGNORECASE,
-)
-_CHANGES_NOTHING = re.compile(r"\W*(SELECT|SAVEPOINT|RELEASE|ROLLBACK|SET|SHOW)\b", re.IGNORECASE)
 
 
 class ViewTransaction:
     """The transaction of one request on one database."""
 
     def __init__(
-        self, request: HttpRequest, alias: str, *, has_checks: bool, is_atomic_request: bool
+        self,
+        request: HttpRequest,
+        alias: str,
+        *,
+        has_checks: bool,
+        before_view: Callable[[Any], None] = lambda request: None,
     ) -> None:
         """Prepare the transaction.
 
-        ``has_checks`` says that a framework's checks run before the view. ``is_atomic_request`` says
-        that the project expects one transaction for both, because of ``ATOMIC_REQUESTS``.
+        ``has_checks`` says that a framework's checks run before the view. ``before_view`` is called
+        with the request that has passed them.
         """
         self.alias = alias
         #: Whether the framework's checks have refused the request, so that the view has not run.
         self.is_refused = False
+        self._request = request
         self._has_checks = has_checks
-        self._stays_open = is_atomic_request
+        self._before_view = before_view
+        self._connection = connections[alias]
+        self._database = database_for(alias)
         self._watch = frameworks.watch(request)
-        self._transaction = ExitStack()
+        self._writes = Writes(alias)
         self._savepoint = ExitStack()
         self._has_savepoint = False
-        self._has_view_written = False
-        self._have_checks_written = False
+        self._has_written_early = False
+        self._counts_of_checks = 0
         self._depth = 0
         self._effect: str | None = None
 
     @contextmanager
     def opened(self) -> Iterator[None]:
         """Run the block in the transaction. An exception rolls back the view's work."""
-        self._connection = connections[self.alias]
-        self._database = database_for(self.alias)
-        with self._transaction:
-            self._transaction.enter_context(transaction.atomic(using=self.alias))
-            self._depth = compat.transaction_depth(self._connection) or 0
-            self._effect = self._database.begin_effect()
-            try:
-                with (
-                    self._savepoint,
-                    self._awaiting_checks() if self._has_checks else nullcontext(),
-                ):
-                    try:
+        is_view_kept = False
+        kept_counts = 0
+        try:
+            with ExitStack() as whole:
+                whole.enter_context(transaction.atomic(using=self.alias))
+                try:
+                    with self._savepoint, self._running():
                         yield
-                    except Exception:
-                        self._refuse_early_commit()
-                        raise
-                    if self._has_savepoint:
-                        compat.skip_release(self._connection)
-            except BaseException:
-                if self._has_savepoint:
-                    self._transaction.close()  # Commit what came before the savepoint.
-                raise
+                        is_view_kept = not self.is_broken()
+                        transaction.set_rollback(not is_view_kept, using=self.alias)
+                        if self._has_savepoint:
+                            compat.skip_release(self._connection)
+                finally:
+                    if self._has_savepoint and not self.is_broken():
+                        kept_counts = self._counts_of_checks
+                        whole.close()  # Commit what came before the savepoint, in any case.
+        finally:
+            if not is_view_kept:
+                for count in self._writes.counts[kept_counts:]:
+                    count()
+
+    @contextmanager
+    def _running(self) -> Iterator[None]:
+        if has_one_writer(self._connection):
+            # SQLite waits for its write lock only if the transaction has not read yet.
+            StoredResponse.objects.using(self.alias).filter(pk=0).update(method="")
+        self._depth = compat.transaction_depth(self._connection) or 0
+        self._effect = self._database.begin_effect()
+        if self._has_checks:
+            self._watch.waiting[self.alias] = self
+        else:
+            self._before_view(self._request)
+        try:
+            with self._writes.noticed():
+                yield
+        except Exception:
+            self._refuse_early_commit()
+            raise
+        finally:
+            if self._has_checks:
+                self._watch.waiting.pop(self.alias, None)
+
+    def begin_checks(self) -> None:
+        """Note whether the project's code has written so far."""
+        self._has_written_early = bool(self._writes.changes)
+        self._writes.changes.clear()
+        if self._has_written_early:
+            self._writes.begin_script()
+
+    def end_checks(self) -> None:
+        """Put the work that has been done so far beyond the reach of the view's rollback."""
+        self._writes.end_script()
+        if connections[self.alias] is not self._connection or self.is_broken():
+            return  # This is another thread, or nothing is left to keep.
+        if not self._has_written_early:
+            self.is_refused = True  # Until the view begins.
+            self._counts_of_checks = len(self._writes.counts)
+            # The project may have put atomic() between the decorator and the framework.
+            with compat.outside_atomic_blocks(self._connection, self._depth):
+                self._savepoint.enter_context(transaction.atomic(using=self.alias))
+                self._has_savepoint = True
+                self._effect = self._database.begin_effect()
+        self._writes.changes.clear()
+
+    def pass_checks(self) -> None:
+        """Note that whatever is written from now on is the view's work."""
+        self.is_refused = False
+
+    def begin_view(self, request: Any) -> None:
+        """Call ``before_view``, unless the framework has moved to another thread."""
+        if connections[self.alias] is self._connection:
+            self._before_view(request)
+
+    def has_written(self) -> bool:
+        """Return whether the view has made changes that can be committed."""
+        # On MySQL, a deadlock that the view has caught has undone them.
+        return bool(self._writes.changes) and not compat.had_errors(self._connection)
 
     def judge(self, response: Any, *, may_be_undone: bool = False) -> None:
         """Mark the view's work for rollback if the view has failed.
@@ -140,6 +194,8 @@ class ViewTransaction:
         # Compare the status, because a response may be replaced on its way here, and because a view
         # may recover from the failure of another view that it has called.
         has_raised = any(each.status_code == status for each in self._watch.converted)
+        # REST framework's own mark covers a view whose methods could not be wrapped.
+        has_raised = has_raised or getattr(response, "exception", None) is True
         return (has_raised and not self.is_refused) or status >= HTTPStatus.INTERNAL_SERVER_ERROR
 
     def is_broken(self) -> bool:
@@ -149,60 +205,6 @@ class ViewTransaction:
         except EffectUndone:
             return True
         return False
-
-    @contextmanager
-    def _awaiting_checks(self) -> Iterator[None]:
-        self._watch.after_checks[self.alias] = self._begin_view
-        try:
-            with self._connection.execute_wrapper(self._notice_statement):
-                yield
-        finally:
-            self._watch.after_checks.pop(self.alias, None)
-
-    def _notice_statement(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
-        __traceback_hide__ = True  # The parameters may be personal data.
-        if self.alias in self._watch.after_checks:
-            if _LASTS_UNTIL_COMMIT.search(str(sql)):
-                self._stays_open = True
-            is_write = not _CHANGES_NOTHING.match(str(sql))
-            if is_write and self._watch.have_checks_begun:
-                self._have_checks_written = True
-            elif is_write:
-                self._has_view_written = True
-        return execute(sql, *arguments)
-
-    def _begin_view(self, *, is_refused: bool) -> None:
-        """Put the work that has been done so far beyond the reach of the view's rollback."""
-        if connections[self.alias] is not self._connection or self.is_broken():
-            return  # This is another thread, or nothing is left to keep.
-        if self._has_view_written:
-            if self._have_checks_written:
-                _warn_of_inseparable_work()
-            return
-        self.is_refused = is_refused
-        has_inner_blocks = compat.transaction_depth(self._connection) != self._depth
-        if self._stays_open or has_inner_blocks:
-            # The project may have put atomic() between the decorator and the framework.
-            with compat.outside_atomic_blocks(self._connection, self._depth):
-                self._savepoint.enter_context(transaction.atomic(using=self.alias))
-                self._has_savepoint = True
-                self._effect = self._database.begin_effect()
-            return
-        try:
-            self._transaction.close()
-        finally:  # An on_commit() callback may have raised an exception.
-            self._transaction.enter_context(transaction.atomic(using=self.alias))
-            self._effect = self._database.begin_effect()
-
-
-@cache  # Each process warns once.
-def _warn_of_inseparable_work() -> None:
-    logger.warning(
-        "Code below @idempotent_request writes to the database before the framework's authentication and"
-        " throttles. If the request fails, their counts are therefore rolled back too. Move that write"
-        " into the view's handler, or above the decorator.",
-        extra={"event": "view_writes_early"},
-    )
 
 
 def _status(response: Any) -> int:

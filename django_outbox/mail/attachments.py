@@ -1,8 +1,7 @@
 """Convert the attachments of a mail to values that can be stored as JSON, and back.
 
 A MIME part is stored as its text. Writing and parsing that text changes the line ends of a file
-and can change a header, such as a file name with an umlaut. The *details* of a part undo that. They
-are stored separately, so that a relay of an earlier release can still read the text.
+and can change a header, such as a file name with an umlaut. The *details* of a part undo that.
 """
 
 from __future__ import annotations

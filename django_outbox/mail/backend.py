@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any, ClassVar
+from uuid import UUID
 
 from django.apps import apps
 from django.conf import settings
@@ -14,6 +15,7 @@ from django.db import Error as DatabaseError
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database
+from django_outbox.databases.guarding import refuse_other_thread
 from django_outbox.encryption.conf import keyring_if_configured
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageTooLarge
 from django_outbox.foundation.logs import class_name
@@ -117,6 +119,7 @@ class EmailBackend(BaseEmailBackend):
             )
         backend = real_backend_class(self._mailer)
         database = database_to_write()
+        refuse_other_thread(database)
         is_joining = database.is_in_transaction
         try:
             for message in messages:
@@ -145,8 +148,8 @@ def store_mail(
     content: Content,
     findable_by: Sequence[str],
     delay: timedelta = timedelta(0),
-) -> None:
-    """Write one mail to the outbox in the open transaction, to be sent after ``delay``.
+) -> UUID:
+    """Write one mail to the outbox in the open transaction, to be sent after ``delay``, and return its id.
 
     ``mailer`` is the alias in ``MAILERS``, or ``"default"``. The mail is encrypted if
     ``django_outbox.encryption`` is installed and has a keyring. ``findable_by`` are the addresses that
@@ -155,7 +158,7 @@ def store_mail(
     __traceback_hide__ = True
     ring = keyring_if_configured() if apps.is_installed("django_outbox.encryption") else None
     index_tag, headers = stored_form(tags_to_store(findable_by, database.alias))
-    write_document(
+    return write_document(
         database,
         Kind.MAIL,
         topic_of(mailer),

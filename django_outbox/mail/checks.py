@@ -17,13 +17,13 @@ from django_outbox.encryption.conf import (
 )
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.mail.mailers import real_backend
-from django_outbox.parts import defined_mailers, outbox_mailers
+from django_outbox.parts import defined_mailers, has_keyring, outbox_mailers
 
 
 def check_backends(**kwargs: Any) -> Iterator[checks.CheckMessage]:
     """Check that each e-mail backend that writes to the outbox names a real backend to send with.
 
-    Also warn if ``OUTBOX["MAIL"]["BACKEND"]`` is ignored because ``MAILERS`` is set.
+    Also report that ``OUTBOX["MAIL"]["BACKEND"]`` is ignored because ``MAILERS`` is set.
     """
     for mailer in outbox_mailers():
         try:
@@ -33,10 +33,10 @@ def check_backends(**kwargs: Any) -> Iterator[checks.CheckMessage]:
             yield checks.Error(str(error), hint=hint, id="django_outbox.E140")
     options = getattr(settings, "OUTBOX", {}).get("MAIL") or {}
     if "BACKEND" in options and defined_mailers() is not None:
-        yield checks.Warning(
+        yield checks.Error(
             "OUTBOX['MAIL']['BACKEND'] is ignored, because MAILERS is set.",
             hint="Remove it, and name the real mailer in the option 'using' of the outbox's mailer.",
-            id="django_outbox.W141",
+            id="django_outbox.E141",
         )
 
 
@@ -61,10 +61,7 @@ def check_encryption(**kwargs: Any) -> Iterator[checks.CheckMessage]:
 
     This check runs only with ``--deploy``.
     """
-    from django_outbox.consumers.failures import has_keyring
-
-    # The checks of the encryption app report invalid settings.
-    if outbox_mailers() and not settings_problems() and not has_keyring():
+    if outbox_mailers() and not has_keyring():
         yield checks.Warning(
             "E-mail is stored in the outbox in plaintext, including links that reset a password.",
             hint="Add 'django_outbox.encryption' to INSTALLED_APPS and configure a keyring.",

@@ -48,7 +48,9 @@ from django_outbox.mail.services import (
     was_accepted,
 )
 from django_outbox.messages import Message
+from django_outbox.models import OutboxMessage
 from django_outbox.parts import DEFAULT_MAILER
+from django_outbox.producer.erased_mail import CLEARED, erase_mail, is_marked
 from django_outbox.producer.packed import read_document
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 from django_outbox.signals import mail_sent, notify
@@ -128,6 +130,9 @@ class MailPublisher(InProcessPublisher):
     def _publish(self, message: Message) -> Receipt:
         __traceback_hide__ = True
         try:
+            if message.payload == CLEARED:
+                reason = "a recipient has been erased, so the mail was cleared. Discard it"
+                return Receipt(message.id, Outcome.REJECTED, reason, is_permanent=True)
             with in_tenant_of(message):
                 return self._refusals.make_way(message) or self._send(
                     message, read_document(message)
@@ -244,6 +249,7 @@ def _store_for_refused(
     """
     __traceback_hide__ = True
     database = database_for(outbox_alias())
+    rows = OutboxMessage.objects.using(database.alias)
     delayed = ((permanent, timedelta(0)), (temporary, outbox_settings().mail.retry.base))
 
     def store() -> None:
@@ -252,7 +258,9 @@ def _store_for_refused(
                 for copy in copies:
                     # A search for them must find the copy, and not a mail that seems to be sent.
                     tagged = take_tags(message.id, copy["recipients"], database.alias)
-                    store_mail(database, message.payload["mailer"], copy, tagged, delay)
+                    copy_id = store_mail(database, message.payload["mailer"], copy, tagged, delay)
+                    if rows.filter(is_marked(), message_id=message.id).exists():
+                        erase_mail(rows.filter(message_id=copy_id))
 
     outcome = "A copy for them was stored"
     try:

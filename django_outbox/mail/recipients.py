@@ -10,7 +10,8 @@ docs/decisions/mail-and-incoming-webhooks.md.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+import json
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from email.utils import parseaddr
 from typing import Any, Final
@@ -25,22 +26,29 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.encryption import normalisers
 from django_outbox.encryption.conf import INDEX, encryption_settings, is_index_left_out, keyring
-from django_outbox.encryption.exceptions import KeyDestroyed, UnknownKey
+from django_outbox.encryption.exceptions import EncryptionError, KeyDestroyed, UnknownKey
+from django_outbox.encryption.indexing.stored_tags import refuse_unusable_in
 from django_outbox.encryption.keys.fingerprints import (
     known_fingerprints,
     verify_for_searching,
     verify_for_writing,
 )
 from django_outbox.encryption.keys.keyrings import Key, blind_tag
+from django_outbox.encryption.keys.persons import is_erasing
 from django_outbox.foundation.orm.tenancy import configured
+from django_outbox.messages import Message
 from django_outbox.messages.routing import RECIPIENTS_HEADER
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
+from django_outbox.producer.erased_mail import erase_mail
+from django_outbox.producer.packed import read_document
 from django_outbox.producer.placement import using_outbox
 from django_outbox.tenants import TENANT_HEADER, current_tenant
 
 #: Events have another context, so that equal tags do not link a mail to the events about its recipient.
 _CONTEXT: Final = "django_outbox.mail.recipient"
 _SEVERAL: Final = "several"
+#: The characters of a domain that Python's IDNA codec changes, although that gives another domain.
+_DEVIATIONS: Final = frozenset("\xdf\u03c2\u200c\u200d")
 
 
 def find_mail(address: str) -> OutboxMessageQuerySet:
@@ -51,11 +59,14 @@ def find_mail(address: str) -> OutboxMessageQuerySet:
     :param address: A complete address from ``to``, ``cc`` or ``bcc``. Letter case and a display name
         are ignored.
     :returns: A queryset of ``OutboxMessage``. It is empty if the project has no keyring ``index``.
-    :raises EncryptionError: If the keyring ``index`` cannot be loaded or has the wrong key.
+    :raises EncryptionError: If the keyring ``index`` cannot be loaded, has the wrong key, or lacks
+        a key that stored messages use.
     """
     __traceback_hide__ = True
     rows = OutboxMessage.objects.using(outbox_alias())
     tags = tags_to_find(address, rows.db)
+    if tags:
+        refuse_unusable_in(rows, "index_tag")
     found = rows.filter(has_recipient(tags)).order_by("-id")
     if configured() is None:
         return found
@@ -72,6 +83,9 @@ def forget_recipient(address: str) -> int:
     stored later can be found again, so call this function after you have sent the last one. It joins
     an open transaction, and changes only the mail of the active tenant. It covers all of
     ``OUTBOX["DATABASES"]``.
+
+    In a receiver of an erasure's signals, it also clears the mail, as ``erase()`` does for the addresses
+    that it knows.
 
     :param address: The address, as for ``find_mail()``.
     :returns: The number of mails that could be found by this address.
@@ -93,7 +107,10 @@ def _forget(address: str) -> int:
     tags = set(tags_to_find(address, rows.db))
     with database_for(rows.db).atomic():
         for pk in ids:
-            _remove_tags(rows.filter(pk=pk), tags)
+            if is_erasing.get():
+                erase_mail(rows.filter(pk=pk))
+            else:
+                _remove_tags(rows.filter(pk=pk), tags)
     return len(ids)
 
 
@@ -128,7 +145,29 @@ def tags_to_find(address: str, using: str) -> list[str]:
     """Return the address's tag for each index key that is in use."""
     __traceback_hide__ = True
     keys = verify_for_searching(keyring(INDEX), using) if _may_have_tags(using) else ()
-    return sorted(_tags(keys, [address]))
+    tags = _tags(keys, [address])
+    # Older mail has the tag of the looser spelling, which can also be another person's address.
+    loose_tags = _tags(keys, [address], normalised) - tags
+    if loose_tags and _has_mail(address, loose_tags, using):
+        tags |= loose_tags
+    return sorted(tags)
+
+
+def _has_mail(address: str, tags: set[str], using: str) -> bool:
+    """Return whether a mail with one of these tags is to this address."""
+    __traceback_hide__ = True
+    rows = OutboxMessage.objects.using(using).filter(has_recipient(tags))
+    return any(is_to(row, [address]) for row in rows.iterator())
+
+
+def is_to(row: OutboxMessage, addresses: Iterable[str]) -> bool:
+    """Decrypt a stored mail, and return whether it is to one of these addresses. Unreadable mail is not."""
+    __traceback_hide__ = True
+    message = Message(id=row.message_id, topic=row.topic, body=json.dumps(row.payload))
+    with suppress(EncryptionError, KeyError):
+        recipients = set(map(_indexed, read_document(message)["recipients"]))
+        return not recipients.isdisjoint(map(_indexed, addresses))
+    return False
 
 
 def stored_form(tags: Collection[str]) -> tuple[str, dict[str, str]]:
@@ -176,7 +215,11 @@ def retag(message: OutboxMessage, recipients: Iterable[str], using: str) -> str:
     kept = []
     with suppress(UnknownKey, KeyDestroyed):
         key = keyring(INDEX).opening(message.index_tag.partition(":")[0])
-        kept = [address for address in recipients if _tags([key], [address]) & old]
+        kept = [
+            address
+            for address in recipients
+            if _tags([key], [address]) & old or _tags([key], [address], normalised) & old
+        ]
     row = OutboxMessage.objects.using(using).filter(pk=message.pk)
     return _write_tags(row, message.headers, tags_to_store(kept, using))
 
@@ -204,19 +247,41 @@ def _write_tags(row: OutboxMessageQuerySet, headers: dict[str, Any], tags: set[s
     return index_tag
 
 
-def _tags(keys: Iterable[Key], addresses: Iterable[str]) -> set[str]:
+def _tags(
+    keys: Iterable[Key], addresses: Iterable[str], spelling: Callable[[str], str] | None = None
+) -> set[str]:
     __traceback_hide__ = True
-    texts = set(filter(None, map(normalised, addresses)))
+    texts = set(filter(None, map(spelling or _indexed, addresses)))
     return {f"{key.kid}:{blind_tag(key.secret, _CONTEXT, each)}" for key in keys for each in texts}
+
+
+def _indexed(address: str) -> str:
+    """Return the address like ``normalised()``, but without replacing any letter by another."""
+    __traceback_hide__ = True
+    name, at, domain = normalisers.email(_bare(address)).rpartition("@")
+    return name + at + ".".join(map(_in_ascii, domain.split(".")))
+
+
+def _in_ascii(label: str) -> str:
+    __traceback_hide__ = True
+    if not _DEVIATIONS.isdisjoint(label):
+        return f"xn--{label.encode('punycode').decode()}"
+    with suppress(UnicodeError):
+        return label.encode("idna").decode()
+    return label
 
 
 def normalised(address: str) -> str:
     """Return the address without its display name, in lowercase and with its domain in ASCII."""
     __traceback_hide__ = True
-    text = address.encode(errors="replace").decode().strip()
-    # The parser refuses a display name with an unquoted comma, which some mail services accept.
-    bare = parseaddr(text[max(text.rfind("<"), 0) :])[1] or text
-    name, at, domain = normalisers.email(bare).rpartition("@")
+    name, at, domain = normalisers.email_1(_bare(address)).rpartition("@")
     with suppress(UnicodeError):
         domain = domain.encode("idna").decode()
     return name + at + domain
+
+
+def _bare(address: str) -> str:
+    __traceback_hide__ = True
+    text = address.encode(errors="replace").decode().strip()
+    # The parser refuses a display name with an unquoted comma, which some mail services accept.
+    return parseaddr(text[max(text.rfind("<"), 0) :])[1] or text

@@ -1,6 +1,6 @@
 """Convert the plain values in a mail to a form that JSON can hold, and back.
 
-This is a stored format. A relay of an earlier release cannot read a type that is added here.
+This is a stored format.
 """
 
 from __future__ import annotations

@@ -23,15 +23,15 @@ from django_outbox.management.arguments import (
     errors_in_words,
     full_ids,
 )
-from django_outbox.management.outboxes import in_each_outbox
+from django_outbox.management.outboxes import in_each_outbox, refuse_shared
 from django_outbox.management.output import OutboxCommand, lines
 from django_outbox.management.unmatched import unmatched_lines
-from django_outbox.models import AuditEntry, AuditOutcome
+from django_outbox.models import AuditEntry, AuditOutcome, OutboxMessage
 from django_outbox.operations.audit import audited
 from django_outbox.operations.messages.changes import Action, Changed
 from django_outbox.operations.messages.forgotten import discarded_text, forgotten_text, partly_text
 from django_outbox.operations.messages.outcomes import MessageOutcome
-from django_outbox.operations.messages.replay_order import passed_text
+from django_outbox.operations.messages.replay_order import out_of_order_text
 from django_outbox.operations.selected.audience import Audience
 from django_outbox.operations.selected.base import Preview, Selected
 from django_outbox.operations.selected.ids import unmatched_among
@@ -99,6 +99,7 @@ class ActionCommand(OutboxCommand):
 
     @errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
+        refuse_shared(OutboxMessage, "Select messages with --id or --aggregate TYPE@TENANT.")
         self._handle_each(**options | {"message_ids": full_ids(options["message_ids"])})
 
     @in_each_outbox
@@ -205,12 +206,12 @@ class ActionCommand(OutboxCommand):
             yield f"{skipped} {forgotten_text(counts.forgotten)} {self.including}"
         if counts.discarded:
             yield f"{skipped} {discarded_text(counts.discarded)}"
+        if counts.passed:
+            yield f"{skipped} {out_of_order_text(counts.passed)} To accept that, add --out-of-order."
         if counts.partly:
             yield partly_text(counts.partly)
         if counts.unhandled:
             yield f"{skipped} {self.unhandled_text(counts.unhandled)}"
-        if counts.passed:
-            yield passed_text(counts.passed)
 
 
 def refuse_problems(entry: AuditEntry, problems: Sequence[str]) -> None:

@@ -88,12 +88,14 @@ def add_database_argument(parser: ArgumentParser) -> None:
 
 #: The help text of a group of filters.
 HOW_FILTERS_COMBINE = (
-    "A message must match every option that you give, except that --task and --topic add up: it must"
-    " match either of them. If an option can be repeated, the message must match one of its values."
+    "A message must match every option that you give. If an option can be repeated, the message must"
+    " match one of its values."
 )
 
 
-def add_filters(parser: ArgumentParser, statuses: Sequence[Status]) -> None:
+def add_filters(
+    parser: ArgumentParser, statuses: Sequence[Status], moment: str = "Enqueued"
+) -> None:
     """Add the options that select outbox messages.
 
     ``--status`` is added only if there are several ``statuses``. The first one is its default.
@@ -108,7 +110,7 @@ def add_filters(parser: ArgumentParser, statuses: Sequence[Status]) -> None:
             help="Select messages with this status. Can be repeated. Default:"
             f" {statuses[0].value}.",
         )
-    add_shared_filters(group, error="the last error", moment="Enqueued")
+    add_shared_filters(group, error="the last error", moment=moment)
     group.add_argument(
         "--aggregate",
         type=aggregate_name,
@@ -146,8 +148,7 @@ def add_shared_filters(group: ArgumentParser | _ArgumentGroup, *, error: str, mo
         type=task_name,
         metavar="NAME",
         help="Select the calls of this Django task or durable Celery task, or the deliveries"
-        " and dead letters of this consumer task. Can be repeated. With --topic, a message is"
-        " selected if it matches either option.",
+        " and dead letters of this consumer task. Can be repeated, but not combined with --topic.",
     )
     group.add_argument(
         "--error",
@@ -278,10 +279,16 @@ def parse_selection(options: Mapping[str, Any], now: Callable[[], datetime]) -> 
     """Return the ``Selection`` that a command's filters describe, for messages or dead letters.
 
     An age such as ``2h`` is subtracted from ``now()``. Raise ``CommandError`` if a value is invalid, or
-    if filters are combined with ``--all``.
+    if the options cannot be combined.
     """
     from django_outbox.operations.selected.ids import with_calls_of_tasks
 
+    if options["task"] and options["topic"]:
+        raise CommandError(
+            "--task cannot be combined with --topic. To select both, run the command once for each."
+            " To select one consumer's events of a topic, write --consumer NAME instead of --task, or"
+            " --queue NAME in outbox_dead_letters."
+        )
     try:
         # The keywords of call_command() have not been through argparse.
         since, until = (_moment(name, options[name], now) for name in ("since", "until"))

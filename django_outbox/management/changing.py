@@ -146,7 +146,7 @@ class ChangingCommand(ActionCommand):
 def _part(rows: SelectedRows, selection: Selection, consumer: Destination | None) -> Part:
     """Return the selected rows with the words that describe them."""
     which = f"({selection.describe()})"
-    if selection.tasks and not selection.topics:
+    if selection.tasks:
         which = f"of {', '.join(selection.tasks)} ({replace(selection, tasks=()).describe()})"
     elif consumer:
         which = f"of {shown_name(option_value(consumer.kind, consumer.name))} {which}"
@@ -163,7 +163,7 @@ def _part(rows: SelectedRows, selection: Selection, consumer: Destination | None
 
 
 def _has_only_calls(rows: SelectedRows, selection: Selection) -> bool:
-    if not rows.destinations or (selection.tasks and selection.topics):
+    if not rows.destinations:
         return False
     if selection.message_ids:
         named = every_message().filter(message_id__in=selection.message_ids)

@@ -7,14 +7,20 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
+from django.db.models import QuerySet
+
 from django_outbox.foundation.logs import message_count_text
 from django_outbox.foundation.logs.names import shown_name, with_kind
 from django_outbox.foundation.logs.times import in_words, shown
+from django_outbox.management.unmatched import placeholder_text
+from django_outbox.models import Delivery
 from django_outbox.operations.audit import entries
 from django_outbox.operations.audit_trail import changes_of
+from django_outbox.operations.dead_letters import placeholders
 from django_outbox.operations.dead_letters.actions import FoundLetters, content
 from django_outbox.operations.messages.faults import FaultGroup, summarised
-from django_outbox.operations.messages.selection import every_message
+from django_outbox.operations.messages.selection import Selection, every_message
+from django_outbox.operations.monitoring.blocking import among_deliveries
 from django_outbox.transports.dead_letters import DeadLetter
 
 
@@ -32,6 +38,25 @@ def aggregates_of(ids: Collection[UUID]) -> dict[UUID, str]:
     rows = every_message().filter(message_id__in=ids).exclude(aggregate_id="")
     columns = ("message_id", "aggregate_type", "aggregate_id")
     return {message_id: ":".join(names) for message_id, *names in rows.values_list(*columns)}
+
+
+def with_waiting(aggregates: Mapping[UUID, str], dead: QuerySet[Delivery]) -> dict[UUID, str]:
+    """Add to the text about each of the dead deliveries how many later events wait for it."""
+    texts = {**aggregates, **placeholders.aggregates_of(dead)}
+    for letter in among_deliveries(dead):
+        events = "event waits" if letter.waiting == 1 else "events wait"
+        about = texts.get(letter.message_id, "")
+        texts[letter.message_id] = f"{about}  ({letter.waiting:,} later {events})".lstrip()
+    return texts
+
+
+def placeholder_lines(dead: QuerySet[Delivery], selection: Selection) -> Iterator[str]:
+    """Yield a line for each placeholder among the dead deliveries that blocks a selected aggregate."""
+    for message_id, name in placeholders.aggregates_of(dead).items():
+        kind, _, key = name.partition(":")
+        if selection.aggregate_type in ("", kind) and selection.aggregate_id in ("", key):
+            for first in dead.filter(message_id=message_id)[:1]:
+                yield f"{name} is blocked by a dead delivery that {placeholder_text(first)}"
 
 
 def history(message_id: UUID) -> Iterator[str]:

@@ -11,6 +11,7 @@ from typing import Any, TypeVar, cast
 from django.core.management.base import BaseCommand, CommandError
 from django.db import Error as DatabaseError
 from django.db import connections
+from django.db.models import Model
 
 from django_outbox.conf import outbox_settings, settings_problems
 from django_outbox.databases import database_for, outbox_alias, serving
@@ -18,6 +19,7 @@ from django_outbox.databases.errors import is_transient
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.deliveries.runners import Runner
 from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.orm.tenancy import confined_tenant
 from django_outbox.management.output import lines
 from django_outbox.runtime.stop import StopFlag
 
@@ -43,6 +45,16 @@ def served_aliases(options: Mapping[str, Any]) -> list[str]:
     if len(aliases := list(dict.fromkeys(aliases))) > 1 and not outbox_settings().databases:
         raise CommandError("To serve several databases, list them in OUTBOX['DATABASES'].")
     return aliases
+
+
+def refuse_shared(model: type[Model], advice: str = "") -> None:
+    """Raise ``CommandError`` if a tenant is active, but the command would cover other tenants' rows too."""
+    if (tenant := confined_tenant(model)) is not None:
+        raise CommandError(
+            f"This command cannot be limited to the tenant {tenant!r}, which shares its tables with"
+            " other tenants. Run it while no tenant is active, without outbox_tenant. It then applies"
+            f" to all tenants. {advice}".rstrip()
+        )
 
 
 def in_each_outbox(handle: _Handle) -> _Handle:

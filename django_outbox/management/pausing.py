@@ -17,10 +17,10 @@ from django_outbox.management.arguments import (
     task_name,
     topic_pattern,
 )
-from django_outbox.management.outboxes import in_each_outbox
+from django_outbox.management.outboxes import in_each_outbox, refuse_shared
 from django_outbox.management.output import OutboxCommand
 from django_outbox.messages.routing import fitting_topic
-from django_outbox.models import PauseKind
+from django_outbox.models import Pause, PauseKind
 from django_outbox.operations.audit import Actor
 from django_outbox.operations.messages.task_names import consumer_of_task, patterns_of_task
 from django_outbox.operations.pauses import active_pauses
@@ -78,6 +78,7 @@ class PauseCommand(OutboxCommand, ABC):
     @in_each_outbox
     @database_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
+        refuse_shared(Pause)
         with outbox_errors_in_words():
             actor = Actor.of_command()
             for each in self.targets(options) or [{}]:

@@ -32,6 +32,8 @@ class Limits:
     """The topics routed with ``ordering="none"``, whose messages never wait for each other."""
     blocking: TopicSelection = NO_TOPIC
     """The topics routed with ``on_dead="block"``, whose dead messages block later ones."""
+    elsewhere: TopicSelection = NO_TOPIC
+    """The topics that only other relays publish, but whose events block the later ones of their aggregate."""
     kinds: tuple[str, ...] = (Kind.EVENT.value,)
     """The kinds of rows to claim. Rows of any other kind are skipped."""
     unroutable_apart: bool = False
@@ -87,6 +89,10 @@ class Claimed:
     """
     is_suspect: bool = False
     """Whether a relay died or lost its lease while it held the row. Such a row is published alone."""
+    routed_to: str | None = None
+    """The publishers that the enqueuing process named, as they are stored."""
+    target: str = ""
+    """The name of the publisher that gets the row, if that is not the target of its route in the settings."""
 
     @property
     def charged(self) -> int:
@@ -113,6 +119,12 @@ class Batch:
     """The value of ``time.monotonic()`` just before the claim."""
     prolonged: float = 0.0
     """The value of ``time.monotonic()`` just before the lease was last extended."""
+    has_unsent: bool = False
+    """Whether any ``UnsentEvent`` existed at the claim."""
+    has_consumers: bool = False
+    """Whether any consumer was stored."""
+    has_forwarded: bool = False
+    """Whether any publisher has ever had a delivery."""
 
     def __len__(self) -> int:
         return len(self.claimed)

@@ -93,7 +93,7 @@ class ConsumerSettings:
 class CelerySettings:
     """The ``OUTBOX["CELERY"]`` setting: whose workers are woken, and which task calls use the outbox."""
 
-    outside_transaction: Literal["send", "enqueue", "error"] = "send"
+    outside_transaction: Literal["send", "enqueue", "error"] = "enqueue"
     """What to do when a Celery task is called outside a transaction.
 
     ``"send"`` sends it directly to the broker, ``"enqueue"`` writes it to the outbox anyway, and
@@ -103,8 +103,8 @@ class CelerySettings:
     """Name patterns of the tasks that Celery sends directly, without the outbox."""
     durable: tuple[str, ...] | None = None
     """Name patterns of the tasks whose calls stay in the database until they have run, if it is set."""
-    seal: bool = False
-    """Whether task arguments are encrypted while they are stored in the outbox table."""
+    seal: bool | None = None
+    """Whether task arguments are encrypted in the outbox table. With None, a keyring decides."""
     app: str = ""
     """The import path of the Celery app whose workers run the relay and the consumers, if any."""
     tick: timedelta = timedelta(seconds=5)

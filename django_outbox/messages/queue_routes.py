@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import lru_cache
 
 from django_outbox.messages.routing import Route, covers, intersection
 
@@ -28,25 +29,40 @@ def queues_by_pattern(send_to: Mapping[str, Collection[str]]) -> dict[str, list[
     return {pattern: queues[pattern] for pattern in most_queues_first}
 
 
+@lru_cache(maxsize=4096)
+def first_matches(pattern: str, rules: tuple[str, ...]) -> list[tuple[int, str]]:
+    """Return the position of each rule that is the first match for a part of the pattern, and that part."""
+    return [
+        (position, part)
+        for position, rule in enumerate(rules)
+        for part in intersection(pattern, rule)
+        if not covers(rules[:position], part)
+    ]
+
+
 def with_queues(
-    routes: Iterable[Route], queues: Mapping[str, list[str]], local: Collection[str]
+    routes: Iterable[Route],
+    queues: Mapping[str, list[str]],
+    local: Collection[str],
+    database: Sequence[str] = (),
 ) -> list[Route]:
     """Return the routes, each preceded by copies that send some of its topics to their queues.
 
     :param queues: The result of ``queues_by_pattern()``.
     :param local: The publishers for this project's consumers. The queues replace one that is alone in
         its route, because the topic may have no consumer here, or one that reads the queue.
+    :param database: Those of them that create deliveries. The route keeps such a one as its ``own_publisher``.
     """
     merged: list[Route] = []
 
     def is_routed(pattern: str) -> bool:
         return covers([route.pattern for route in merged], pattern)
 
-    def add(route: Route, pattern: str, aliases: Iterable[str]) -> None:
+    def add(route: Route, pattern: str, aliases: Iterable[str], own: str = "") -> None:
         first, *others = dict.fromkeys(aliases)
         if not is_routed(pattern):
             copy = replace(route, pattern=pattern, publisher=first, other_publishers=tuple(others))
-            merged.append(copy)
+            merged.append(replace(copy, own_publisher=own))
 
     for route in routes:
         if is_routed(route.pattern):
@@ -54,12 +70,13 @@ def with_queues(
             continue
         for pattern, names in queues.items():
             kept = () if names and route.target in local else route.publishers
+            own = route.target if not kept and route.target in database else ""
             for part in intersection(route.pattern, pattern):
-                add(route, part, (*kept, *names))
+                add(route, part, (*kept, *names), own)
         add(route, route.pattern, route.publishers)
     for pattern, names in queues.items():
         if names:
-            add(Route(pattern), pattern, names)
+            add(Route(pattern), pattern, names, database[0] if database else "")
     return merged
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -45,6 +46,8 @@ CALL_PREFIXES = (f"{CELERY_TASKS}.", f"{DURABLE_TASKS}.")
 _NOT_FOR_WILDCARDS = (*DOCUMENT_PREFIXES, f"{DURABLE_TASKS}.")
 #: The header of a stored e-mail that holds the blind index tags of several recipients.
 RECIPIENTS_HEADER = "outbox-recipients"
+#: The header of a stored e-mail to an erased person.
+ERASED_HEADER = "outbox-erased"
 
 
 def form_problem(topic: str) -> str | None:
@@ -334,18 +337,43 @@ class Route:
     pattern: str
     publisher: str = "default"
     ordering: Ordering = Ordering.STRICT
-    on_dead: OnDead = OnDead.PASS
+    on_dead: OnDead = OnDead.BLOCK
     kind: Kind = Kind.EVENT
     """The kind of outbox row, such as an event or a Celery task, that this route's topics have."""
     other_publishers: tuple[str, ...] = ()
     """The aliases of the route's further publishers, if it sends messages to more than one."""
     shared_target: str = ""
     """The ``target`` of several routes whose messages keep their order, although their publishers differ."""
+    own_publisher: str = ""
+    """The alias of the publisher for this project's consumers, if only queues of ``SEND_TO`` are left.
+
+    It is added to the publishers while a consumer handles one of the topics. See deliveries/own_events.py.
+    """
 
     @property
     def publishers(self) -> tuple[str, ...]:
         """Return the aliases of all publishers of this route."""
         return (self.publisher, *self.other_publishers)
+
+    @property
+    def blocks_when_dead(self) -> bool:
+        """Return whether a dead message of this route blocks the later ones of its aggregate.
+
+        Only events do. Tasks, mail and incoming webhooks have routes of their own kinds.
+        """
+        return self.on_dead is OnDead.BLOCK and self.kind in EVENT_KINDS
+
+    @property
+    def possible_publishers(self) -> tuple[str, ...]:
+        """Return the aliases of the publishers, including the one for this project's consumers."""
+        return (*self.publishers, self.own_publisher) if self.own_publisher else self.publishers
+
+    @cached_property
+    def stored_publishers(self) -> str:
+        """Return the value of the column ``routed_to`` for an event with this route."""
+        if self.kind is not Kind.EVENT:
+            return ""
+        return json.dumps(self.possible_publishers, separators=(",", ":"))
 
     @property
     def is_fanned_out(self) -> bool:
@@ -386,6 +414,11 @@ class Routes:
         kinds = {Kind.EVENT, *(route.kind for route in self.routes)} - {Kind.DEBEZIUM}
         return tuple(sorted(kind.value for kind in kinds))
 
+    @cached_property
+    def may_gain_consumers(self) -> bool:
+        """Return whether a route would get another publisher if a consumer handled its topics."""
+        return any(route.own_publisher for route in self.routes)
+
     @property
     def are_relayed(self) -> bool:
         """Return whether a relay is needed, which is the case unless Debezium publishes every route."""
@@ -409,7 +442,9 @@ class Routes:
 
         Django tasks are never among them, because the aggregate of a task is its lock.
         """
-        blocking = self._select([route.on_dead is OnDead.BLOCK for route in self.routes])
+        blocking = self._select(
+            [it.blocks_when_dead and it.ordering is not Ordering.NONE for it in self.routes]
+        )
         if blocking.is_nothing:
             return blocking
         return TopicSelection(((f"{DJANGO_TASKS}.#", False), *blocking.rules), default=False)
@@ -425,6 +460,38 @@ class Routes:
         A target is a publisher's alias, or a combined name such as ``broker + database``.
         """
         return self._select([route.target in targets for route in self.routes])
+
+    def leads_to(self, topic: str, publisher: str) -> bool:
+        """Return whether the topic's route has this publisher."""
+        route = self.route_for(topic)
+        return route is not None and publisher in route.possible_publishers
+
+    def ordered_with(self, topics: TopicSelection) -> TopicSelection:
+        """Return the ordered events' topics that are not selected, but share a publisher with selected ones."""
+        if topics.is_everything:
+            return NO_TOPIC
+        parts: list[tuple[str, Route, bool]] = []
+        seen = [f"{DJANGO_TASKS}.#"]  # The aggregate of a task is its lock.
+        for route in self.routes:
+            for pattern, is_selected in (*topics.rules, ("#", topics.default)):
+                for part in intersection(route.pattern, pattern):
+                    if not covers(seen, part):
+                        seen.append(part)
+                        parts.append((part, route, is_selected))
+
+        def ordering_publishers(route: Route) -> set[str]:
+            is_ordered = route.kind is Kind.EVENT and route.ordering is not Ordering.NONE
+            return set(route.possible_publishers) if is_ordered else set()
+
+        shared: set[str] = set()
+        for _, route, is_selected in parts:
+            if is_selected:
+                shared |= ordering_publishers(route)
+        rules = [(seen[0], False)]
+        for part, route, is_selected in parts:
+            rules.append((part, not is_selected and bool(shared & ordering_publishers(route))))
+        found = TopicSelection(tuple(rules), default=False)
+        return NO_TOPIC if found.is_nothing else found
 
     def publishers_of(self, topics: TopicSelection) -> set[str]:
         """Return the aliases of the publishers of the routes that ``matching(topics)`` returns."""

@@ -7,6 +7,7 @@ import django_outbox.databases.clock
 import django_outbox.databases.columns
 import django_outbox.databases.indexes
 import django_outbox.databases.migration_operations
+import django_outbox.foundation.libraries.json_encoder
 
 
 class Migration(migrations.Migration):
@@ -82,7 +83,7 @@ class Migration(migrations.Migration):
                 (
                     "payload",
                     models.JSONField(
-                        encoder=django.core.serializers.json.DjangoJSONEncoder,
+                        encoder=django_outbox.foundation.libraries.json_encoder.ExactJSONEncoder,
                         verbose_name="payload",
                     ),
                 ),

@@ -38,6 +38,7 @@ from django_outbox.models.outbox import (
     MessageKeyQuerySet,
     OutboxMessage,
     OutboxMessageQuerySet,
+    UnsentEvent,
 )
 from django_outbox.models.outcomes import (
     DeadLetterStatus,
@@ -47,6 +48,7 @@ from django_outbox.models.outcomes import (
     TaskRun,
     TaskRunQuerySet,
 )
+from django_outbox.models.owner import Owner
 from django_outbox.models.processes import (
     BEAT_RELAY,
     CONSUMER_SILENCE,
@@ -92,6 +94,7 @@ __all__ = [
     "Outage",
     "OutboxMessage",
     "OutboxMessageQuerySet",
+    "Owner",
     "Pause",
     "PauseKind",
     "PauseQuerySet",
@@ -110,5 +113,6 @@ __all__ = [
     "StoredResponseQuerySet",
     "TaskRun",
     "TaskRunQuerySet",
+    "UnsentEvent",
     "WakeUpCount",
 ]

@@ -125,6 +125,12 @@ class ExternalCall(models.Model):
     updated_at = models.DateTimeField(_("updated at"), db_default=DatabaseNow())
     # The id by which pruning finds the message, if ``message_id`` is a hash, as it is in a tenant.
     original_id = models.UUIDField(null=True, editable=False)
+    # How often a replay has made the request again. Each repeat has its own idempotency key.
+    repeats = models.PositiveSmallIntegerField(default=0, db_default=0, editable=False)
+    # Set by a replay. The outcome stays valid until the handler starts the repeat.
+    is_repeat_due = models.BooleanField(default=False, db_default=False, editable=False)
+    # Set when find_call() has answered NOT_MADE. A failed request is then not made again.
+    is_closed = models.BooleanField(default=False, db_default=False, editable=False)
 
     objects = ExternalCallQuerySet.as_manager()
 
@@ -142,7 +148,10 @@ class ExternalCall(models.Model):
                 condition=Q(state__in=[state.value for state in CallState]),
             ),
         ]
-        indexes = [models.Index(name="django_outbox_call_age", fields=["state", "updated_at"])]
+        indexes = [
+            models.Index(name="django_outbox_call_age", fields=["state", "updated_at"]),
+            models.Index(name="django_outbox_call_message", fields=["message_id"]),
+        ]
 
     def __str__(self) -> str:
         return f"{self.consumer} {self.message_id} {self.name}".rstrip()
@@ -160,7 +169,7 @@ class StoredResponseQuerySet(models.QuerySet["StoredResponse"]):
 class StoredResponse(models.Model):
     """The response to an idempotent HTTP request. Only a hash of the idempotency key is stored.
 
-    A row without a status code is a reservation: the request counts as in progress until the lease
+    A row without a status code is a reservation by 0.10.0 or earlier, which holds until its lease
     ends. The body and the headers may contain personal data. With ``SEAL_RESPONSES``, both are
     stored encrypted in ``headers``. Pruning deletes the row after it has expired.
     """

@@ -26,6 +26,7 @@ from django_outbox.databases.columns import (
 )
 from django_outbox.databases.indexes import JSONListIndex, VendorIndex
 from django_outbox.databases.parking import is_parked
+from django_outbox.foundation.libraries.json_encoder import ExactJSONEncoder
 from django_outbox.messages.routing import DURABLE_TASKS, Kind
 from django_outbox.models.features import DATABASE_FEATURES
 
@@ -156,7 +157,7 @@ class OutboxMessage(models.Model):
     aggregate_type = ExactCharField(_("aggregate type"), max_length=100, blank=True, db_default="")
     aggregate_id = ExactCharField(_("aggregate id"), max_length=255, blank=True, db_default="")
     sequence = models.BigIntegerField(_("sequence"), null=True, blank=True)
-    payload = ExactJSONField(_("payload"), encoder=DjangoJSONEncoder)
+    payload = ExactJSONField(_("payload"), encoder=ExactJSONEncoder)
     headers = ExactJSONField(
         _("headers"), default=dict, db_default={}, blank=True, encoder=DjangoJSONEncoder
     )
@@ -208,6 +209,9 @@ class OutboxMessage(models.Model):
     # Set while an operator's discard lasts. Version 0.8.0 leaves it NULL, and forgets an event's due time
     # and later cancellation, so such an event cannot be restored.
     discarded_at = models.DateTimeField(_("discarded at"), null=True, blank=True, editable=False)
+    # The publishers that the settings of the enqueuing process named, as a JSON list. It is NULL or empty
+    # if only the relay's settings count. See ``UnsentEvent``.
+    routed_to = OptionalTextField(_("routed to"), blank=True, editable=False, null=True)
 
     # The next columns are NULL unless the row has an event from another service. Its created_at is when it
     # was received. The first three are CloudEvents attributes. The time is text, because it can be in any year.
@@ -357,7 +361,7 @@ class MessageKeyQuerySet(models.QuerySet["MessageKey"]):
 class MessageKey(models.Model):
     """Links the name of a ``Replace`` or ``Unique`` key to the latest message enqueued with it.
 
-    Only a keyed hash of the name is stored.
+    Only a keyed hash of the name is stored. A handler's reply has a row too (consumers/replies.py).
     """
 
     # The primary key, because an upsert on another unique index locks gaps on MySQL.
@@ -376,6 +380,37 @@ class MessageKey(models.Model):
 
     def __str__(self) -> str:
         return self.digest
+
+
+class UnsentEvent(models.Model):
+    """Records that a relay has published an event, but not to one of the publishers in its ``routed_to``.
+
+    That relay's settings were older or newer than those of the enqueuing process. The first relay whose
+    route names the publisher sends the event there, and deletes this row.
+    """
+
+    id = models.BigAutoField(primary_key=True)
+    # Not a foreign key, because the outbox table may be partitioned.
+    message_id = models.UUIDField(_("message id"))
+    publisher = ExactCharField(_("publisher"), max_length=255)
+    topic = ExactCharField(_("topic"), max_length=255)
+    # The same hash of the aggregate as in a delivery, or NULL if the event is unordered.
+    ordering_key = models.BigIntegerField(_("ordering key"), null=True, db_index=True)
+    created_at = models.DateTimeField(_("created at"))
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        verbose_name = _("unsent event")
+        verbose_name_plural = _("unsent events")
+        default_permissions = ()
+        constraints = [
+            models.UniqueConstraint(
+                name="django_outbox_unsent_once", fields=["message_id", "publisher"]
+            )
+        ]
+
+    def __str__(self) -> str:
+        return f"{self.topic} {self.message_id}"
 
 
 class CapturedMessage(models.Model):

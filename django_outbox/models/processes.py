@@ -54,10 +54,6 @@ class RelayProcessQuerySet(models.QuerySet["RelayProcess"]):
             is_alive=models.Case(models.When(_relay_is_alive(), then=True), default=False)
         )
 
-    def without(self, feature: str) -> RelayProcessQuerySet:
-        """Return the running relays whose code is too old to have this feature, such as "deliveries"."""
-        return self.alive().exclude(features__contains=feature)
-
     def forgotten(self) -> RelayProcessQuerySet:
         """Return the relays that have sent no heartbeat for a day. Pruning deletes them."""
         return self.filter(seen_at__lt=DatabaseNow() - REMEMBERED)
@@ -72,7 +68,7 @@ class RelayProcess(models.Model):
     seen_at = models.DateTimeField(_("seen at"), db_default=DatabaseNow())
     stopped_at = models.DateTimeField(_("stopped at"), null=True, blank=True)
     version = models.CharField(_("version"), max_length=32, blank=True, db_default="")
-    # What the relay's code can do, as words with spaces between them. Older relays leave it empty.
+    # Unused. Web processes of 0.10.0 still select it during the upgrade, so a later release can drop it.
     features = models.CharField(_("features"), max_length=255, blank=True, db_default="")
     topics = models.TextField(_("topics"), blank=True, default="", db_default="")
     published = models.BigIntegerField(_("published"), default=0, db_default=0)
@@ -154,9 +150,9 @@ class ConsumerProcess(models.Model):
 
 
 class WakeUpCount(models.Model):
-    """A named time, such as a periodic job's last turn, and release 0.4's counts.
+    """A named time, such as a periodic job's last turn.
 
-    See turns.py, recreated_queues.py, projects.py and gaps.py.
+    See turns.py, recreated_queues.py and gaps.py.
     """
 
     job = ExactCharField(max_length=255, primary_key=True)

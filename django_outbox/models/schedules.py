@@ -26,6 +26,8 @@ class Schedule(models.Model):
     last_message_id = models.UUIDField(null=True, blank=True)
     # When an occurrence was last skipped, if none has been enqueued since.
     skipped_at = models.DateTimeField(null=True, blank=True)
+    # The latest runs of dropped occurrences: the first, the last, and the time when they were dropped.
+    gaps = models.JSONField(null=True, blank=True)
     failed_at = models.DateTimeField(null=True, blank=True)
     last_error = UnicodeTextField(_("last error"), blank=True, default="")
     paused_at = models.DateTimeField(_("paused at"), null=True, blank=True)
@@ -64,4 +66,9 @@ class ScheduleTiming(models.Model):
         ]
 
     def __str__(self) -> str:
+        return self.version
+
+    @property
+    def version(self) -> str:
+        """The name and the timing, as a relay reports them in its heartbeat."""
         return f"{self.name} {self.timing}"

@@ -32,19 +32,34 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import lifecycle
 from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT, Database
 from django_outbox.databases.bounded import Group, ScalarQuery
-from django_outbox.databases.claims import CLAIMED_COLUMNS, EVERYTHING, Dialect, Fragment, Lease
+from django_outbox.databases.claims import (
+    CLAIMED_COLUMNS,
+    EVERYTHING,
+    HAS_UNSENT,
+    Dialect,
+    Fragment,
+    Lease,
+)
 from django_outbox.databases.clock import as_aware, as_parameter, as_stored, read_clock
 from django_outbox.databases.errors import is_disconnect, is_retryable
 from django_outbox.databases.features import no_change_log
 from django_outbox.databases.lifecycle import ALONE, EXPIRED_REASON, NOT_COUNTED, SUSPECT
-from django_outbox.databases.rows import NEW_COLUMNS, Inserted, NewMessage, inserted, processed_row
+from django_outbox.databases.row_locks import AggregateRow
+from django_outbox.databases.rows import (
+    NEW_COLUMNS,
+    Inserted,
+    NewMessage,
+    aggregate_rows,
+    inserted,
+    processed_row,
+)
 from django_outbox.databases.transactions import INBOX_LOCK_TIMEOUT, Retries
 from django_outbox.exceptions import EffectUndone, MessageInProgress
 from django_outbox.messages.batches import Limits, first_within
 from django_outbox.messages.routing import Ordering, TopicSelection
 from django_outbox.mongodb import compat
 from django_outbox.mongodb.documents import STATE, defaults, take_numbers
-from django_outbox.mongodb.order import BusyAggregates, selected
+from django_outbox.mongodb.order import BusyAggregates, behind, selected
 from django_outbox.mongodb.sessions import database_errors
 from django_outbox.runtime.ticker import Ticker
 
@@ -215,7 +230,15 @@ class MongoDB(Database):
 
     capture_again = capture
 
+    def lock_rows(self, rows: Sequence[AggregateRow]) -> None:
+        # MongoDB has no such locks. But any read begins the transaction's snapshot, and the caller's
+        # write then conflicts with every change of the document that is committed later.
+        if rows:
+            with database_errors():
+                self._messages.find_one({"_id": None}, session=self._session)
+
     def insert_messages(self, rows: Sequence[NewMessage]) -> dict[UUID, Inserted]:
+        self.lock_rows(aggregate_rows(rows))
         new: dict[UUID, NewMessage] = {}
         for row in rows:
             new.setdefault(row.message_id, row)
@@ -331,7 +354,9 @@ class MongoDB(Database):
             # A document that was written before a field was added lacks that field.
             rest = defaults(self._model, self.connection)
             documents = [rest | each for each in self._messages.find(which, session=session)]
+            has_unsent = self._collection("django_outbox_unsentevent").find_one(session=session)
         for document in documents:
+            document["found"] = HAS_UNSENT if has_unsent else 0
             since = document["unroutable_since"]
             document["unroutable_for"] = since and (now - since).total_seconds()
         return [[document[column] for column in CLAIMED_COLUMNS] for document in documents]
@@ -439,7 +464,10 @@ class MongoDB(Database):
             limits.blocking,
             unroutable_apart=limits.unroutable_apart,
         )
-        return free.filter(Q(aggregate_id="") | selected(limits.unordered) | busy.lets_pass)
+        lets_pass = busy.lets_pass
+        if not limits.elsewhere.is_nothing:
+            lets_pass &= ~Q(id__in=behind(self._queryset, limits.topics, limits.elsewhere))
+        return free.filter(Q(aggregate_id="") | selected(limits.unordered) | lets_pass)
 
     def blocked(self) -> Fragment:
         # django-mongodb-backend lets Django compile each query to SQL, but never runs that SQL.

@@ -16,6 +16,7 @@ from typing import Any
 
 from django.db.models import Min, Q
 
+from django_outbox.causes import UNROUTABLE_CAUSES
 from django_outbox.messages.routing import TopicSelection, pattern_regex
 
 NOTHING = Q(pk__in=())
@@ -68,7 +69,15 @@ class BusyAggregates:
         ordered = messages.exclude(aggregate_id="")
         dead = set()
         if not blocking.is_nothing:
-            for kind, identifier, head in _heads(ordered.dead().filter(selected(blocking))):
+            blockers = ordered.dead().filter(selected(blocking))
+            if unroutable_apart:
+                has_no_reader = Q(last_cause__in=[each.value for each in UNROUTABLE_CAUSES])
+                for kind, identifier, topic, head in _heads(
+                    blockers.filter(has_no_reader), "topic"
+                ):
+                    busy.unroutable[kind, identifier, topic] = head
+                blockers = blockers.exclude(has_no_reader)
+            for kind, identifier, head in _heads(blockers):
                 dead.add((kind, identifier))
                 busy.heads[kind, identifier] = head
         tried = ordered.pending().filter(~selected(unordered), attempts__gt=0)
@@ -79,7 +88,8 @@ class BusyAggregates:
                 if (kind, identifier) in dead:
                     busy._hold(kind, identifier, head)
                 else:
-                    busy.unroutable[kind, identifier, topic] = head
+                    key = kind, identifier, topic
+                    busy.unroutable[key] = min(head, busy.unroutable.get(key, head))
             tried = tried.filter(unroutable_since=None)
         for kind, identifier, head in _heads(tried):
             busy._hold(kind, identifier, head)
@@ -111,6 +121,22 @@ class BusyAggregates:
             ),
             NOTHING,
         )
+
+
+def behind(messages: Any, topics: TopicSelection, elsewhere: TopicSelection) -> list[int]:
+    """Return the ids of the new messages of ``topics`` that follow one of ``elsewhere`` in their aggregate."""
+    fresh = messages.due().filter(attempts=0).exclude(aggregate_id="")
+    rows = fresh.order_by("available_at", "id")
+    waiting = set()
+    found = []
+    for row_id, topic, *aggregate in rows.values_list(
+        "id", "topic", "aggregate_type", "aggregate_id"
+    ):
+        if topic in elsewhere:
+            waiting.add(tuple(aggregate))
+        elif tuple(aggregate) in waiting and topic in topics:
+            found.append(row_id)
+    return found
 
 
 def _heads(messages: Any, *more: str) -> Iterable[tuple[Any, ...]]:

@@ -9,6 +9,10 @@ from django_outbox.causes import Cause
 from django_outbox.messages.routing import DURABLE_CONSUMER
 
 _ADVICE: dict[str, Promise] = {
+    Cause.WAITS_FOR_EARLIER: _(
+        "These events continue when the earlier event that their error names is sent or discarded."
+        " If that one waits for a relay with other settings, they continue after ten minutes."
+    ),
     Cause.NO_ROUTE: _(
         "OUTBOX['ROUTES'] has no route for this topic. Add a route and restart the relays. Pending"
         " messages are then sent automatically. Dead messages must be requeued."
@@ -58,7 +62,7 @@ _ADVICE: dict[str, Promise] = {
         " No attempts are counted, and the messages are sent in order when the partition is back."
     ),
     Cause.TOO_LARGE: _(
-        "The message exceeds the broker's size limit. Raise the limit, or discard the message."
+        "The message exceeds a size limit. Raise the limit and requeue the message, or discard it."
     ),
     Cause.ABANDONED: _(
         "The message had no attempts left when a relay claimed it. Unless MAX_ATTEMPTS was lowered, a relay"
@@ -92,8 +96,14 @@ _ADVICE: dict[str, Promise] = {
         " raise its time limit, then requeue any dead messages."
     ),
     Cause.PARTLY_COMMITTED: _(
-        "A statement of the handler, such as TRUNCATE, saved a part of its changes. Check what has taken"
+        "A statement of the handler, such as COMMIT, saved a part of its changes. Check what has taken"
         " effect, and deploy a handler without that statement before you requeue the message."
+    ),
+    Cause.ERASED: _(
+        "The message is about an erased person. Deploy a handler that does its other work without the"
+        ' personal data, as "Handle events about an erased person" in the manual shows, and then requeue'
+        " the message. Discard it if nothing is left to do. If the handler calls erase() itself, let it"
+        " save the person's rows before that."
     ),
     Cause.STOPPED: _("An operator stopped the handler. The audit log says who did it, and why."),
     Cause.EXPECTED: _(
@@ -107,8 +117,13 @@ _ADVICE: dict[str, Promise] = {
         "The message is not a valid event, so no consumer can read it. Fix the program that sent it, and"
         " discard the message."
     ),
+    Cause.NOT_STORED: _(
+        "The reader could not store the event, and this delivery only keeps its place. Requeue or discard"
+        " the dead letter that the error names. The later events of its aggregate then follow. If that"
+        " dead letter no longer exists, discard this delivery."
+    ),
     Cause.ID_CLASH: _(
-        "Two events have the same id, and the consumer has handled the other one. A requeue fails in the"
+        "Two events have the same id, and the other one has arrived first. A requeue fails in the"
         " same way. Let the producer send this event again with an id of its own, and discard the message."
     ),
     Cause.INVALID: _(

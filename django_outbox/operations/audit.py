@@ -63,6 +63,7 @@ ACTION_LABELS: dict[str, StrOrPromise] = {
     "consumers.merge": _("Merge two stored consumers"),
     "consumers.remove": _("Remove a stored consumer"),
     "consumers.remove_patterns": _("Remove patterns of a stored consumer"),
+    "consumers.adopt_tables": _("Adopt the tables of another source"),
     "consumers.merge_source": _("Merge the sequences of two sources"),
     "consumers.reset_sequences": _("Reset a consumer's sequences"),
     "persons.erase": _("Erase persons"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -11,6 +12,7 @@ from django.db.models.expressions import RawSQL
 
 from django_outbox.databases.features import uses_sql
 from django_outbox.deliveries.destinations import store_after_migrate
+from django_outbox.deliveries.renames import ConsumerMayBeRenamed
 from django_outbox.models import Destination, DestinationKind, OutboxMessage
 
 
@@ -32,7 +34,14 @@ def make_room(*, instance: Destination, raw: bool, using: str, **kwargs: Any) ->
         other.delete()
     if instance.kind == DestinationKind.CONSUMER or replaced:
         # The code may have consumers and patterns that the dump lacks.
-        transaction.on_commit(partial(store_after_migrate, using=using), using=using)
+        transaction.on_commit(partial(_store_missing, using), using=using)
+
+
+def _store_missing(alias: str) -> None:
+    with suppress(
+        ConsumerMayBeRenamed
+    ):  # The dump is loaded. Workers refuse to start, and say why.
+        store_after_migrate(using=alias)
 
 
 def keep_null_payload(*, instance: OutboxMessage, raw: bool, using: str, **kwargs: Any) -> None:

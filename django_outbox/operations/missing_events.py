@@ -10,8 +10,9 @@ from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.deliveries.gaps import Loss, SeenRow, merged, rows_with_gaps
+from django_outbox.models import OutboxMessage
 from django_outbox.operations.audit import Actor, audited
-from django_outbox.tenants import current_tenant
+from django_outbox.tenants import current_tenant, sharing_tenant
 
 
 def missing_events(alias: str) -> dict[str, list[Loss]]:
@@ -46,13 +47,12 @@ def advice_for(queue: str, loss: Loss) -> str:
     advice = _(
         "The queue was purged, recreated or read by another program, or this database was restored."
         " In the sender, run manage.py %(replay)s and then repeat it without --dry-run. If its tenants"
-        " have their own outboxes, put outbox_tenant --all before the command. If it suggests an earlier"
-        " start, use that. A replay also resends"
-        " discarded events, and arrives after newer ones. It does not end this problem, so afterwards"
+        " have their own outboxes, put outbox_tenant --all before the command. A replay arrives after"
+        " newer events, and includes any whose discard this database has lost. It does not end this problem, so afterwards"
         " run this here: manage.py %(dismissal)s"
     )
     dismissal = ["outbox_consumers", "--dismiss-missing", queue]
-    if tenant := current_tenant():
+    if (tenant := current_tenant()) and not sharing_tenant(OutboxMessage):
         dismissal = ["outbox_tenant", "--name", tenant, *dismissal]
     return advice % {"replay": _replay_of(queue, loss), "dismissal": shlex.join(dismissal)}
 

@@ -32,6 +32,7 @@ from django_outbox.databases.outboxes import other_listed
 from django_outbox.databases.partitioning import Partitions, month_of, partitions_of
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.lifecycle import may_be_pruned
+from django_outbox.deliveries.unsent import expired_events
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption.scanning.locations import table_identity
 from django_outbox.foundation.logs.safety import get_logger
@@ -53,6 +54,7 @@ from django_outbox.models import (
     StoredFailure,
     StoredResponse,
     TaskRun,
+    UnsentEvent,
 )
 from django_outbox.operations import prunable
 from django_outbox.operations.archive import ArchiveInUse, configured_archive
@@ -61,7 +63,6 @@ from django_outbox.operations.inbox_retention import (
     unneeded_among,
 )
 from django_outbox.operations.messages.task_names import patterns_of_task
-from django_outbox.operations.older_releases import note_older_releases
 from django_outbox.operations.walking import Walk, read_in_order
 from django_outbox.signals import send_messages_pruned
 from django_outbox.tenants import current_tenant
@@ -229,11 +230,13 @@ def prune(
 
                 cancel_abandoned(alias)
                 end_handled(alias)
-                note_older_releases(alias)
             delivers = alias == outbox_alias() and has_deliveries(alias)
             # Deliveries go first, because a message stays for as long as it has any.
             for rows in _due_deliveries(alias) if delivers else ():
                 is_complete &= delete(rows)
+            has_unsent = alias == outbox_alias() and has_table(UnsentEvent, alias)
+            if has_unsent and (expired := expired_events(alias)) is not None:
+                is_complete &= delete(_DueRows("unsent_events", expired))
             months, dropped = _months(alias), _NONE
             if months is not None:
                 names = _drop_months(months, archive is not None, dry_run=dry_run)
@@ -242,6 +245,8 @@ def prune(
             for due_rows in _due_rows(alias, archive, is_partitioned=months is not None):
                 is_message = due_rows.due.model is OutboxMessage
                 rows = _not_needed(due_rows, dry_run) if is_message and delivers else due_rows
+                if has_unsent and rows.name == "published":
+                    rows = _not_unsent(rows)
                 if dry_run:
                     doomed.append(rows.due.filter(rows.unneeded or Q()))
                 if dry_run and is_message:
@@ -257,7 +262,9 @@ def prune(
     if is_complete:
         _forget(walks, visited)
     others = {
-        name: counts.pop(name) for name in (*prunable.expired_rows, "failures") if name in counts
+        name: counts.pop(name)
+        for name in (*prunable.expired_rows, "failures", "unsent_events")
+        if name in counts
     }
     return Pruned(
         **counts,
@@ -416,6 +423,12 @@ def _not_needed(messages: _DueRows, dry_run: bool) -> _DueRows:
     return replace(messages, column=column, unneeded=has_none(deliveries))
 
 
+def _not_unsent(messages: _DueRows) -> _DueRows:
+    """Narrow the expired messages to those that no publisher may still need."""
+    is_sent = has_none(UnsentEvent.objects.filter(message_id=OuterRef("message_id")))
+    return replace(messages, column="published_at", unneeded=is_sent & (messages.unneeded or Q()))
+
+
 def _due_rows(
     alias: str, archive: ArchiveInUse | None, *, is_partitioned: bool
 ) -> Iterator[_DueRows]:
@@ -452,7 +465,8 @@ def _due_rows(
         processed, calls = processed.order_by("processed_at"), calls.order_by("updated_at")
         yield _DueRows("processed", processed, column="processed_at", outboxes=outboxes)
         for state in (CallState.SUCCEEDED, CallState.FAILED):  # The index begins with the state.
-            due = calls.filter(state=state)
+            # Only its row has the key of a repeated request, which find_call() needs.
+            due = calls.filter(state=state, repeats=0)
             yield _DueRows(
                 "external_calls", due, column="updated_at", outboxes=outboxes, status=state
             )

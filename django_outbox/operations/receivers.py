@@ -14,12 +14,19 @@ from django_outbox.consumers.registry import (
     registry_problems,
 )
 from django_outbox.deliveries.destinations import database_publishers
+from django_outbox.deliveries.own_events import declared_routes
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import EVENT_KINDS, TASK_CONSUMER, Kind, Route, covers, overlap
 from django_outbox.parts import uses_celery
 from django_outbox.publishers.base import ConsumersPublisher, InProcessPublisher
 from django_outbox.publishers.local import LocalPublisher
-from django_outbox.publishers.registry import all_brokers, own_transports, publisher_class
+from django_outbox.publishers.registry import (
+    all_brokers,
+    is_forgetful,
+    is_own_transport,
+    own_transports,
+    publisher_class,
+)
 from django_outbox.transports.queues import ConsumedQueue, binding_matches
 
 
@@ -78,7 +85,7 @@ def _called_task(alias: str, topic: str) -> Consumer | None:
 
 def routes_of(pattern: str) -> list[Route]:
     """Return the routes that at least one topic matching this pattern would use."""
-    routes = outbox_settings().routes.routes
+    routes = declared_routes().routes
     found = []
     for position, route in enumerate(routes):
         earlier = [each.pattern for each in routes[:position]]
@@ -91,7 +98,7 @@ def routes_of(pattern: str) -> list[Route]:
 def publishers_of(topic: str) -> list[str]:
     """Return the aliases of the publishers in the topic's route."""
     settings = outbox_settings()
-    route = settings.routes.route_for(topic)
+    route = declared_routes().route_for(topic)
     return [each for each in route.publishers if each in settings.publishers] if route else []
 
 
@@ -136,20 +143,26 @@ def bypasses_deliveries(name: str, topic: str) -> bool:
 
 
 def may_come_without_delivery(consumer: Consumer, pattern: str) -> bool:
-    """Return whether the local publisher, or a queue that is not stored, brings the consumer such topics."""
+    """Return whether a publisher, or a queue that is not stored, brings the consumer such topics directly."""
     settings = outbox_settings()
-    for route in settings.routes.of_kind(*EVENT_KINDS).routes:
-        for alias in route.publishers if overlap(route.pattern, pattern) else ():
+    for route in routes_of(pattern):
+        for alias in route.publishers if route.kind in EVENT_KINDS else ():
             tasks = settings.publishers[alias].options.get("TASKS")
             is_called = isinstance(tasks, Mapping) and consumer.task_name in tasks.values()
-            if is_called or is_local(alias):
+            if is_called or is_local(alias) or is_own_transport(alias):
                 return True
     return any(
         overlap(key, pattern)
         for queue in broker_queues()
         if queue.name not in settings.celery.stored_queues and queue.readers([consumer])
-        for key in queue.patterns
+        for key in queue.patterns or ["#"]  # The bindings may be made outside the settings.
     )
+
+
+def is_only_for_tests(pattern: str) -> bool:
+    """Return whether all topics of this pattern are routed to publishers for tests and development."""
+    aliases = [alias for route in routes_of(pattern) for alias in route.publishers]
+    return bool(aliases) and all(map(is_forgetful, aliases))
 
 
 def sharing_a_queue(name: str, queue: str = "") -> set[str]:
@@ -189,7 +202,12 @@ def sends_to_others() -> bool:
 def _sends_to_broker() -> bool:
     routes = outbox_settings().routes
     is_captured = bool(routes.of_kind(Kind.DEBEZIUM).routes)
-    return is_captured or not all(_is_a(InProcessPublisher, each) for each in routes.publishers)
+    return is_captured or not all(map(is_in_process, routes.publishers))
+
+
+def is_in_process(alias: str) -> bool:
+    """Return whether this publisher needs no broker."""
+    return _is_a(InProcessPublisher, alias)
 
 
 def is_local(alias: str) -> bool:

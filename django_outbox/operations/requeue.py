@@ -12,11 +12,19 @@ from django.db.models import QuerySet
 
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.outboxes import serving_if_listed, serving_message
-from django_outbox.exceptions import DeadLettersUnavailable
-from django_outbox.models import Status
-from django_outbox.operations.messages.changes import CHUNK, REQUEUE, Changed, Messages, Progress
+from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
+from django_outbox.foundation.orm.tenancy import configured, confined_tenant
+from django_outbox.models import OutboxMessage, Status
+from django_outbox.operations.messages.changes import (
+    CHUNK,
+    REQUEUE,
+    Changed,
+    Messages,
+    Progress,
+    id_chunks,
+)
 from django_outbox.operations.messages.search import MessageSearch
-from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.selected.base import Selected
 from django_outbox.operations.selected.database import select_rows
 from django_outbox.operations.selected.ids import (
@@ -25,6 +33,7 @@ from django_outbox.operations.selected.ids import (
     unmatched_among,
     with_calls_of_tasks,
 )
+from django_outbox.tenants import TENANT_HEADER
 
 __all__ = ["requeue"]
 
@@ -70,14 +79,33 @@ def requeue(
     :returns: An object with four counts: ``requeued``, ``in_flight`` (skipped because a relay is
         publishing them), ``forgotten`` and ``not_failed`` (skipped for any other reason).
     :raises OutboxError: If a short id is unknown or ambiguous, or if a dead-letter queue cannot be
-        read. In the second case, the other work has been requeued.
+        read. In the second case, the other work has been requeued. It is also raised, before any
+        change, if a tenant is active and a message in the shared outbox is another tenant's.
     """
     if isinstance(messages, QuerySet | MessageSearch):
+        _refuse_other_tenants(cast("Messages", messages))
         done = REQUEUE.apply(cast("Messages", messages), chunk=chunk, progress=progress)
     else:
         given = [messages] if isinstance(messages, UUID | str) else messages
-        done = _requeue_ids([full_id(each) for each in given], progress)
+        ids = [full_id(each) for each in given]
+        _refuse_other_tenants(every_message().filter(message_id__in=ids))
+        done = _requeue_ids(ids, progress)
     return Requeued(done.changed, done.in_flight, done.others, done.forgotten)
+
+
+def _refuse_other_tenants(messages: Messages) -> None:
+    tenant = confined_tenant(OutboxMessage)
+    if tenant is None or configured() is None:  # Without the setting, no message names a tenant.
+        return
+    for ids in id_chunks(messages):
+        rows = every_message().filter(id__in=ids).values_list("message_id", "headers")
+        for message_id, headers in rows:
+            if headers.get(TENANT_HEADER, tenant) != tenant:
+                raise OutboxError(
+                    f"The message {message_id} does not belong to the active tenant {tenant!r}, so"
+                    " nothing was requeued. Select only that tenant's messages, or call requeue()"
+                    " while no tenant is active."
+                )
 
 
 def _requeue_ids(ids: list[UUID], progress: Progress | None) -> Changed:

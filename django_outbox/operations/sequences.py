@@ -18,6 +18,7 @@ from django_outbox.consumers.cursors import (
 )
 from django_outbox.consumers.inbox import inbox_alias, inbox_name
 from django_outbox.consumers.registry import Consumer, all_consumers, consumer_named, is_registered
+from django_outbox.consumers.stale import UNKNOWN_SOURCE
 from django_outbox.context import fitted
 from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.rows import ROWS_PER_STATEMENT
@@ -62,7 +63,7 @@ def reset(rows: QuerySet[AggregateCursor]) -> int:
 def sequences_of_source(source: str) -> list[QuerySet[AggregateCursor]]:
     """Return the cursors that any consumer has for a sender, with one queryset for each inbox."""
     aliases = {alias_for(ProcessedMessage), *map(inbox_alias, all_consumers())}
-    untyped = Q(source=None, aggregate_type=source_as_type(source))
+    untyped = Q(source=UNKNOWN_SOURCE, aggregate_type=source_as_type(source))
     return [
         AggregateCursor.objects.using(alias).filter(Q(source=fitted(source)) | untyped)
         for alias in sorted(aliases)
@@ -79,10 +80,9 @@ def merge_source(former: str, current: str) -> int:
     """Give a renamed sender the cursors of its former source, and return their number."""
 
     def renamed(consumer: str, aggregate: Aggregate) -> tuple[str, Aggregate]:
-        kind = aggregate.type
-        if kind == source_as_type(former):
-            kind = source_as_type(current)
-        return consumer, Aggregate(kind, aggregate.id, fitted(current))
+        is_untyped = aggregate.type in ("", source_as_type(former), source_as_type(current))
+        kind = source_as_type(current) if is_untyped else aggregate.type
+        return consumer, Aggregate(kind, aggregate.id, fitted(current), is_untyped)
 
     return sum(_move(rows, renamed) for rows in sequences_of_source(former))
 
@@ -121,7 +121,7 @@ def _move(
 
 def _aggregate_in(cursor: AggregateCursor, types: Collection[str]) -> Aggregate:
     """Return the aggregate of a row. If it is a further source's, its real type is one of ``types``."""
-    kind = cursor.aggregate_type
-    if cursor.source is not None:
-        kind = next((each for each in types if further_type(each, cursor.source) == kind), kind)
-    return Aggregate(kind, cursor.aggregate_id, cursor.source)
+    source = UNKNOWN_SOURCE if cursor.source is None else cursor.source
+    stored = cursor.aggregate_type
+    kind = next((each for each in types if further_type(each, source) == stored), stored)
+    return Aggregate(kind, cursor.aggregate_id, source)

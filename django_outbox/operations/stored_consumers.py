@@ -1,4 +1,4 @@
-"""Compare the consumers stored for the database transport with the code, and remove obsolete ones."""
+"""Compare the consumers stored for the database transport with the code, and add or remove some."""
 
 from __future__ import annotations
 
@@ -8,12 +8,11 @@ from dataclasses import dataclass
 from django.utils.translation import ngettext
 
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.registry import MAX_NAME, with_reactions
+from django_outbox.consumers.registry import MAX_NAME, Consumer, with_reactions
 from django_outbox.context import fitted
 from django_outbox.databases import database_for
-from django_outbox.deliveries.destinations import (
-    routed_consumers,
-)
+from django_outbox.deliveries.destinations import routed_consumers, store_destinations
+from django_outbox.deliveries.renames import common_patterns, declared_patterns, not_covered
 from django_outbox.exceptions import OutboxError
 from django_outbox.foundation.logs.names import with_kind
 from django_outbox.models import (
@@ -106,6 +105,12 @@ def _stored_queues() -> set[str]:
     return {fitted(each, MAX_NAME) for each in names}
 
 
+def add(consumer: Consumer, alias: str) -> None:
+    """Store the consumer, even if it gains topics that a stored one has lost."""
+    patterns = {consumer.name: consumer.patterns}
+    store_destinations(DestinationKind.CONSUMER, patterns, using=alias, checks_renames=False)
+
+
 def check_pattern_removal(stored: Stored, patterns: Sequence[str]) -> None:
     """Raise ``RemovalRefused`` unless each of these topic patterns can be removed from the consumer.
 
@@ -127,19 +132,23 @@ def check_pattern_removal(stored: Stored, patterns: Sequence[str]) -> None:
 def remove_patterns(stored: Stored, patterns: Sequence[str]) -> None:
     """Remove topic patterns from a stored consumer, so that it gets no new deliveries for them.
 
-    The deliveries that exist are not changed.
+    The deliveries that exist are not changed. The consumer keeps the topics that the code still declares,
+    even if their narrower patterns have not been stored yet.
 
     :raises RemovalRefused: If a pattern is not stored, or the code still declares it.
     """
     check_pattern_removal(stored, patterns)
     database = database_for(stored.deliveries.db)
     rows = Destination.objects.using(database.alias).filter(pk=stored.destination.pk)
+    declared = declared_patterns(stored.destination.name) if stored.is_in_use else ()
+    needed = common_patterns(patterns, declared)
 
     def update() -> None:
         with database.transaction():
             # A newer worker may have added a pattern since the destination was read.
             for current in rows.select_for_update():
-                rows.update(patterns=[each for each in current.patterns if each not in patterns])
+                rest = [each for each in current.patterns if each not in patterns]
+                rows.update(patterns=sorted({*rest, *not_covered(needed, rest)}))
 
     database.retrying(update)
 

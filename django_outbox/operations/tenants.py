@@ -52,6 +52,8 @@ __all__ = ["Retirement", "retire_tenant"]
 
 #: The longest name. The name under which persons' keys are kept afterwards must fit its column.
 _LONGEST_NAME: Final = 200
+#: The length of the column ``aggregate_type``.
+_TYPE_LENGTH: Final = 100
 #: What other apps do when a tenant is retired. Each function gets the tenant's name and the alias
 #: of the outbox's database, and is called in the retirement's transaction, before the
 #: tenant's pending messages are marked as dead.
@@ -118,6 +120,30 @@ def _retire(name: str, *, with_keys: bool) -> Retirement:
     return done
 
 
+def _retire_own_outbox(instance: Any) -> None:
+    """End the work in a schema that django-tenants keeps, if that schema has its own outbox."""
+    hook = detected()
+    name = instance.schema_name
+    utils = import_module("django_tenants.utils")
+    connection = connections[utils.get_tenant_database_alias()]
+    if hook is None or not utils.schema_exists(name):
+        return
+    with hook.restoring():
+        # activate() would refuse the deleted tenant. Without the fallback, no shared table can be changed.
+        connection.set_tenant(instance, False)  # type: ignore[attr-defined]  # django-tenants adds it
+        alias = connection.alias
+        if hook.is_shared(OutboxMessage) or not has_table(RetiredTenant, alias):
+            return
+        with database_for(alias).atomic():
+            _date_received(alias, name, is_own=True)
+            _record(QuerySet(RetiredTenant, using=alias), name)
+            for retire in on_retirement.values():
+                retire(name, alias)
+            _end_messages(alias, name, is_own=True)
+            _end_deliveries(alias, name, is_own=True)
+            Schedule.objects.using(alias).all().delete()
+
+
 def _retire_keys(name: str) -> int:
     if not apps.is_installed("django_outbox.encryption"):
         return 0
@@ -126,14 +152,14 @@ def _retire_keys(name: str) -> int:
     return retire_keys(name)
 
 
-def _date_received(alias: str, name: str) -> None:
+def _date_received(alias: str, name: str, *, is_own: bool = False) -> None:
     """Give the tenant's received events a time if they have none, so that no successor handles them."""
     if not has_receive_setting():
         return
     messages = OutboxMessage.objects.using(alias)
     now = read_clock(alias).isoformat()
     for rows in _in_chunks(messages.filter(kind=Kind.RECEIVED, event_time=None), "headers"):
-        own = [pk for pk, headers in rows if _names(headers, name)]
+        own = [pk for pk, headers in rows if is_own or _names(headers, name)]
         messages.filter(id__in=own).update(event_time=now)
 
 
@@ -148,23 +174,26 @@ def _record(records: QuerySet[RetiredTenant], name: str) -> None:
         pass
 
 
-def _end_messages(alias: str, name: str) -> int:
-    """Mark the tenant's pending messages as dead, and return their number."""
+def _end_messages(alias: str, name: str, *, is_own: bool = False) -> int:
+    """Mark the tenant's pending messages as dead, and return their number.
+
+    In the tenant's own outbox (``is_own``), these are all messages, and their aggregates have no suffix.
+    """
     messages, count = OutboxMessage.objects.using(alias), 0
-    suffix = scoped_name("", name)
+    suffix = "" if is_own else scoped_name("", name)
     for status in (Status.PENDING, Status.DEAD):
         for rows in _in_chunks(messages.filter(status=status), "headers", "aggregate_type"):
-            own = [(pk, kind) for pk, headers, kind in rows if _names(headers, name)]
+            own = [(pk, kind) for pk, headers, kind in rows if is_own or _names(headers, name)]
             chosen = messages.filter(id__in=[pk for pk, _ in own])
             count += lifecycle.mark_dead(chosen, str(TenantRefused(name)), Cause.TENANT_RETIRED)
             # A dead message must not block the aggregate with the same id in a new tenant.
-            for kind in {kind for _, kind in own if kind.endswith(suffix)}:
+            for kind in {kind for _, kind in own if kind and kind.endswith(suffix)}:
                 same = messages.filter(id__in=[pk for pk, each in own if each == kind])
-                same.update(aggregate_type=f"{kind.removesuffix(suffix)}@")
+                same.update(aggregate_type=f"{kind.removesuffix(suffix)[: _TYPE_LENGTH - 1]}@")
     return count
 
 
-def _end_deliveries(alias: str, name: str) -> int:
+def _end_deliveries(alias: str, name: str, *, is_own: bool = False) -> int:
     """Mark the unfinished deliveries of the tenant's messages as dead, and return their number."""
     if not has_deliveries(alias):
         return 0
@@ -178,7 +207,7 @@ def _end_deliveries(alias: str, name: str) -> int:
         own = {
             m: Message(id=m, event_id=event_id or "", topic="", body="").canonical_event_id
             for m, event_id, headers in messages.values_list("message_id", "event_id", "headers")
-            if _names(headers, name)
+            if is_own or _names(headers, name)
         }
         ids = [
             pk for pk, m, token in chunk if m in own and not (token and _may_be_the_caller(own[m]))
@@ -248,6 +277,7 @@ def _deleted(instance: Any, using: str, **kwargs: Any) -> None:
         return
     # A schema that is kept comes back with its name, and its data needs the persons' keys.
     is_dropped = instance.auto_drop_schema or not utils.schema_exists(name)
+    _retire_own_outbox(instance)
     retire = partial(_retire, name, with_keys=is_dropped)
     if using == outbox_alias():
         retire()

@@ -3,9 +3,9 @@
 enqueuing.py has ``enqueue()`` and ``enqueue_many()``.
 
 An event is converted to JSON, validated and encrypted (draft.py), and one INSERT stores its row
-(storing.py). An invalid event is refused before any statement runs, so the caller's transaction
-stays usable. Only an event with a ``Replace`` or ``Unique`` key needs more statements
-(cancelling.py). The commit is enough for the event to be safe.
+(storing.py) after locking that of its aggregate (databases/row_locks.py). An invalid event is refused
+before any statement runs, so the caller's transaction stays usable. Only an event with a ``Replace``
+or ``Unique`` key needs more statements (cancelling.py). The commit is enough for the event to be safe.
 
 A relay then finds the row. If ``OUTBOX["CELERY"]["APP"]`` is set, celery_workers/passes/on_commit.py
 also wakes a worker for it, through the signal for enqueued messages (signals.py).

@@ -13,9 +13,12 @@ from datetime import datetime, timedelta
 from typing import Any, cast
 from uuid import UUID
 
+from django.db.models import Model
+
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.databases import database_for
+from django_outbox.databases.row_locks import AggregateRow, row_of
 from django_outbox.databases.rows import NewMessage
 from django_outbox.encryption.exceptions import SubjectErased
 from django_outbox.encryption.subjects import Subject
@@ -31,7 +34,14 @@ from django_outbox.exceptions import (
     NoRoute,
 )
 from django_outbox.messages import HeaderValue
-from django_outbox.messages.routing import DJANGO_TASKS, EVENT_KINDS, Kind, Routes, niceness_of
+from django_outbox.messages.routing import (
+    DJANGO_TASKS,
+    EVENT_KINDS,
+    Kind,
+    Ordering,
+    Routes,
+    niceness_of,
+)
 from django_outbox.models import OutboxMessage
 from django_outbox.observers import carried_headers, is_observed
 from django_outbox.producer.storing import Prepared, instance_of
@@ -42,8 +52,11 @@ from django_outbox.producer.validation import (
     byte_length,
     check_annotations,
     check_class,
+    check_declared,
     check_encrypted_fields,
+    check_marked_elsewhere,
     check_payload,
+    check_untyped_payload,
     due_of,
     event_type_of,
     headers_of,
@@ -123,6 +136,7 @@ class Draft:
         if route is None or route.kind not in EVENT_KINDS:
             raise _no_route(topic, settings.routes)
         self.kind = _DEBEZIUM if route.kind is Kind.DEBEZIUM else _EVENT
+        self.routed_to = route.stored_publishers
         self.schema_version = schema_version_of(topic, schema_version)
         if type(payload) is not dict:
             check_class(topic, schema_version, type(payload))
@@ -130,6 +144,10 @@ class Draft:
         self.is_fresh = message_id is None
         self.message_id = uuid7() if message_id is None else message_id_of(topic, message_id)
         self.aggregate_type, self.aggregate_id = aggregate_of(topic, aggregate)
+        self.aggregate_row: AggregateRow | None = None
+        """The row that the INSERT locks first."""
+        if isinstance(aggregate, Model) and route.ordering is not Ordering.NONE:
+            self.aggregate_row = row_of(aggregate, alias)
         tenant = enqueuing_tenant()
         if tenant is not None:
             own_headers, _ = headers_of(topic, headers)
@@ -175,6 +193,11 @@ class Draft:
         self.subject: Subject | None = None
         """The person whose key the event needs."""
 
+    @property
+    def has_subject(self) -> bool:
+        """Whether ``encrypt()`` may lock or create a person's key."""
+        return self.event_type is not None and self.event_type.subject is not None
+
     def convert(self) -> None:
         """Convert an instance of an event type to plain values, and the payload to JSON text."""
         __traceback_hide__ = True
@@ -195,13 +218,15 @@ class Draft:
         __traceback_hide__ = True
         event_type = self.event_type
         has_encrypted = _ENCRYPTED_FIELD in self.text
-        if event_type is None and not has_encrypted:
-            return
+        if event_type is None:
+            check_untyped_payload(self.topic, self.text)
+            if not has_encrypted:
+                return
         if event_type is not None and event_type.subject is not None:
             from django_outbox.event_types.sealing import find_erased_fields
 
             if any(find_erased_fields(self.payload)):
-                reason = "the payload has a value of an erased person."
+                reason = "the payload has an erased value. Pass None or leave the field out."
                 raise SubjectErased(reason, place=self.topic)
         self.tree = json.loads(self.text)
         is_copy = self.payload is not self.given
@@ -209,8 +234,10 @@ class Draft:
             check_encrypted_fields(self.topic, self.message_id, self.tree, is_copy=is_copy)
         if event_type is not None:
             check_payload(event_type, self.tree, self.aggregate_id, self.sequence)
-            if is_copy and type(self.given) is not event_type.definition:
-                check_annotations(event_type, type(self.given), self.tree)
+            if is_copy:
+                check_annotations(event_type, self.given, self.tree)
+            check_declared(event_type, self.given, self.tree)
+            check_marked_elsewhere(event_type, self.text, self.tree)
 
     def encrypt(self, *, fetches_key: bool = True) -> None:
         """Compute the blind index tag, and encrypt the personal fields.
@@ -242,8 +269,10 @@ class Draft:
         if size > self.limit:
             raise MessageTooLarge(self.topic, size, self.limit)
         niceness = None
+        routed_to = self.routed_to
         if self.topic.startswith(_TASKS):
             niceness = niceness_of(self.payload)
+            routed_to = ""  # A task runs in one place, whichever the relay's route names.
         row = NewMessage(
             self.message_id,
             self.topic,
@@ -259,8 +288,10 @@ class Draft:
             self.index_tag,
             self.kind,
             niceness,
+            routed_to,
             *self.due,
             self.is_fresh,
+            self.aggregate_row,
         )
         return row, instance_of(row, self.payload, self.headers, self.alias)
 
@@ -283,17 +314,21 @@ def encrypt_again(batch: list[Prepared], drafts: Mapping[int, Draft], alias: str
     __traceback_hide__ = True
     if not drafts:
         return batch
-    from django_outbox.event_types.sealing import encrypt_fields, keys_for
+    from django_outbox.event_types.sealing import encrypt_fields, keys_for, mark_as_erased
 
-    wanted = [
-        (draft.subject, draft.topic) for draft in drafts.values() if draft.subject is not None
-    ]
+    wanted = [draft.subject for draft in drafts.values() if draft.subject is not None]
     for (position, draft), key in zip(drafts.items(), keys_for(wanted, alias), strict=True):
         row, message = batch[position]
         message.payload = json.loads(draft.text)
         event_type = cast("EventType", draft.event_type)
-        encrypt_fields(event_type, message.payload, row.message_id, alias, key)
-        encrypted_row = row._replace(payload=write_json(message.payload))
+        if key is None:
+            mark_as_erased(event_type, message.payload, row.message_id, alias)
+            message.index_tag = ""
+        else:
+            encrypt_fields(event_type, message.payload, row.message_id, alias, key)
+        text = write_json(message.payload)
+        message.size = byte_length(text) + byte_length(draft.headers_text)
+        encrypted_row = row._replace(payload=text, size=message.size, index_tag=message.index_tag)
         batch[position] = (encrypted_row, message)
     return batch
 

@@ -11,7 +11,8 @@ from operator import attrgetter
 from typing import Any, Literal, Unpack, overload
 from uuid import UUID
 
-from django_outbox.databases.rows import BYTES_PER_STATEMENT, ROWS_PER_STATEMENT
+from django_outbox.databases.row_locks import AggregateRow
+from django_outbox.databases.rows import BYTES_PER_STATEMENT, ROWS_PER_STATEMENT, aggregate_rows
 from django_outbox.event_types.adapters import EventInstance
 from django_outbox.exceptions import RefusedMessage
 from django_outbox.keys import Key
@@ -19,6 +20,7 @@ from django_outbox.messages import HeaderValue
 from django_outbox.models import OutboxMessage
 from django_outbox.producer.draft import Draft, encrypt_again
 from django_outbox.producer.event import NO_PAYLOAD, Event, EventOptions, named_by_class, version_of
+from django_outbox.producer.in_tests import refuse_test_transaction
 from django_outbox.producer.placement import check_aggregate, named
 from django_outbox.producer.storing import (
     OnConflict,
@@ -103,8 +105,8 @@ def enqueue(
         type.
     :param payload: A value that can be stored as JSON, or an instance of an event type.
     :param aggregate: The object that the event is about, as a saved model instance or a ``(type,
-        id)`` pair. By default, the events of one aggregate are published in order, if you lock or
-        update the aggregate's row before you call this function.
+        id)`` pair. By default, the events of one aggregate are published in order. For that, the
+        row of a model instance is locked until the transaction ends. Nothing is locked for a pair.
     :param sequence: The aggregate's version number, 0 or more.
     :param message_id: The event's unique id. The default is a new UUID of version 7.
     :param headers: Strings, numbers, booleans or None to send with the event, for example
@@ -129,6 +131,8 @@ def enqueue(
     :raises WrongDatabase: ``using`` has no outbox, or the business change is in another database.
     :raises NotInTransaction: No transaction is open on the outbox's database.
     :raises DuplicateMessageId: The message id already exists and ``on_conflict`` is ``"raise"``.
+    :raises ConflictingEvent: In a handler or task, ``"ignore"`` would drop an event that differs from
+        the stored one.
     :raises RefusedMessage: An argument is invalid. The error names it. No event was written, and
         the transaction can continue.
     :raises SubjectErased: The event has personal data of an erased person. No event was written.
@@ -142,6 +146,7 @@ def enqueue(
         schema_version = version_of(topic, payload)
     with named(using):
         database = require_transaction(topic)
+        refuse_test_transaction(database, topic)
         check_aggregate(aggregate, database.alias)
         draft = Draft(
             database.alias,
@@ -159,6 +164,10 @@ def enqueue(
         )
         draft.convert()
         draft.validate()
+        if draft.aggregate_row is not None and (key is not None or draft.has_subject):
+            # A transaction that saves first locks the row before a key, so this one must too.
+            database.lock_rows([draft.aggregate_row])
+            draft.aggregate_row = None
         draft.encrypt()
         return store(database, draft.finish(), on_conflict, key)
 
@@ -194,6 +203,9 @@ def enqueue_many(
 
     One statement writes up to 1,000 events or 4 MiB. If one event is refused, none is written.
 
+    The rows of the aggregates are locked in the order of their primary keys. With
+    ``returning="count"``, that holds only within each statement.
+
     A generator is consumed while earlier events are being written. If this function raises,
     database changes that the generator made may be rolled back too, so let the exception end the
     transaction.
@@ -211,6 +223,8 @@ def enqueue_many(
     :raises NotInTransaction: No transaction is open on the outbox's database.
     :raises RefusedMessage: An event is invalid, or its message id already exists and
         ``on_conflict`` is ``"raise"``.
+    :raises ConflictingEvent: In a handler or task, ``"ignore"`` would drop an event that differs from
+        the stored one.
     """
     __traceback_hide__ = True
     if returning not in ("rows", "count"):
@@ -223,8 +237,12 @@ def enqueue_many(
     _check_on_conflict(on_conflict)
     with named(using):
         database = require_transaction(first.topic)
+        refuse_test_transaction(database, first.topic)
         batches = _batches(chain([first], checked), database.alias)
         first_batches = list(islice(batches, 2))
+        if keeps_rows and len(first_batches) > 1 and _rows_to_lock(first_batches):
+            first_batches += batches
+            database.lock_rows(_rows_to_lock(first_batches))
         # A savepoint is needed if an error can be raised after some rows were written. That can happen
         # if there are several statements, or if the caller has given message ids, whose conflicts are
         # examined after the statement.
@@ -243,6 +261,10 @@ def enqueue_many(
                     send_enqueued(database, written)
         send_enqueued(database, kept)
     return kept if keeps_rows else count
+
+
+def _rows_to_lock(batches: Iterable[list[Prepared]]) -> list[AggregateRow]:
+    return aggregate_rows(row for batch in batches for row, _ in batch)
 
 
 def _as_events(items: Iterable[Event | EventInstance]) -> Iterator[Event]:

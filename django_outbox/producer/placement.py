@@ -1,4 +1,4 @@
-"""Choose the outbox for a message, and notice if the business transaction is in another database."""
+"""Choose the outbox for a message, and refuse it if the business transaction is in another database."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import traceback
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cache
-from typing import Final
+from typing import Final, NoReturn
 
 from django.db import Error as DatabaseError
 from django.db import connections, router
@@ -29,15 +29,8 @@ from django_outbox.databases.features import uses_sql
 from django_outbox.databases.outboxes import other_owner
 from django_outbox.encryption.databases import server_is_replica
 from django_outbox.exceptions import WrongDatabase
-from django_outbox.foundation.logs.safety import get_logger
-
-logger = get_logger("django_outbox.producer")
 
 _UNCHANGED: Final = nullcontext()
-#: The packages whose frames lie between the project's code and this module.
-_LIBRARIES: Final = {"django_outbox", "django", "django_tasks", "celery", "asgiref", "contextlib"}
-#: The files and line numbers that this process has warned about.
-_warned: set[tuple[str, int]] = set()
 
 
 @contextmanager
@@ -85,19 +78,18 @@ def database_to_write() -> Database:
 def database_to_change() -> Database:
     """Return the database of the outbox whose messages are to be written or cancelled.
 
-    :raises WrongDatabase: Only another database has a transaction, and ``OUTBOX["DATABASES"]`` is set.
+    :raises WrongDatabase: Only another database has a transaction.
     """
     database = database_for(outbox_alias())
     if _needs_check() and not _has_transaction(database.connection):
         for other in connections.all(initialized_only=True):
             if _has_transaction(other) and not (_is_replica(other.alias) or _is_ending(other)):
-                _report(database.alias, other.alias, "the open transaction")
-                break
+                _refuse(database.alias, other.alias, "the open transaction")
     return database
 
 
 def check_aggregate(aggregate: object, alias: str) -> None:
-    """Warn, or raise ``WrongDatabase``, if the aggregate is a row of another database than ``alias``."""
+    """Raise ``WrongDatabase`` if the aggregate is a row of another database than ``alias``."""
     if not isinstance(aggregate, Model) or aggregate._state.db in (alias, None):
         return
     if not _needs_check():
@@ -107,7 +99,7 @@ def check_aggregate(aggregate: object, alias: str) -> None:
         other = router.db_for_write(type(aggregate), instance=aggregate)
         other = connections[other].settings_dict["TEST"].get("MIRROR") or other
     if other != alias and not database_for(alias).is_same_as(other) and not _is_replica(other):
-        _report(alias, other, f"its aggregate ({aggregate._meta.label})")
+        _refuse(alias, other, f"its aggregate ({aggregate._meta.label})")
 
 
 def _needs_check() -> bool:
@@ -159,7 +151,7 @@ def _is_standby(alias: str) -> bool:
     return connection.connection is not None and server_is_replica(connection)
 
 
-def _report(alias: str, other: str, what: str) -> None:
+def _refuse(alias: str, other: str, what: str) -> NoReturn:
     listed = outbox_settings().databases
     problem = (
         f"A message goes to the outbox in the database {alias!r}, but {what} is in {other!r}, so they"
@@ -174,18 +166,4 @@ def _report(alias: str, other: str, what: str) -> None:
             f" atomic(using=current_outbox()), or else wrap the call in using_outbox({other!r})."
         )
     advice += f" If this is intended, use using_outbox({alias!r})."
-    if listed:
-        raise WrongDatabase(f"{problem} {advice}")
-    place = _caller()
-    if place not in _warned:
-        _warned.add(place)
-        extra = {"event": "write_beside_transaction", "database": other}
-        logger.warning("%s:%d: %s %s", *place, problem, advice, extra=extra)
-
-
-def _caller() -> tuple[str, int]:
-    for frame, line in traceback.walk_stack(None):
-        module = str(frame.f_globals.get("__name__"))
-        if module.partition(".")[0] not in _LIBRARIES:
-            return frame.f_code.co_filename, line
-    return "unknown", 0
+    raise WrongDatabase(f"{problem} {advice}")

@@ -9,11 +9,18 @@ from django.db import DatabaseError
 from django.utils.asyncio import async_unsafe
 
 from django_outbox.conf import outbox_settings
+from django_outbox.context import current_context
 from django_outbox.databases import Database, compat
+from django_outbox.databases.guarding import refuse_other_thread
 from django_outbox.databases.rows import NewMessage
-from django_outbox.exceptions import DuplicateMessageId, EffectUndone, NotInTransaction
+from django_outbox.exceptions import (
+    ConflictingEvent,
+    DuplicateMessageId,
+    EffectUndone,
+    NotInTransaction,
+)
 from django_outbox.keys import Key
-from django_outbox.messages import HeaderValue
+from django_outbox.messages import HeaderValue, read_json
 from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.producer.cancelling import write_with_key
@@ -36,6 +43,7 @@ def require_transaction(topic: str) -> Database:
     error is Django's ``SynchronousOnlyOperation`` instead.
     """
     database = database_to_write()
+    refuse_other_thread(database)
     if not database.is_in_transaction:
         _refuse(database, topic)
     return database
@@ -90,6 +98,7 @@ def instance_of(
     message.index_tag = row.index_tag
     message.kind = row.kind
     message.niceness = row.niceness
+    message.routed_to = row.routed_to or None
     message.source = None
     message.event_id = None
     message.event_time = None
@@ -168,6 +177,12 @@ def store_many(
         _refuse_received_ids(database, duplicates)
     if duplicates and on_conflict == "raise":
         raise DuplicateMessageId(duplicates[0].topic, duplicates[0].message_id)
+    if duplicates and current_context().consumer:
+        _refuse_other_content(database, duplicates)
+    if on_conflict == "ignore":
+        from django_outbox.consumers.replies import note_replies
+
+        note_replies(database, [row for row, _ in prepared], duplicates)
     if captured:
         database.capture(captured)
     return written
@@ -183,6 +198,24 @@ def _refuse_received_ids(database: Database, duplicates: Sequence[NewMessage]) -
     message_id = next(iter(taken[:1]), None)
     if message_id is not None:
         raise DuplicateMessageId(topics[message_id], message_id, is_received=True)
+
+
+def _refuse_other_content(database: Database, duplicates: Sequence[NewMessage]) -> None:
+    """Raise ``ConflictingEvent`` unless each event equals the stored one, so that no correction is dropped."""
+    __traceback_hide__ = True
+    from django_outbox.deliveries.duplicates import are_equal  # It loads cryptography.
+
+    messages = OutboxMessage.objects.using(database.alias).order_by()
+    taken = messages.filter(message_id__in=[row.message_id for row in duplicates])
+    stored = {each.message_id: each for each in taken.only("message_id", "topic", "payload")}
+    for row in duplicates:
+        first = stored.get(row.message_id)
+        if first is None:  # It has just been pruned, or is newer than this transaction's snapshot.
+            continue
+        if first.topic != row.topic:
+            raise ConflictingEvent(row.topic, row.message_id, "topic")
+        if not are_equal(read_json(row.payload), first.payload):
+            raise ConflictingEvent(row.topic, row.message_id, "payload")
 
 
 def send_enqueued(database: Database, written: list[OutboxMessage]) -> None:

@@ -10,7 +10,7 @@ import json
 import math
 import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from functools import lru_cache
@@ -18,7 +18,6 @@ from typing import Any, TypeAlias
 from uuid import UUID
 
 from django.conf import settings
-from django.core.serializers.json import DjangoJSONEncoder
 from django.db.models import Model
 from django.utils import timezone
 
@@ -26,17 +25,21 @@ from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.encryption.wrapper import WRAPPER
 from django_outbox.event_types.adapters import field_values, unprotected_field
+from django_outbox.event_types.nested_models import is_model, nested_models
 from django_outbox.event_types.registry import (
     EventType,
     all_event_types,
     event_types_of,
     find_event_type,
     latest_version,
+    marking_event_types,
 )
 from django_outbox.event_types.schemas import member_at, unescape_step
 from django_outbox.event_types.sealed_member import SealedMember
 from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.event_types.sizes import SizeEstimate, TooDeep
+from django_outbox.event_types.undeclared_fields import is_meant, undeclared_fields
+from django_outbox.event_types.untyped_topics import personal_fields
 from django_outbox.exceptions import (
     InvalidHeader,
     InvalidIdentifier,
@@ -49,6 +52,7 @@ from django_outbox.exceptions import (
     MessageTooLarge,
     UnknownTopic,
 )
+from django_outbox.foundation.libraries.json_encoder import ExactJSONEncoder
 from django_outbox.messages import HeaderValue
 from django_outbox.messages.amqp import HEADERS_BYTES, SHORT_STRING_BYTES, headers_problem
 from django_outbox.messages.routing import DJANGO_TASKS, form_problem
@@ -403,6 +407,9 @@ MAX_DEPTH = 30
 #: error can give its exact size.
 _ALWAYS_MEASURED = 4096
 
+#: The topics without an event type that this package enqueues itself.
+_OWN_PREFIXES = (f"{DJANGO_TASKS}.", "webhook-endpoint.")
+
 _CONTAINERS = (dict, list, tuple)
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_-]{0,39}")
 
@@ -439,22 +446,109 @@ def event_type_of(topic: str, schema_version: int) -> EventType | None:
     return None
 
 
-def check_annotations(event_type: EventType, kind: type[Any], tree: Any) -> None:
-    """Raise ``InvalidPayload`` if the payload's class marks a field as personal but the event type does not.
+def check_untyped_payload(topic: str, text: str) -> None:
+    """Raise ``UnknownTopic`` if an event without an event type has a field that an event type marks."""
+    __traceback_hide__ = True
+    marking = marking_event_types()
+    if not marking or topic.startswith(_OWN_PREFIXES):
+        return
+    for _, field, event_type in personal_fields(topic, text, marking):
+        raise UnknownTopic(
+            topic,
+            "topic",
+            f"has no event type, so {field} would be sent in plaintext, although the event type of"
+            f" {event_type.topic!r} marks it as personal. If the topic is not misspelt, register it with"
+            " @event_type, and mark its personal fields. If it has none, schema = {} is enough.",
+        )
 
-    That field would otherwise be stored in plaintext. ``kind`` is the payload's class, and ``tree``
+
+def check_annotations(event_type: EventType, given: Any, tree: Any) -> None:
+    """Raise ``InvalidPayload`` if a class in the payload marks a field as personal but the event type does not.
+
+    That field would otherwise be stored in plaintext. ``given`` is the caller's instance, and ``tree``
     is the payload, decoded from its JSON text.
     """
     __traceback_hide__ = True
-    path = unprotected_field(kind, tree, event_type.sensitive_fields.protect)
-    if path:
+    instances = list(nested_models(given, tree))
+    if type(given) is not event_type.definition:
+        instances.insert(0, (type(given), tree, ""))
+    for kind, value, pointer in instances:
+        if path := unprotected_field(kind, value, event_type.sensitive_fields.protect, pointer):
+            name = event_type.definition.__name__
+            advice = f"Mark it in {name}, or register {kind.__name__} as an event type of its own."
+            if pointer:
+                advice = (
+                    f"In {name}, declare the field that holds it with the type {kind.__name__}."
+                )
+            raise InvalidPayload(
+                event_type.topic,
+                "payload",
+                f"{kind.__name__} marks {path} as personal and the event type does not, so it would be"
+                f" sent in plaintext. {advice}",
+            )
+
+
+def check_declared(event_type: EventType, given: Any, tree: Any) -> None:
+    """Raise ``InvalidPayload`` if a valid payload has an undeclared field, which may be a misspelt personal one."""
+    __traceback_hide__ = True
+    fields = event_type.sensitive_fields
+
+    def may_add(value: Any) -> bool:
+        """The event type's own model cannot misspell a field, but its serializer can copy one."""
+        __traceback_hide__ = True
+        if type(given) is not event_type.definition or not is_model(given):
+            return False
+        added = "\n".join(_texts_in(value))
+        marked = [field.value for field in fields.members(tree, Mark.SENSITIVE)]
+        return not any(text in added for text in _texts_in(marked) if len(text) > 2)
+
+    for container, key in undeclared_fields(fields.root, tree, event_type.aliases, may_add):
+        if key is None:
+            raise InvalidPayload(
+                event_type.topic,
+                "payload",
+                f"{container or 'it'} is not the array or object whose contents the schema marks, so it"
+                ' would be sent in plaintext. If that is meant, list its type under "type".',
+            )
+        step = key if isinstance(key, int) else _shown(key)
         raise InvalidPayload(
             event_type.topic,
             "payload",
-            f"{kind.__name__} marks {path} as personal and the event type does not, so it would be"
-            f" sent in plaintext. Mark it in {event_type.definition.__name__}, or register {kind.__name__} as an"
-            " event type of its own.",
+            f"{container}/{step} is not in the schema, so it would be sent in plaintext beside marked"
+            " fields. Use the name or alias that the schema has, or declare the field in"
+            f" {event_type.definition.__name__}. To allow any other field, give its object"
+            ' "additionalProperties": True, or extra="allow" in pydantic.',
         )
+
+
+def _texts_in(value: Any) -> list[str]:
+    __traceback_hide__ = True
+    if isinstance(value, dict):
+        return _texts_in(list(value.values()))
+    if isinstance(value, list):
+        return [text for item in value for text in _texts_in(item)]
+    return [] if value is None or isinstance(value, bool) else [str(value).casefold()]
+
+
+def check_marked_elsewhere(event_type: EventType, text: str, tree: Any) -> None:
+    """Raise ``InvalidPayload`` if a payload has an undeclared field that another event type or version marks."""
+    __traceback_hide__ = True
+    topic = event_type.topic
+    if not (marking := marking_event_types()) or topic.startswith(_OWN_PREFIXES):
+        return
+    for pointer, field, other in personal_fields(topic, text, marking):
+        is_other_version = other.topic == topic and other is not event_type
+        if not is_meant(
+            event_type.sensitive_fields.root, tree, pointer, must_declare=is_other_version
+        ):
+            raise InvalidPayload(
+                topic,
+                "payload",
+                f"{field} is not in the schema of version {event_type.version} at this place, so it would"
+                f" be sent in plaintext, although version {other.version} of {other.topic!r} marks it as"
+                " personal. Check the topic and schema_version, or declare the field in"
+                f" {event_type.definition.__name__}.",
+            )
 
 
 def check_payload(
@@ -561,13 +655,20 @@ def refuse_oversized(topic: str, value: Any) -> None:
     """Check the size of an event instance or of a task's arguments, before they are converted to JSON.
 
     Raise ``MessageTooLarge`` if the value is far larger than ``MAX_MESSAGE_BYTES``, and
-    ``InvalidPayload`` if it is nested far too deeply.
+    ``InvalidPayload`` if it is nested far too deeply or contains a ``SealedMember``.
     """
     __traceback_hide__ = True
-    estimate = SizeEstimate(field_values(value.__class__))
+    fields_of = field_values(value.__class__)
+    estimate = SizeEstimate(fields_of)
     # Allow more levels here, because some instances add none in JSON, such as pydantic's RootModel.
     if not _is_shallow(topic, estimate, value, outbox_settings().max_message_bytes, 2 * MAX_DEPTH):
         raise InvalidPayload(topic, "payload", _TOO_DEEP)
+    if estimate.keeps_its_shape:
+        return
+    for path, part in _values_with_paths(value, fields_of=fields_of):
+        if isinstance(part, SealedMember):
+            reason = _encrypted_elsewhere(part.kid, repr(part.source))
+            raise InvalidPayload(topic, "payload", _location(path) + reason)
 
 
 def _is_shallow(
@@ -641,8 +742,8 @@ def byte_length(text: str) -> int:
     return len(text) if text.isascii() else len(text.encode())
 
 
-class _Encoder(DjangoJSONEncoder):
-    """Django's JSON encoder, except that it refuses ``Decimal("NaN")`` and accepts an ObjectId."""
+class _Encoder(ExactJSONEncoder):
+    """The encoder of payloads, which also refuses ``Decimal("NaN")`` and accepts an ObjectId."""
 
     def default(self, o: Any) -> Any:
         if isinstance(o, Decimal) and not o.is_finite():
@@ -710,15 +811,18 @@ class _Position(int):
 
 
 def _values_with_paths(
-    value: Any, path: tuple[Any, ...] = ()
+    value: Any,
+    path: tuple[Any, ...] = (),
+    fields_of: Callable[[Any], Mapping[str, Any]] = lambda _: {},
 ) -> Iterator[tuple[tuple[Any, ...], Any]]:
     yield path, value
-    if isinstance(value, dict):
-        for key, item in value.items():
-            yield from _values_with_paths(item, (*path, key))
-    elif isinstance(value, list | tuple):
+    if isinstance(value, list | tuple):
         for position, item in enumerate(value):
-            yield from _values_with_paths(item, (*path, _Position(position)))
+            yield from _values_with_paths(item, (*path, _Position(position)), fields_of)
+    else:
+        fields = value if isinstance(value, dict) else fields_of(value)
+        for key, item in fields.items():
+            yield from _values_with_paths(item, (*path, key), fields_of)
 
 
 def _location(path: tuple[Any, ...]) -> str:

@@ -166,6 +166,15 @@ def creates_deliveries(publisher: object) -> bool:
     return getattr(publisher, "creates_deliveries", False)
 
 
+def failed_destination(publisher: object, topic: str, cause: str) -> str | None:
+    """Return the exchange or Kafka topic of this topic, if ``cause`` concerns all that is sent there."""
+    destination_of = getattr(publisher, "destination_of", None)
+    if destination_of is None or cause not in (Cause.NO_DESTINATION, Cause.ACCESS_REFUSED):
+        return None
+    destination: str | None = destination_of(topic)
+    return destination
+
+
 def own_retry_policies(
     publisher: object, messages: Iterable[Message], default: RetryPolicy
 ) -> dict[UUID, RetryPolicy]:

@@ -78,7 +78,7 @@ class DatabasePublisher(ConsumersPublisher):
             patterns: dict[str, tuple[str, ...]] = {DURABLE_CONSUMER: (f"{DURABLE_TASKS}.#",)}
             store_destinations(kind, patterns, using=store.database.alias)
             consumers_of = store.subscribers(kind)
-        return {topic: consumers_of(topic) for topic in topics}
+        return {topic: _without_called(consumers_of(topic), topic, self.alias) for topic in topics}
 
     def _receipt(self, message: Message, has_consumers: bool) -> Receipt:
         if has_consumers:
@@ -94,6 +94,18 @@ class DatabasePublisher(ConsumersPublisher):
                 "no stored consumer handles the topic: add it to a task's topics and run migrate"
             )
         return self._unhandled(message, reason)
+
+
+def _without_called(consumers: Mapping[int, str], topic: str, alias: str) -> Mapping[int, str]:
+    """Leave out the consumers whose own task gets this topic through a queue of ``SEND_TO``."""
+    route = outbox_settings().routes.route_for(topic)
+    if route is None or route.own_publisher != alias:
+        return consumers
+    from django_outbox.deliveries.own_events import comes_through_queue
+
+    return {
+        key: name for key, name in consumers.items() if not comes_through_queue(name, topic, route)
+    }
 
 
 def fan_out_failed(error: Exception, messages: Sequence[Message]) -> list[Receipt]:

@@ -112,7 +112,7 @@ class LocalPublisher(ConsumersPublisher):
         worst = max((_outcome(failed.failure) for failed in results), key=_PRECEDENCE.index)
         worst_results = [failed for failed in results if _outcome(failed.failure) is worst]
         cause = worst_results[0].cause
-        reason = "; ".join(f"consumer {name!r}: {failed.full_reason}" for name, failed in failures)
+        reason = "; ".join(f"consumer {name!r}: {failed.reason}" for name, failed in failures)
         is_permanent = all(failed.is_permanent for failed in results)
 
         # The consumers share the message's attempts, so their own limits do not apply.

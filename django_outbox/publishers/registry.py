@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from django.core.signals import setting_changed
 from django.utils.module_loading import import_string
 
-from django_outbox.conf import OutboxSettings, outbox_settings, with_durable_route
+from django_outbox.conf import OutboxSettings, outbox_settings, with_call_route, with_durable_route
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.publishers.base import Bounded, Publisher
 
@@ -45,7 +45,7 @@ def make_publisher(alias: str) -> Publisher:
     :raises ImproperlyConfiguredOutbox: If the publisher cannot be created.
     """
     settings = outbox_settings()
-    config = with_durable_route(settings).publishers.get(alias)
+    config = with_call_route(with_durable_route(settings)).publishers.get(alias)
     if config is None:
         raise ImproperlyConfiguredOutbox(f"OUTBOX['PUBLISHERS'] has no {alias!r}.")
     try:
@@ -160,6 +160,14 @@ def _broker_class(alias: str) -> str:
     if config is None:
         return ""
     return getattr(publisher_class(config.backend), "outbox_broker", "")
+
+
+def is_forgetful(alias: str) -> bool:
+    """Return whether the publisher ``alias`` is one for tests and development, which delivers nothing."""
+    return outbox_settings().publishers[alias].backend in (
+        "django_outbox.publishers.console.ConsolePublisher",
+        "django_outbox.publishers.locmem.LocMemPublisher",
+    )
 
 
 def is_own_transport(alias: str) -> bool:

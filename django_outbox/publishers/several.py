@@ -85,12 +85,11 @@ class SeveralPublishers(InProcessPublisher):
         try:
             alias = store_for(fan_out_alias()).database.alias
             stored = store_destinations(DestinationKind.PUBLISHER, wanted, using=alias)
-            fan_out(
-                ((message, self._ids_for(message, stored)) for message in messages), using=alias
-            )
+            pairs = [(message, self._ids_for(message, stored)) for message in messages]
+            fan_out(pairs, using=alias)
         except (DatabaseError, ImproperlyConfiguredOutbox) as error:
             return fan_out_failed(error, messages)
-        return [Receipt(message.id, Outcome.CONFIRMED) for message in messages]
+        return [Receipt(message.id, Outcome.CONFIRMED) for message, ids in pairs if ids]
 
     def _ids_for(self, message: Message, stored: Sequence[Destination]) -> list[int]:
         return [

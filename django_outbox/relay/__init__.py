@@ -9,6 +9,7 @@ An ordinary event needs none of the other modules:
 * ``gate`` and ``paused_messages`` apply pauses.
 * ``forwarding`` serves the routes that have several publishers.
 * ``unroutable`` handles topics that reach nobody.
+* ``holding`` keeps later events behind one that cannot be sent yet.
 * ``overtaking`` lets the messages of a recent commit go before a backlog.
 * ``jobs`` is the hook for recurring work, such as the schedules.
 * ``on_commit`` and ``runner`` run a relay inside another process.

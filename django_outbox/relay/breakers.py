@@ -14,7 +14,7 @@ from time import monotonic
 from django_outbox import signals
 from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs.safety import get_logger
-from django_outbox.messages.routing import EVERY_TOPIC, Routes, TopicSelection, server_of
+from django_outbox.messages.routing import EVERY_TOPIC, NO_TOPIC, Routes, TopicSelection, server_of
 from django_outbox.publishers.base import Outcome, Publisher, Receipt
 from django_outbox.relay.policy import Breaker
 
@@ -62,10 +62,21 @@ class Breakers:
     def __init__(self, routes: Routes, publishers: Mapping[str, Publisher], cap: timedelta) -> None:
         self.outages: dict[str, Outage] = {}
         """The current outage of each publisher whose circuit breaker is open."""
-        self._routes = routes
         self._publishers = publishers
-        self._breakers = {alias: Breaker(cap) for alias in publishers}
+        self._cap = cap
+        self._breakers: dict[str, Breaker] = {}
         self._probes: dict[str, Probe] = {}
+        self._on_standby = {
+            alias for alias, each in publishers.items() if getattr(each, "is_standby", False)
+        }
+        """The publishers that seldom have a message, and therefore only share the claims of others."""
+        self.use(routes)
+
+    def use(self, routes: Routes) -> None:
+        """Follow these routes from now on, and give each new publisher a circuit breaker."""
+        self._routes = routes
+        for alias in self._publishers:
+            self._breakers.setdefault(alias, Breaker(self._cap))
 
     def reachable(self, full: Collection[str] = ()) -> TopicSelection:
         """Return the topics whose broker is not known to be down and whose publisher is not in ``full``.
@@ -75,6 +86,8 @@ class Breakers:
         ready = self._breakers.keys() - self.outages.keys() - set(full)
         if len(ready) == len(self._breakers):
             return EVERY_TOPIC
+        if ready <= self._on_standby:  # The claim would scan the others' backlog, and find nothing.
+            return NO_TOPIC
         return self._routes.topics_of_targets(ready)
 
     def record(self, alias: str, receipts: Collection[Receipt], began: float) -> None:

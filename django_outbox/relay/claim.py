@@ -14,7 +14,8 @@ from functools import partial
 from math import inf
 from time import monotonic
 
-from django_outbox.conf import OutboxSettings
+from django_outbox.conf import OutboxSettings, outbox_settings
+from django_outbox.consumers.ownership import require_ownership
 from django_outbox.databases import Database
 from django_outbox.databases.clock import read_clock
 from django_outbox.messages.batches import Batch, Claimed, Limits, Settlement
@@ -44,6 +45,8 @@ def limits_of(settings: OutboxSettings, topics: TopicSelection) -> Limits:
         topics=topics,
         unordered=settings.routes.topics_by_ordering(Ordering.NONE),
         blocking=settings.routes.topics_blocked_by_dead(),
+        # A relay inside a Celery worker may have been given only some of the routes.
+        elsewhere=outbox_settings().routes.ordered_with(topics),
         kinds=settings.routes.kinds,
     )
 
@@ -79,11 +82,15 @@ class MessageClaimer:
         self._database = database
         self._leased_by = leased_by
         self._breakers = breakers
+        self._owns_tables = False
         self.limits = limits
         """The limits of a claim while all brokers are up and fast."""
         self.gate = PauseGate(database, pauses)
         self.batch_size = BatchSize(limits.rows, limits.lease.total_seconds())
         self._unroutable = UnroutableMessages(database, settings.retry.cap)
+
+        self.passes_unroutable = False
+        """Whether the last claim may have taken messages that follow an unroutable one."""
 
         # Where a claim starts to scan.
         self.since: datetime | None = None
@@ -108,6 +115,7 @@ class MessageClaimer:
 
         Call ``note_published()`` once the batch has been passed to its publishers.
         """
+        self._require_ownership()
         if self._cursor.expire(monotonic()):
             earliest, seconds = self._database.earliest_skipped(self.limits_now())
             self._cursor.renew(earliest, seconds, monotonic())
@@ -117,7 +125,7 @@ class MessageClaimer:
             return ClaimResult()
 
         with in_served_outbox():
-            batch = self.gate.claim(limits, self._leased_by)
+            batch = self._claim(limits)
 
         if self.gate.watch.paused.topic_pauses:
             self._cursor = ClaimCursor()  # Restored rows have their old due times.
@@ -149,11 +157,22 @@ class MessageClaimer:
 
     def claim_first(self, ids: Collection[int]) -> Batch | None:
         """Claim the messages with these row ids before a backlog, as far as their order allows."""
+        self._require_ownership()
         with in_served_outbox():
             limits = overtaking(self._database, self.limits_now(), ids)
             if limits is None:
                 return None
-            return self.gate.claim(limits, self._leased_by)
+            return self._claim(limits)
+
+    def _claim(self, limits: Limits) -> Batch | None:
+        self.passes_unroutable = limits.unroutable_apart
+        return self.gate.claim(limits, self._leased_by)
+
+    def _require_ownership(self) -> None:
+        if not self._owns_tables:
+            with in_served_outbox():
+                require_ownership(self._database.alias)
+            self._owns_tables = True
 
     def limits_now(self, full_publishers: Collection[str] = ()) -> Limits:
         """Return the limits of the next claim, which takes nothing for ``full_publishers``."""
@@ -174,6 +193,13 @@ class MessageClaimer:
         self.has_backlog = False
         self._may_find_more = True
 
+    def start_again(self) -> None:
+        """Make the next claim run and scan from the first row, because earlier rows may have become due."""
+        self._cursor = ClaimCursor()
+        self.since = None
+        self.has_backlog = True
+        self._may_find_more = True
+
     def is_worthwhile(self, batches_in_flight: int) -> bool:
         """Return whether a claim is likely to find rows.
 
@@ -188,9 +214,14 @@ class MessageClaimer:
         return self._blocked_claims % BLOCKED_CLAIM_INTERVAL == 0
 
     def make_routable_due(self) -> None:
-        """End the backoff of the messages whose topic has become routable again."""
-        if self._unroutable.make_due():
+        """End the backoff of the messages whose topic has become routable again, or whose turn has come."""
+        if self._unroutable.make_due() | self._unroutable.wake_held():
             self._may_find_more = True
+
+    def note_caught_up(self) -> None:
+        """Look at the held messages again, because unsent events have been passed on."""
+        self._unroutable.wake_held(everywhere=True)
+        self.start_again()
 
     def note_published(self, result: ClaimResult) -> None:
         """Skip claims until something has changed, if this claim has left no due message behind."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from django_outbox.conf import OutboxSettings, outbox_settings, without_mail
+from django_outbox.conf import OutboxSettings, outbox_settings, with_call_route, without_mail
 from django_outbox.databases import Database
 from django_outbox.messages.routing import Kind
 from django_outbox.relay.loop import Relay
@@ -18,7 +18,7 @@ def create_relay(
     database: Database | None = None, settings: OutboxSettings | None = None, **options: Any
 ) -> Relay:
     """Return a relay whose ``run()`` and ``drain()`` serve all routes. The arguments are ``Relay``'s."""
-    settings = settings or outbox_settings()
+    settings = with_call_route(settings or outbox_settings())
     if settings.routes.of_kind(Kind.MAIL).routes:
         from django_outbox.mail.relays import RelayWithMail
 

@@ -39,7 +39,7 @@ from django_outbox.messages.batches import (
     Retry,
     Settlement,
 )
-from django_outbox.messages.routing import DJANGO_TASKS, fitting_topic
+from django_outbox.messages.routing import DJANGO_TASKS, Routes, fitting_topic
 from django_outbox.models import DeliveryStatus, Destination, DestinationKind
 from django_outbox.models.paused import INTERVAL, PauseWatch
 from django_outbox.publishers.base import Publisher, creates_deliveries
@@ -49,6 +49,7 @@ from django_outbox.relay.publish import InFlightBatch
 from django_outbox.tenants import in_served_outbox
 
 _MESSAGE_GONE = "the message is no longer in the outbox"
+_ALIASES_KEPT = 60.0
 
 
 class Forwarder:
@@ -70,6 +71,7 @@ class Forwarder:
         self._poll = settings.poll_interval[0].total_seconds()
         self._batch_size = BatchSize(limits.rows, limits.lease.total_seconds())
         self._aliases: set[str] | None = None
+        self._aliases_expire = 0.0
         self._held: dict[UUID, dict[int, ClaimedDelivery]] = {}
         """The deliveries that are being published, by lease token and then by delivery id."""
         self._lane_of: dict[UUID, Lane] = {}
@@ -94,13 +96,25 @@ class Forwarder:
         """Make the next ``claim`` ask the database, because deliveries may have become due."""
         self._looks_at = 0.0
 
+    def use(self, routes: Routes) -> None:
+        """Follow these routes from now on."""
+        self._routes = routes.matching(self._limits.topics)
+        self._aliases_expire = 0.0
+
+    def serve(self, alias: str) -> None:
+        """Look for the deliveries that this publisher is about to get, although its route may have no other."""
+        if not creates_deliveries(self._publishers[alias]):
+            self.aliases().add(alias)
+            self._lane_finder.forget()
+            self.look_again()
+
     def expect(self, target: str | None) -> None:
         """Note that messages were given to a route's ``target``, which may have created deliveries."""
         if not self._aliases:
             return
         names: set[str] = set()
         for route in self._routes.routes:
-            if route.other_publishers and route.target == target:
+            if route.is_fanned_out and route.target == target:
                 names.update(route.publishers)
         self._lane_finder.expect(names & self._aliases)
 
@@ -110,6 +124,11 @@ class Forwarder:
         The result is at least the shortest poll interval, and is infinity if no delivery is known.
         """
         return max(self._due_at - monotonic(), self._poll)
+
+    @property
+    def is_serving(self) -> bool:
+        """Return whether a publisher is known to get deliveries, without asking the database."""
+        return bool(self._aliases)
 
     def holds(self, batch: Batch) -> bool:
         """Return whether the batch consists of deliveries, as opposed to outbox rows."""
@@ -155,10 +174,11 @@ class Forwarder:
 
         These are the publishers of every route that has more than one publisher, and those that got
         deliveries under earlier settings. Publishers that themselves create deliveries are left
-        out. The result is cached.
+        out. The result is cached for a minute, after which it includes those of a relay that has died.
         """
-        if self._aliases is None:
-            self._aliases = self._find_aliases()
+        if self._aliases is None or monotonic() > self._aliases_expire:
+            self._aliases = self._find_aliases() | (self._aliases or set())
+            self._aliases_expire = monotonic() + _ALIASES_KEPT
         return self._aliases
 
     def _find_aliases(self) -> set[str]:
@@ -179,7 +199,7 @@ class Forwarder:
                 raise
             names = set()
         for route in self._routes.routes:
-            if route.other_publishers:
+            if route.is_fanned_out:
                 names.update(route.publishers)
         return names & routed
 

@@ -22,7 +22,6 @@ from django.db import Error as DatabaseError
 from django.db.models import F
 
 import django_outbox
-from django_outbox.consumers.projects import ProjectRecord
 from django_outbox.databases import Database
 from django_outbox.databases.claims import LEASED_BY_LENGTH
 from django_outbox.databases.clock import DatabaseNow
@@ -48,10 +47,6 @@ PROBE_INTERVAL: Final = 10.0
 #: Seconds that a stopping relay waits for a broker connection test, which should end before its
 #: publisher is closed.
 _PROBE_GRACE: Final = 1.0
-#: The features that this relay reports in its ``RelayProcess`` row and that older relays lack.
-#: ``RelayProcess.objects.without()`` finds the running relays that lack one.
-#: Comparing version numbers instead would not work for forks.
-FEATURES: Final = ("deliveries", "pauses")
 
 
 class Heartbeat:
@@ -75,7 +70,6 @@ class Heartbeat:
         served = [pattern for pattern, chosen in topics.rules if chosen] or ["#"]
         self._topics = " ".join(served + left_out)
         self._has_begun = False
-        self._project = ProjectRecord(database.alias)
         self._next = 0.0
         self._outages: Mapping[str, Outage] = {}
 
@@ -101,8 +95,6 @@ class Heartbeat:
             "seen_at": DatabaseNow(),
             "stopped_at": DatabaseNow() if stopped else None,
             "version": django_outbox.__version__,
-            # After a rollback, an older relay may take over this row, and it would not clear the column.
-            "features": "" if stopped else " ".join(FEATURES),
             "topics": self._topics,
             "schedules": [text for job in jobs for text in job.declarations()],
             "published": totals.published,
@@ -133,7 +125,6 @@ class Heartbeat:
         if not processes.filter(name=self._name).update(**row):
             processes.create(name=self._name, **row)
         self._has_begun = True
-        self._project.renew()
 
     def beat_in_background(self) -> None:
         """Write a heartbeat from another thread while a consumer blocks the relay's own thread."""
@@ -156,7 +147,7 @@ class TaskHeartbeat(Heartbeat):
         self._reported = dict.fromkeys(("published", "failed", "dead", "lost"), 0)
 
     def _write(self, row: dict[str, Any]) -> None:
-        row |= {"stopped_at": None, "features": " ".join(FEATURES)}
+        row["stopped_at"] = None
         shared = RelayProcess.objects.using(self._database.alias).filter(name=self._name)
         if row["breakers"]:
             earlier = shared.alive().values_list("breakers", flat=True).first() or {}

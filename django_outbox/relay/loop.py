@@ -41,14 +41,17 @@ from django_outbox.relay.breakers import Breakers
 from django_outbox.relay.claim import ClaimResult, MessageClaimer, limits_of
 from django_outbox.relay.forwarding import Forwarder
 from django_outbox.relay.health import BrokerProbes, Heartbeat, TaskHeartbeat, Watcher
+from django_outbox.relay.holding import Holder
 from django_outbox.relay.jobs import RelayJob, jobs_for
 from django_outbox.relay.outcomes import DATABASE_BACKOFF, Totals
 from django_outbox.relay.policy import Postponements
 from django_outbox.relay.process import RelayShutdown, Wakeup, running_in_threads, wakeup_for
 from django_outbox.relay.publish import InFlightBatch, InFlightBatches
 from django_outbox.relay.reporting import RelayReporter
+from django_outbox.relay.router import Router
 from django_outbox.relay.settle import BatchSettler, begin_alone, prolong_lease
 from django_outbox.runtime.stop import StopFlag
+from django_outbox.tenants import in_served_outbox
 
 #: Seconds that the loop waits for receipts before it checks for a stop request and new rows.
 _RECEIPTS_WAIT = 0.2
@@ -109,6 +112,9 @@ class Relay:
         self._breakers = Breakers(settings.routes, self._publishers, settings.breaker_cap)
         self._claimer = MessageClaimer(database, settings, limits, name, self._breakers, pauses)
         self._forwarder = Forwarder(database, settings, self._publishers, limits, name)
+        self._router = Router(
+            database, settings, self._publishers, publisher_for, self._breakers, self._forwarder
+        )
         self._settler = BatchSettler(
             database, settings, self._publishers, self._breakers, self._claimer, self._forwarder
         )
@@ -149,10 +155,11 @@ class Relay:
         self._forget_pauses()
         with self._batches_in_flight(None):
             self._breakers.probe(wait=True)
+            self._catch_up()
             # Asked first, so that an outage that begins during the batch is reported in the totals.
             forwards = bool(self._forwarder.aliases())
             self._publish_claimed(self._claimer.claim(self._in_flight))
-            if forwards:
+            if forwards or self._forwarder.is_serving:
                 self._forward()
         return self.totals.since(before)
 
@@ -215,7 +222,7 @@ class Relay:
         before = replace(self.totals)
         with self._batches_in_flight(None):
             batch = self._claimer.claim_first(ids)
-            if batch is not None:
+            if batch is not None and (batch := self._routed(batch)):
                 self._publish_with_suspects(batch)
         return self.totals.since(before)
 
@@ -248,11 +255,11 @@ class Relay:
         Return False if there was nothing to claim and no batch was in flight.
         """
         self._claimer.make_routable_due()
-        has_claimed = False
+        has_claimed = self._catch_up()
         if self._claimer.is_worthwhile(len(self._in_flight)):
             claim = self._claimer.claim(self._in_flight)
             self._publish_claimed(claim)
-            has_claimed = claim.batch is not None or claim.has_more
+            has_claimed |= claim.batch is not None or claim.has_more
         if self._forward():  # Only for topics with several publishers.
             has_claimed = True
         has_worked = has_claimed or len(self._in_flight) > 0
@@ -267,12 +274,12 @@ class Relay:
 
     def _publish_claimed(self, claim: ClaimResult) -> None:
         """Pass the claim's batch to its publishers, if it has one."""
-        if claim.batch is None:
+        if claim.batch is None or not (batch := self._routed(claim.batch)):
             return
         if claim.has_suspects:
-            self._publish_with_suspects(claim.batch)
+            self._publish_with_suspects(batch)
         else:
-            self._publish(claim.batch, is_full=claim.is_full)
+            self._publish(batch, is_full=claim.is_full)
         self._claimer.note_published(claim)
 
     def _publish(
@@ -416,6 +423,33 @@ class Relay:
 
     # The rarer cases: routes with several publishers, rows of a crashed relay, slow handlers, pauses.
 
+    def _catch_up(self) -> bool:
+        """Pass on some of the events that relays with other settings have left unsent, if there are any."""
+        has_found = self._router.catch_up()
+        if has_found:
+            self._claimer.note_caught_up()
+        return has_found
+
+    def _routed(self, batch: Batch) -> Batch | None:
+        """Choose the targets of a claimed batch, give back the rows that must wait, and return the others."""
+        held = None
+        try:
+            if self._router.route(batch):
+                holder = Holder(self.database, self.settings, self._router.routes, self._publishers)
+                with in_served_outbox():
+                    held = holder.held(batch, passes_unroutable=self._claimer.passes_unroutable)
+        finally:
+            if held is None:
+                self._settle(InFlightBatch(None, batch))
+                self._claimer.start_again()
+        if held is None:
+            self._claimer.note_caught_up()
+            return None
+        if not held:
+            return batch
+        self.totals.add(self._settler.hold(batch, held, self._shutdown.pause))
+        return replace(batch, claimed=tuple(row for row in batch.claimed if row.row_id not in held))
+
     def _forward(self) -> bool:
         """Publish the waiting deliveries of routes that have several publishers.
 
@@ -476,6 +510,7 @@ class Relay:
     def _forget_pauses(self) -> None:
         self._claimer.gate.look_again()
         self._forwarder.pauses.forget()
+        self._router.look_again()
 
 
 def _publishers_of(

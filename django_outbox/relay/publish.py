@@ -4,7 +4,7 @@ A batch is split by publisher, so a slow broker delays only its own messages. Ea
 in sub-batches, and a sub-batch starts when the previous one has its receipts. A message is not sent
 if half of the lease has passed, the broker is down, the relay is stopping, or an earlier message of
 its aggregate has failed. An unroutable message blocks only later messages with the same topic, unless
-it is a delivery that the relay forwards.
+it is a delivery that the relay forwards, or its queue, exchange or Kafka topic is missing.
 
 The publisher of the database transport is simpler: it runs in the relay's own thread, and stores the
 deliveries of its whole part in one transaction of its own.
@@ -41,6 +41,7 @@ from django_outbox.publishers.base import (
     Publisher,
     Receipt,
     creates_deliveries,
+    failed_destination,
     is_concurrent,
     own_retry_policies,
     unexpected_error,
@@ -112,6 +113,7 @@ class InFlightBatches:
     ) -> None:
         self._routes = settings.routes
         self._retry = settings.retry
+        self._queues = settings.celery.send_to
         self._publishers = publishers
         self._stop = stop
         self._prolong = prolong
@@ -181,7 +183,7 @@ class InFlightBatches:
         rows_by_alias: dict[str | None, list[Claimed]] = {}
         for row in batch.claimed:
             route = self._routes.route_for(row.message.topic)
-            alias = route.target if route else None
+            alias = row.target or (route.target if route else None)
             rows_by_alias.setdefault(alias, []).append(row)
         return rows_by_alias
 
@@ -363,8 +365,12 @@ class InFlightBatches:
                 aggregate = ordering_key(row, self._ordering_of)
                 if aggregate is None:
                     continue
-                if receipt.is_unroutable and not part.is_forwarded:
-                    blocked.add((aggregate, row.message.topic))
+                topic = row.message.topic
+                is_shared = alias in self._queues or failed_destination(
+                    publisher, topic, receipt.cause
+                )
+                if receipt.is_unroutable and not (part.is_forwarded or is_shared):
+                    blocked.add((aggregate, topic))
                 else:
                     blocked.add((aggregate, _ALL_TOPICS))
 

@@ -22,14 +22,18 @@ from django_outbox.consumers.history.recorder import count_attempts
 from django_outbox.databases import Database, lifecycle
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.deliveries.destinations import uses_deliveries
+from django_outbox.deliveries.unsent import left_out, store_unsent
 from django_outbox.messages.batches import (
     Batch,
     Claimed,
+    Published,
     Released,
     Settlement,
 )
 from django_outbox.messages.policies import UnroutablePolicy
+from django_outbox.messages.routing import MAIL
 from django_outbox.models import Delivery, OutboxMessage
+from django_outbox.producer.erased_mail import clear_ended
 from django_outbox.publishers.base import Publisher, creates_deliveries, own_retry_policies
 from django_outbox.relay import policy
 from django_outbox.relay.breakers import Breakers
@@ -85,6 +89,16 @@ class BatchSettler:
             self.postponed.record(part.receipts)
         return totals
 
+    def hold(
+        self, batch: Batch, held: Mapping[int, Settlement], pause: Callable[[float], bool]
+    ) -> Totals:
+        """Give back the rows in ``held``. Nothing was tried, so no failure is reported."""
+        batch = replace(batch, claimed=tuple(row for row in batch.claimed if row.row_id in held))
+        write = partial(self._database.settle, batch.token, held)
+        write_through_outage(self._database, batch, write, pause)
+        self._claimer.note_settled(batch.claimed, held)
+        return Totals(claimed=len(held), released=len(held))
+
     def _decide(self, part: InFlightBatch) -> dict[int, Settlement]:
         claimed = part.batch.claimed
         retry = self._settings.retry
@@ -105,13 +119,22 @@ class BatchSettler:
         if part.publisher is not None:
             receipts = part.receipts.values()
             self._claimer.batch_size.record(part.publisher, receipts, batch.started, monotonic())
+        unsent = left_out(
+            row for row in batch.claimed if isinstance(outcomes[row.row_id], Published)
+        )
+
+        def before() -> None:
+            in_flight.confirm_deliveries(part)
+            if unsent:
+                store_unsent(self._database, unsent)
+
         totals = settle(
             self._database,
             batch,
             outcomes,
-            delete_published=self._deletes_published(part),
+            delete_published=not unsent and self._deletes_published(part),
             pause=pause,
-            before=partial(in_flight.confirm_deliveries, part),
+            before=before,
         )
         self._claimer.note_settled(batch.claimed, outcomes)
         self._forwarder.expect(part.publisher)
@@ -157,7 +180,12 @@ def settle(
         before()
         return database.settle(batch.token, settlements, delete_published=delete_published)
 
-    return report(batch, settlements, write_through_outage(database, batch, write, pause))
+    lost = write_through_outage(database, batch, write, pause)
+    if mails := [row.row_id for row in batch.claimed if row.message.topic.startswith(f"{MAIL}.")]:
+        rows = OutboxMessage.objects.using(database.alias).filter(pk__in=mails)
+        with suppress(DatabaseError):  # The outcomes are stored, and must be reported.
+            database.retrying(partial(clear_ended, rows))
+    return report(batch, settlements, lost)
 
 
 def begin_alone(database: Database, batch: Batch, suspect: Claimed) -> Batch | None:

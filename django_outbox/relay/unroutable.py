@@ -2,7 +2,7 @@
 
 An unroutable message blocks only its own topic within its aggregate. That rule makes claims slower,
 so it is applied only while such messages exist. When one of them is published, the other waiting
-messages of its topic become due.
+messages of its topic become due, and so do those of its aggregate that holding.py has held back.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from datetime import timedelta
 from functools import partial
 from time import monotonic
 
+from django_outbox.causes import UNROUTABLE_CAUSES, Cause
 from django_outbox.databases import Database, lifecycle
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.lanes import SurveySpacing
@@ -43,6 +44,8 @@ class UnroutableMessages:
         self._longest_backoff = longest_backoff.total_seconds()
         self._spacing = SurveySpacing()
         self._routable_again: set[str] = set()
+        self._advanced: set[str] = set()
+        """The ids of the aggregates in which a held message may be next."""
         self._expected_until = 0.0
         self._search_at = 0.0
         self._make_due_at = 0.0
@@ -68,12 +71,33 @@ class UnroutableMessages:
             # The message is retried within the longest backoff, and the relay that retries it
             # renews this.
             self._expected_until = monotonic() + self._longest_backoff
+        are_expected = self.are_expected
         for row in claimed:
-            if row.unroutable_for is not None and isinstance(decided[row.row_id], Published):
-                self._routable_again.add(row.message.topic)
+            was_unroutable = row.unroutable_for is not None
+            if (was_unroutable or are_expected) and isinstance(decided[row.row_id], Published):
+                if row.message.is_ordered:
+                    self._advanced.add(row.message.aggregate_id)
+                if was_unroutable:
+                    self._routable_again.add(row.message.topic)
+
+    def wake_held(self, *, everywhere: bool = False) -> bool:
+        """Make the held messages due whose aggregate has advanced, and return whether there were any."""
+        if not (self._advanced or everywhere):
+            return False
+        held = self._rows.retrying().filter(
+            last_cause=Cause.WAITS_FOR_EARLIER, available_at__gt=DatabaseNow()
+        )
+        found = held if everywhere else held.filter(aggregate_id__in=self._advanced)
+        ids = list(found.values_list("id", flat=True)[:_MADE_DUE_AT_ONCE])
+        self._advanced = set()
+        return bool(ids) and self._database.retrying(partial(self._end_backoff, held, ids)) > 0
+
+    def _end_backoff(self, rows: OutboxMessageQuerySet, ids: list[int]) -> int:
+        with self._database.transaction_between_claims():
+            return lifecycle.make_due(rows.filter(id__in=ids))
 
     def search(self) -> bool:
-        """Query the outbox for pending unroutable messages, and return whether there are any.
+        """Query the outbox for pending or dead unroutable messages, and return whether there are any.
 
         If the last query was recent, return False without a query. The query is
         needed because this relay does not see the results for other relays' topics.
@@ -81,7 +105,10 @@ class UnroutableMessages:
         if not self.is_search_due:
             return False
         began = monotonic()
-        has_any = self._database.has_any(self._rows.pending().filter(attempts__gt=0))
+        pending = self._rows.pending().filter(attempts__gt=0)
+        dead = self._rows.dead().filter(last_cause__in=UNROUTABLE_CAUSES).exclude(aggregate_id="")
+        # Each order is that of an index.
+        has_any = any(map(self._database.has_any, (pending, dead.order_by("published_at", "id"))))
         self._spacing.record(monotonic() - began)
         self._search_at = began + max(_SEARCH_INTERVAL, self._spacing.interval(is_urgent=False))
         if not has_any:
@@ -114,18 +141,14 @@ class UnroutableMessages:
         waiting = self._rows.retrying().filter(
             topic=topic, attempts=1, available_at__gt=DatabaseNow()
         )
-
-        def update(ids: list[int]) -> int:
-            with self._database.transaction_between_claims():
-                return lifecycle.make_due(waiting.filter(id__in=ids))
-
+        waiting = waiting.exclude(last_cause=Cause.WAITS_FOR_EARLIER)
         count = 0
         ends = monotonic() + _MAKE_DUE_SECONDS
         while monotonic() < ends:
             ids = list(waiting.values_list("id", flat=True)[:_MADE_DUE_AT_ONCE])
             if not ids:
                 break
-            count += self._database.retrying(partial(update, ids))
+            count += self._database.retrying(partial(self._end_backoff, waiting, ids))
         if count:
             logger.warning(
                 "The topic %r is routable again. Retrying %s now.",

@@ -20,6 +20,7 @@ import threading
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from datetime import timedelta
 from math import inf
 from pathlib import PurePath
 from time import monotonic, sleep
@@ -32,7 +33,12 @@ from django.db.backends.signals import connection_created
 from django_outbox.context import start_detached
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.interrupting import cancel_statement, sever
-from django_outbox.exceptions import HandlerInterrupted, TimeLimitExceeded, is_interrupt
+from django_outbox.exceptions import (
+    HandlerInterrupted,
+    PostponeMessage,
+    TimeLimitExceeded,
+    is_interrupt,
+)
 from django_outbox.foundation.background import register_at_fork
 from django_outbox.foundation.logs import raised_at
 from django_outbox.messages import Message
@@ -47,6 +53,13 @@ _TICK: Final = 0.05
 _SIGNAL: Final = getattr(signal, "SIGURG", None)
 
 T = TypeVar("T")
+
+
+class ProcessReplaced(PostponeMessage):
+    """The handler was interrupted, because another one is stuck and their process must end."""
+
+    def __init__(self) -> None:
+        super().__init__(timedelta(seconds=1), "its process is being replaced")
 
 
 class Call:

@@ -10,17 +10,16 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import timedelta
 from functools import partial
 from math import inf
 from time import monotonic
 from typing import Final
 
 from django_outbox.conf import outbox_settings
-from django_outbox.exceptions import OutboxError, PostponeMessage
+from django_outbox.exceptions import OutboxError
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.runtime.board import Flag
-from django_outbox.runtime.limits import Call, process, running_in
+from django_outbox.runtime.limits import Call, ProcessReplaced, process, running_in
 from django_outbox.runtime.stop import StopFlag
 from django_outbox.runtime.threads import give_up_on, join_workers, start_thread
 from django_outbox.runtime.ticker import call_logged
@@ -100,7 +99,7 @@ class StuckHandlers:
             call.time_out("after CONSUMER_TIMEOUT, because its process is being replaced")
         # Without a supervisor, all work waits until this process has ended.
         elif process.board is None and monotonic() > self._stuck_since + self._shutdown:
-            call.interrupt(PostponeMessage(timedelta(seconds=1), "its process is being replaced"))
+            call.interrupt(ProcessReplaced())
 
     def _take_over(self, call: Call, finish: Callable[[Call], None]) -> None:
         def record() -> None:

@@ -24,6 +24,7 @@ from django.core.management.base import CommandError
 from django.db import connections
 
 from django_outbox.conf import outbox_settings
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.runtime import limits
 from django_outbox.runtime.board import Board, Flag
@@ -150,7 +151,8 @@ class Supervisor:
             while self._children or self._scrapes:
                 self._attend(stop)
         if self._error:
-            raise CommandError(self._error)
+            # With this cause, the command prints the error's line breaks instead of escaping them.
+            raise CommandError(self._error) from ImproperlyConfiguredOutbox(self._error)
 
     def kill(self) -> None:
         """End all children and their programs at once."""

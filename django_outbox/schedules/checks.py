@@ -26,10 +26,10 @@ from django_outbox.schedules.timing import Cron
 def check_schedules(**kwargs: Any) -> Iterator[checks.CheckMessage]:
     """Check that each schedule is valid, and that a relay can enqueue it."""
     if package := undiscovered_schedules():
-        yield checks.Warning(
+        yield checks.Error(
             f"The schedules in {package}.outbox_schedules never run, because nothing imports it.",
             hint=f"Add {package!r} to INSTALLED_APPS, or move the file into an installed app.",
-            id="django_outbox.W175",
+            id="django_outbox.E175",
         )
     problems = mistakes()
     for each in all_schedules():
@@ -59,12 +59,12 @@ def check_schedules(**kwargs: Any) -> Iterator[checks.CheckMessage]:
                 id="django_outbox.W172",
             )
         if not each.per_tenant and _only_tenants_have_outboxes():
-            yield checks.Warning(
+            yield checks.Error(
                 f"The schedule {each.name!r} never runs, because it has per_tenant=False and there"
                 " is no outbox outside the tenants.",
                 hint="Add django_outbox to SHARED_APPS too, migrate, and run a relay and its"
                 " workers while no tenant is active. Or remove per_tenant=False.",
-                id="django_outbox.W173",
+                id="django_outbox.E173",
             )
     for name, problem in problems:
         yield checks.Error(

@@ -47,11 +47,20 @@ def action_page(site: ScheduleAdmin, request: HttpRequest, name: str, action: st
         raise Http404
     form = ConfirmationForm(request.POST if request.method == "POST" else None)
     declared, by = schedule_named(name), Actor.of_request(request)
+    shown = seen.paused_at.isoformat() if seen.paused_at else ""
     if not form.is_valid():
         with store_for(outbox_alias()) as store:
             is_for_tenants = store.recipients(declared) != [None]
-        context = {"title": _TITLES[action], "subtitle": name, "form": form, "action": action}
-        return site.respond(request, "confirm.html", context | {"is_for_tenants": is_for_tenants})
+        context: dict[str, object] = {
+            "title": _TITLES[action],
+            "subtitle": name,
+            "form": form,
+            "action": action,
+        }
+        context |= {"is_for_tenants": is_for_tenants, "schedule": seen, "shown": shown}
+        return site.respond(request, "confirm.html", context)
+    if action == "resume" and request.POST.get("shown", "") != shown:
+        return site.redirect_with_message(request, _("This pause has ended or was replaced."))
     reason = form.cleaned_data["reason"]
     audit_selection(request, f"schedule {name}", str(_TITLES[action]), reason)
     if action == "run":

@@ -86,7 +86,8 @@ def schedule(
         ``"@daily"``.
     :param timezone: The time zone of the cron expression. The default is ``TIME_ZONE``.
     :param every: An interval of whole seconds, which is counted from the Unix epoch.
-    :param skip_if_unfinished: Skip an occurrence while the previous one is waiting or running.
+    :param skip_if_unfinished: Skip an occurrence while the previous one is waiting or running, and
+        enqueue only the latest of those that were missed during downtime.
     :param per_tenant: If ``OUTBOX_TENANTS`` is set, whether each tenant gets its own occurrence.
         With False, there is one occurrence, and no tenant is active.
     """

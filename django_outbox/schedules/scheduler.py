@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import dataclass, field
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Final
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from django.db import Error as DatabaseError
 from django.db import connections
 
+from django_outbox.context import fitted
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import refresh_all
 from django_outbox.databases.errors import is_transient
@@ -31,9 +32,8 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-#: A running relay that is late by up to this many seconds enqueues every occurrence. A longer delay
-#: counts as downtime.
-CATCH_UP: Final = 60
+#: The most occurrences of one schedule that are enqueued late. Earlier ones are dropped and reported.
+MOST_MISSED: Final = 100
 #: The seconds before an occurrence that could not be built or enqueued is tried again.
 RETRY: Final = 30.0
 #: The seconds before the next attempt if the database is down, or another relay holds a lock.
@@ -42,10 +42,24 @@ _BUSY: Final = 2.0
 _LONGEST_SLEEP: Final = 300.0
 #: The thread closes its connections before it sleeps for longer than this many seconds.
 _KEEP_CONNECTIONS: Final = 10.0
-#: For this many seconds, a changed timing takes over an occurrence that the old one has missed.
-_HANDOVER: Final = 3600
 #: The most by which new time zone data can plausibly move an occurrence, in seconds.
 _LARGEST_SHIFT: Final = 2 * 3600
+
+
+@dataclass(slots=True)
+class _Round:
+    """One attempt to enqueue the due occurrences of a schedule for all its tenants."""
+
+    store: Store
+    declared: DeclaredSchedule
+    since: int
+    """The first occurrence that is to be reported if it does not run."""
+    is_retry: bool
+    """Whether the previous attempt has failed."""
+    has_enqueued: bool = False
+    is_busy: bool = False
+    failures: dict[str | None, str] = field(default_factory=dict)
+    """The error of each tenant that still has a failed occurrence."""
 
 
 class Scheduler:
@@ -58,12 +72,10 @@ class Scheduler:
 
     def __init__(self, alias: str) -> None:
         self._alias = alias
-        self._running_since = inf
-        """The database's time at the first check."""
         self._wakes_at = -inf
         """The monotonic time of the next check."""
-        self._failed: dict[str, int] = {}
-        """The latest occurrence of each schedule that could not be built or was refused."""
+        self._failed: dict[tuple[str, str | None], int] = {}
+        """For each schedule and tenant, the latest occurrence that could not be built or was refused."""
         self._stop: StopFlag | None = None
 
     def is_needed(self) -> bool:
@@ -117,7 +129,6 @@ class Scheduler:
         self._stop = stop
         with store_for(self._alias) as store:
             now, began = store.now(), monotonic()
-            self._running_since = min(self._running_since, now)
             with in_served_outbox():
                 rows = {each.name: each for each in store.rows.filter(tenant="")}
                 timings = {(each.name, each.timing): each for each in store.timings}
@@ -139,70 +150,114 @@ class Scheduler:
     ) -> float:
         """Handle the schedule's due occurrences, and return when it needs to be checked again."""
         due = next_due(declared, row, timing)
+        if due <= now and store.was_removed(declared.version, due, now):
+            due = _first_due(store, declared, row, now)
+            store.timings.filter(pk=timing.pk, next_due__lt=due).update(next_due=due)
         if due > now:
             return due
         following = declared.timing.after(int(now))
-        is_wanted = row.paused_at is None and not store.was_removed(declared, due, now)
-        seconds = list(self._occurrences(declared, due, now)) if is_wanted else []
-        for second in seconds:
-            # An occurrence that has failed is tried again only until the next one is due.
-            is_last = second == seconds[-1]
-            if not is_last and second <= self._failed.get(declared.name, 0):
-                continue
-            retry = self._enqueue(store, declared, second)
-            if retry == RETRY:
-                self._failed[declared.name] = second
-            if retry is not None and (is_last or retry != RETRY):
+        since, seconds = _occurrences(store, declared, row, due, int(now))
+        if seconds:
+            attempt = _Round(store, declared, since, is_retry=row.failed_at is not None)
+            retry = self._enqueue(attempt, seconds)
+            if retry is not None:
                 return min(following, now + retry)
         store.timings.filter(pk=timing.pk, next_due__lt=following).update(next_due=following)
         return following
 
-    def _occurrences(self, declared: DeclaredSchedule, due: int, now: float) -> Iterator[int]:
-        """Yield the occurrences to enqueue. Of those that downtime has missed, that is the latest."""
-        second: int | None = due
-        if due < now - CATCH_UP:
-            second = declared.timing.latest(due, int(now))
-        elif due < self._running_since:
-            second = declared.timing.latest(due, int(self._running_since))
-        while second is not None and second <= now:
-            yield second
-            second = declared.timing.after(second)
+    @property
+    def _is_stopping(self) -> bool:
+        return self._stop is not None and self._stop.is_set
 
-    def _enqueue(self, store: Store, declared: DeclaredSchedule, second: int) -> float | None:
-        """Enqueue one occurrence for every tenant.
+    def _enqueue(self, attempt: _Round, seconds: list[int]) -> float | None:
+        """Enqueue these occurrences for every tenant.
 
         Return None if that is done, or else the seconds after which to try again.
         """
-        failures: list[str] = []
-        is_busy, outcomes = False, set[str]()
-        for tenant in (recipients := store.recipients(declared)):
-            if self._stop is not None and self._stop.is_set:
-                return 0.0
+        store = attempt.store
+        name = attempt.declared.name
+        recipients = store.recipients(attempt.declared)
+        progress = store.progress(name)
+        for tenant in recipients:
+            handled_until = progress.get(fitted(tenant or ""))
+            since = attempt.since
+            if handled_until is None and attempt.is_retry:
+                since = seconds[-1]  # The tenant did not exist when the others were due.
+            since = max(since, (handled_until or 0) + 1)
+            self._enqueue_for(attempt, tenant, [each for each in seconds if each >= since], since)
+        main = store.main_row(name)
+        unhandled = main.filter(handled_until__lt=seconds[-1])
+        if attempt.has_enqueued and recipients != [None]:
+            main.update(last_run_at=DatabaseNow())
+        if self._is_stopping:
+            return 0.0
+        if attempt.failures:
+            first, *others = attempt.failures.values()
+            more = f" {len(others)} more tenants failed too." if others else ""
+            unhandled.update(failed_at=DatabaseNow(), last_error=first + more)
+        if attempt.failures or attempt.is_busy:
+            return _BUSY if attempt.is_busy else RETRY
+        if recipients != [None]:
+            unhandled.update(handled_until=seconds[-1])
+        main.exclude(failed_at=None).update(failed_at=None, last_error="")
+        return None
+
+    def _enqueue_for(
+        self, attempt: _Round, tenant: str | None, seconds: list[int], since: int
+    ) -> None:
+        """Enqueue one tenant's occurrences in their order.
+
+        One that fails again must not block the schedule, so the later ones are then tried too. It is
+        given up only if one of them succeeds. If all fail, all of them run once the error is fixed.
+        """
+        declared = attempt.declared
+        key = (declared.name, tenant)
+        for second in seconds:
+            if self._is_stopping:
+                return
+            has_failed = second <= self._failed.get(key, 0)
+            if tenant in attempt.failures and has_failed and second != seconds[-1]:
+                continue
             try:
-                outcome = store.enqueue_due(declared, second, tenant)
+                outcome = attempt.store.enqueue_due(declared, second, tenant, since=since)
             except MessageInProgress:
-                is_busy = True
+                attempt.is_busy = True
+                return
             except (Exception, SystemExit) as error:  # The project's code may raise anything.
                 # The error may come from another database, so it is recorded even if it is transient.
                 refresh_all()
-                failures.append(report_failure(declared, tenant, error))
-                is_busy |= is_transient(error)
+                if tenant not in attempt.failures:
+                    attempt.failures[tenant] = report_failure(declared, tenant, error)
+                if is_transient(error):
+                    attempt.is_busy = True
+                    return
+                self._failed[key] = max(second, self._failed.get(key, 0))
+                if not attempt.is_retry:
+                    return
             else:
-                outcomes.add(outcome)
                 _log(declared, second, tenant, outcome)
-        main = store.main_row(declared.name)
-        if "enqueued" in outcomes and recipients != [None]:
-            main.update(last_run_at=DatabaseNow())
-        if failures:
-            more = f" {len(failures) - 1} more tenants failed too." if len(failures) > 1 else ""
-            unhandled = main.filter(handled_until__lt=second)
-            unhandled.update(failed_at=DatabaseNow(), last_error=failures[0] + more)
-        if failures or is_busy:
-            return _BUSY if is_busy else RETRY
-        if recipients != [None]:
-            main.filter(handled_until__lt=second).update(handled_until=second)
-        main.exclude(failed_at=None).update(failed_at=None, last_error="")
-        return None
+                attempt.has_enqueued |= outcome == "enqueued"
+                # What has failed before is dropped now, perhaps by another relay.
+                attempt.failures.pop(tenant, None)
+
+
+def _occurrences(
+    store: Store, declared: DeclaredSchedule, row: Schedule, due: int, now: int
+) -> tuple[int, list[int]]:
+    """Return since when occurrences are owed, and those from ``due`` until now that are to be enqueued."""
+    if row.paused_at is not None:
+        return due, []
+    if declared.skip_if_unfinished:
+        seconds = declared.timing.latest(1, due, now)
+        return max(seconds, default=due), seconds
+    seconds = declared.timing.latest(MOST_MISSED, due, now)
+    # The latest one runs in any case, because old and new relays overlap in a deployment.
+    undeclared = store.last_undeclared(declared.version, seconds[:-1]) if seconds[:-1] else None
+    if undeclared is None:
+        return due, seconds
+    # If the previous timing was failing, its relays have not done the work of that time either.
+    since = undeclared + 1 if row.failed_at is None else due
+    return since, [second for second in seconds if second > undeclared]
 
 
 def next_due(declared: DeclaredSchedule, row: Schedule, timing: ScheduleTiming) -> int:
@@ -213,23 +268,30 @@ def next_due(declared: DeclaredSchedule, row: Schedule, timing: ScheduleTiming) 
     return rule.after(max(due - 1, row.handled_until))
 
 
-def _start(store: Store, declared: DeclaredSchedule, row: Schedule, now: float) -> ScheduleTiming:
-    """Store that a new or changed schedule starts with its next occurrence.
+def _first_due(store: Store, declared: DeclaredSchedule, row: Schedule, now: float) -> int:
+    """Return the occurrence with which a new, changed or restored schedule starts.
 
-    If the previous timing is waiting for an occurrence that has just passed, and the new one has
-    that occurrence too, it starts there. A deployment at that time would otherwise lose it.
+    That is the next one, unless the previous timing has missed an occurrence. The change then counts
+    from when that timing's relays stopped, so that it does not lose the time without relays.
     """
-    timings = store.timings.filter(name=declared.name)
-    recent = timings.filter(
-        next_due__gt=max(row.handled_until, int(now) - _HANDOVER), next_due__lte=int(now)
-    )
-    waiting = recent.values_list("next_due", flat=True)
-    shared = [each for each in waiting if declared.timing.after(each - 1) == each]
-    due = min(shared, default=declared.timing.after(int(now)))
+    start = int(now)
+    others = store.timings.filter(name=declared.name).exclude(timing=declared.timing_key)
+    for other in others.filter(next_due__gt=row.handled_until, next_due__lte=start):
+        version, missed = other.version, other.next_due
+        if not (
+            store.was_removed(version, missed, now) or store.last_undeclared(version, [missed])
+        ):
+            start = min(start, missed - 1, store.last_declared(version) or start)
+    return declared.timing.after(max(start, row.handled_until))
+
+
+def _start(store: Store, declared: DeclaredSchedule, row: Schedule, now: float) -> ScheduleTiming:
+    """Store the first occurrence of a new or changed schedule."""
+    due = _first_due(store, declared, row, now)
     new = ScheduleTiming(name=declared.name, timing=declared.timing_key, next_due=due)
     with in_served_outbox():
         store.database.insert_missing([new])
-        return timings.get(timing=declared.timing_key)
+        return store.timings.get(name=declared.name, timing=declared.timing_key)
 
 
 def report_failure(declared: DeclaredSchedule, tenant: str | None, error: BaseException) -> str:

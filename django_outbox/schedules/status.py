@@ -6,19 +6,19 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from django.db.models import Q
 from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_moment
-from django_outbox.foundation.logs.times import in_words
+from django_outbox.foundation.logs.times import in_words, with_zone
 from django_outbox.models import Schedule
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.operations.monitoring.extensions import STARTED_AT, StatusExtension
 from django_outbox.schedules.registry import DeclaredSchedule
-from django_outbox.schedules.scheduler import next_due
+from django_outbox.schedules.scheduler import MOST_MISSED, next_due
 from django_outbox.schedules.store import Store, has_schedules, store_for
 from django_outbox.schedules.timing import Interval, as_datetime
 
@@ -27,8 +27,18 @@ if TYPE_CHECKING:
 
 #: The key of the schedules in ``Stats.extra``.
 _KEY: Final = "schedules"
-#: The most rows of tenants with a skipped occurrence that one snapshot reads.
+#: The most rows of tenants with a skipped or dropped occurrence that one snapshot reads.
 _MOST_SKIPPED: Final = 1_000
+#: How long the status reports that occurrences were dropped.
+_GAP_REPORTED: Final = timedelta(days=1)
+
+
+class Gap(NamedTuple):
+    """Successive occurrences that were dropped. The tenant is empty if there is none."""
+
+    tenant: str
+    first: datetime
+    last: datetime
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,6 +57,8 @@ class ScheduleSeen:
     error: str
     unfinished_since: datetime | None
     """When the occurrence was enqueued because of which the latest one was skipped."""
+    gaps: tuple[Gap, ...]
+    """The occurrences that were dropped recently."""
 
     @property
     def is_overdue(self) -> bool:
@@ -85,14 +97,27 @@ def schedules_seen(alias: str) -> tuple[ScheduleSeen, ...]:
         timings = {(each.name, each.timing): each for each in store.timings.filter(name__in=names)}
         skipped = store.rows.filter(~Q(skipped_at=None), name__in=names).order_by("last_run_at")
         oldest = dict(list(skipped.values_list("name", "last_run_at")[:_MOST_SKIPPED])[::-1])
+        gaps = _recent_gaps(store, names, now)
         seen = []
         for each in declared:
             row = rows.get(each.name) or Schedule(name=each.name)
             timing = timings.get((each.name, each.timing_key))
             due = next_due(each, row, timing) if timing and row.paused_at is None else None
             since = oldest.get(each.name) if each.skip_if_unfinished else None
-            seen.append(_seen(store, each, row, due, since, now))
+            seen.append(_seen(store, each, row, due, since, gaps[each.name], now))
     return tuple(seen)
+
+
+def _recent_gaps(store: Store, names: list[str], now: float) -> dict[str, list[Gap]]:
+    found: dict[str, list[Gap]] = {name: [] for name in names}
+    rows = store.rows.filter(name__in=names, gaps__isnull=False).order_by("tenant")
+    for name, tenant, gaps in rows.values_list("name", "tenant", "gaps")[:_MOST_SKIPPED]:
+        found[name] += [
+            Gap(tenant, as_datetime(first), as_datetime(last))
+            for first, last, dropped_at in gaps or ()
+            if now - dropped_at < _GAP_REPORTED.total_seconds()
+        ]
+    return found
 
 
 def _seen(
@@ -101,6 +126,7 @@ def _seen(
     row: Schedule,
     due: int | None,
     unfinished_since: datetime | None,
+    gaps: list[Gap],
     now: float,
 ) -> ScheduleSeen:
     def aware(value: datetime | None) -> datetime | None:
@@ -120,6 +146,7 @@ def _seen(
         pause_note=": ".join(filter(None, (row.paused_by, row.reason))),
         error=row.last_error if overdue is not None else "",
         unfinished_since=aware(unfinished_since),
+        gaps=tuple(gaps),
     )
 
 
@@ -135,7 +162,7 @@ def problem_of(seen: ScheduleSeen, now: datetime, limits: Limits, is_new: bool) 
     elif seen.error:
         code, level = "schedule_failing", Level.ERROR if is_overdue else Level.WARNING
         summary = _("The schedule '%s' cannot be enqueued.") % seen.name
-        advice = _("Fix the error. The relays keep trying, and will enqueue the latest occurrence.")
+        advice = _("Fix the error. The relays keep trying, and will enqueue what was missed.")
     elif seen.overdue is not None and is_overdue:
         code, level = "schedule_overdue", Level.ERROR
         words = {"name": seen.name, "time": in_words(seen.overdue)}
@@ -153,9 +180,31 @@ def problem_of(seen: ScheduleSeen, now: datetime, limits: Limits, is_new: bool) 
             "Its previous run was unfinished. Check that a worker is running and that the run"
             " does not keep failing. If its message was lost, run the schedule now."
         )
+    elif seen.gaps:
+        code, level = "schedule_missed", Level.WARNING
+        words = {"name": seen.name, "times": _in_words(seen.gaps)}
+        summary = _("These occurrences of the schedule '%(name)s' did not run: %(times)s.") % words
+        advice = _(
+            "Only the latest %d missed occurrences are enqueued, and one that keeps failing is dropped"
+            " when a later one succeeds. If their work is still needed, enqueue it yourself."
+        )
+        advice %= MOST_MISSED
     else:
         return None
     return Diagnosis(code, level, seen.name, summary, advice, _button(), seen.error)
+
+
+def _in_words(gaps: Iterable[Gap]) -> str:
+    """Name each period once, with the tenants that have lost it."""
+    tenants: dict[tuple[datetime, datetime], list[str]] = {}
+    for tenant, first, last in gaps:
+        tenants.setdefault((first, last), []).append(tenant)
+    periods = []
+    for (first, last), names in sorted(tenants.items()):
+        words = {"first": with_zone(first), "last": with_zone(last)}
+        period = words["first"] if first == last else _("%(first)s to %(last)s inclusive") % words
+        periods.append(f"{period} ({', '.join(names)})" if any(names) else period)
+    return "; ".join(periods)
 
 
 def _advice_to_start() -> str:

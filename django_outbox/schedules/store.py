@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from typing import Any, Final
@@ -20,7 +20,7 @@ from django_outbox.databases import (
     routed_alias,
     serving,
 )
-from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
+from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter, read_clock
 from django_outbox.foundation.orm.tenancy import Tenants, UnknownTenant, configured
 from django_outbox.models import OutboxMessage, RelayProcess, Schedule, ScheduleTiming
 from django_outbox.schedules.occurrences import is_unfinished, prepare
@@ -31,6 +31,8 @@ from django_outbox.tenants import current_tenant, in_served_outbox, sharing_tena
 #: A schedule counts as removed if relays that do not declare it were still running this long after
 #: an occurrence that nobody enqueued.
 REMOVED_AFTER: Final = timedelta(hours=1)
+#: The most gaps that one row of a schedule keeps.
+_MOST_GAPS: Final = 100
 
 
 @contextmanager
@@ -114,6 +116,11 @@ class Store:
             self.database.insert_missing([Schedule(**key)])
             return self.rows.get(**key)
 
+    def progress(self, name: str) -> dict[str, int]:
+        """Return ``handled_until`` of the schedule's rows, by their column ``tenant``."""
+        with in_served_outbox():
+            return dict(self.rows.filter(name=name).values_list("tenant", "handled_until"))
+
     def recipients(self, declared: DeclaredSchedule) -> list[str | None]:
         """Return the tenants that may need an occurrence. None stands for the outbox itself."""
         hook = configured()
@@ -121,8 +128,12 @@ class Store:
             return [None]
         return [str(name) for name in hook.names()]
 
-    def enqueue_due(self, declared: DeclaredSchedule, second: int, tenant: str | None) -> str:
+    def enqueue_due(
+        self, declared: DeclaredSchedule, second: int, tenant: str | None, *, since: int
+    ) -> str:
         """Enqueue this occurrence, unless it or a later one has been handled.
+
+        That drops the unhandled ones before it. Those from ``since`` on are recorded as a gap.
 
         Return ``"enqueued"`` or ``"skipped"``, or an empty string if there was nothing to do.
         """
@@ -138,13 +149,25 @@ class Store:
                 unchanged = self.rows.filter(
                     pk=row.pk, handled_until=row.handled_until, paused_at=None
                 )
+                progress = self._progress(declared, row, second, max(since, main.handled_until + 1))
                 previous = row.last_message_id if declared.skip_if_unfinished else None
                 if previous and is_unfinished(declared, previous, self.database.alias):
-                    if unchanged.update(handled_until=second, skipped_at=DatabaseNow()):
+                    if unchanged.update(skipped_at=DatabaseNow(), **progress):
                         return "skipped"
-                elif self._write(declared, as_datetime(second), row, unchanged, second):
+                elif self._write(declared, as_datetime(second), row, unchanged, progress):
                     return "enqueued"
         return ""
+
+    def _progress(
+        self, declared: DeclaredSchedule, row: Schedule, second: int, since: int
+    ) -> dict[str, Any]:
+        """Return the row's changes for handling an occurrence. A gap commits with what causes it."""
+        first = declared.timing.after(max(row.handled_until, since - 1))
+        dropped = declared.timing.latest(1, first, second - 1)
+        if not dropped:
+            return {"handled_until": second}
+        gaps = [*(row.gaps or ()), [first, dropped[0], int(self.now())]]
+        return {"handled_until": second, "gaps": gaps[-_MOST_GAPS:]}
 
     def enqueue_extra(
         self, declared: DeclaredSchedule, scheduled_for: datetime, tenant: str | None
@@ -155,7 +178,7 @@ class Store:
             if not is_served:
                 return False
             row = self.row(declared.name, tenant)
-            return self._write(declared, scheduled_for, row, self.rows.filter(pk=row.pk), None)
+            return self._write(declared, scheduled_for, row, self.rows.filter(pk=row.pk), {})
 
     def _write(
         self,
@@ -163,13 +186,11 @@ class Store:
         scheduled_for: datetime,
         row: Schedule,
         unchanged: QuerySet[Schedule],
-        handled_until: int | None,
+        progress: dict[str, Any],
     ) -> bool:
         __traceback_hide__ = True
         write: Callable[[], UUID | None] = prepare(declared, scheduled_for)
-        changes: dict[str, Any] = {"last_run_at": DatabaseNow(), "skipped_at": None}
-        if handled_until is not None:
-            changes["handled_until"] = handled_until
+        changes = {"last_run_at": DatabaseNow(), "skipped_at": None, **progress}
 
         def commit() -> bool:
             with self.database.atomic():
@@ -199,13 +220,11 @@ class Store:
                 raise
             yield False
 
-    def was_removed(self, declared: DeclaredSchedule, missed: int, now: float) -> bool:
+    def was_removed(self, version: str, missed: int, now: float) -> bool:
         """Return whether an occurrence was missed because the code did not have this schedule.
 
-        Otherwise, it was missed because no relay was running.
-
-        If the relays' heartbeats are inconclusive, the result is False, so that the latest missed
-        occurrence runs.
+        Otherwise, it was missed because no relay was running. If the relays' heartbeats are
+        inconclusive, the result is False.
         """
         connection = self.database.connection
         since, until = as_datetime(missed) + REMOVED_AFTER, as_datetime(int(now))
@@ -217,4 +236,31 @@ class Store:
             started_at__lt=as_parameter(until - REMOVED_AFTER, connection),
         )
         known = [each or () for each in relays.values_list("schedules", flat=True)]
-        return bool(known) and not any(declared.version in each for each in known)
+        return bool(known) and not any(version in each for each in known)
+
+    def last_declared(self, version: str) -> int | None:
+        """Return when a relay that had this schedule was last seen, if its heartbeat still exists."""
+        relays = RelayProcess.objects.using(self.database.alias).order_by("-seen_at")
+        for seen_at, schedules in relays.values_list("seen_at", "schedules"):
+            if version in (schedules or ()):
+                return int(as_moment(seen_at, self.database.connection).timestamp())
+        return None
+
+    def last_undeclared(self, version: str, seconds: Sequence[int]) -> int | None:
+        """Return the last of these occurrences at which relays ran, but none that had this schedule."""
+        connection = self.database.connection
+        relays = RelayProcess.objects.using(self.database.alias).filter(
+            seen_at__gte=as_parameter(as_datetime(seconds[0]), connection)
+        )
+        lives = [
+            (as_moment(started_at, connection), as_moment(seen_at, connection), schedules or ())
+            for started_at, seen_at, schedules in relays.values_list(
+                "started_at", "seen_at", "schedules"
+            )
+        ]
+        for second in reversed(seconds):
+            moment = as_datetime(second)
+            running = [schedules for first, last, schedules in lives if first <= moment <= last]
+            if running and not any(version in each for each in running):
+                return second
+        return None

@@ -35,16 +35,20 @@ class Timing(ABC):
     def after(self, second: int) -> int:
         """Return the first occurrence that is later than ``second``."""
 
-    def latest(self, first: int, last: int) -> int | None:
-        """Return the latest occurrence from ``first`` to ``last``, or None if there is none."""
-        if self.after(first - 1) > last:
-            return None
-        # A binary search with after(), so that both directions agree when the clocks change.
-        low, high = first - 1, last
-        while high - low > 1:
-            middle = (low + high) // 2
-            low, high = (middle, high) if self.after(middle) <= last else (low, middle)
-        return high
+    def latest(self, count: int, first: int, last: int) -> list[int]:
+        """Return the latest ``count`` occurrences from ``first`` to ``last``, or all if there are fewer."""
+        # The period is doubled until it has enough, because a long one can have millions.
+        period = count
+        while True:
+            start = max(first, last - period)
+            found = []
+            second = self.after(start - 1)
+            while second <= last:
+                found.append(second)
+                second = self.after(second)
+            if len(found) >= count or start == first:
+                return found[-count:]
+            period *= 2
 
 
 class Interval(Timing):

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from django_outbox.checks.send_to import misses_own_events
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.policy import Failed, Failure, Result
 from django_outbox.consumers.registry import Consumer, consumers_for
@@ -59,24 +58,6 @@ def log_skipped_tasks(published: Iterable[Message]) -> None:
             ", ".join(sorted(names)),
             extra={"event": "tasks_not_drained"},
         )
-
-
-def log_missed_events(published: Iterable[Message]) -> None:
-    """Log a warning for each consumer that ``drain()`` has called, but that ``SEND_TO`` would bypass."""
-    celery = outbox_settings().celery
-    if not (celery.durable_inbox and celery.send_to):
-        return
-    for topic in sorted({message.topic for message in published}):
-        for consumer in consumers_for(topic):
-            if misses_own_events(consumer, topic):
-                logger.warning(
-                    "Outside of tests, the consumer %r does not get this project's own events of the"
-                    " topic %r, because SEND_TO sends them only to other services. For the route that"
-                    " serves both, run manage.py check, and see W360.",
-                    consumer.name,
-                    topic,
-                    extra={"event": "own_events_missed", "consumer": consumer.name, "topic": topic},
-                )
 
 
 def _routed(publishers: Mapping[str, Mapping[str, Any]], topic: str) -> list[Mapping[str, Any]]:

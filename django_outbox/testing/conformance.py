@@ -231,20 +231,15 @@ class TransportConformance:
         _expect(reasons[str(odd.id)].endswith(_REASON), True, "whether the reason is kept")
         _expect(reasons[str(wrapped.id)], "KeyError", "the reason")
 
-    def test_a_message_about_an_erased_person_is_acknowledged(self) -> None:
-        """Check that ``SubjectErased`` rolls back the handler's changes, without a retry or a dead
-        letter.
-        """
+    def test_a_message_about_an_erased_person_is_dead_lettered_at_once(self) -> None:
+        """Check that ``SubjectErased`` rolls back the handler's changes and dead-letters the message."""
         scenario = self._scenario()
-        erased = scenario.message(failing(SubjectErased("the person has been erased.")))
-        last = scenario.message()
-        self.publish([erased, last])
-        self._consume(scenario, lambda: scenario.calls(erased) and scenario.has_returned(last))
-        later = scenario.message()
-        self._deliver(scenario, later)
-        _expect(scenario.attempts(erased), [1], "the attempts")
-        _expect(scenario.effects(), _ids(last, later), "the effects")
-        _expect(list(self.dead_letters()), [], "the dead letters")
+        message = scenario.message(failing(SubjectErased("the person has been erased.")))
+        self.publish([message])
+        self._consume(scenario, lambda: scenario.calls(message))
+        self._expect_dead_letter(message, "SubjectErased")
+        _expect(scenario.attempts(message), [1], "the attempts")
+        _expect(scenario.effects(), [], "the effects")
 
     def test_a_postponed_message_waits_and_uses_no_attempt(self) -> None:
         """Check that ``PostponeMessage`` delays a message and does not count as an attempt."""

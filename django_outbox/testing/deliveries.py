@@ -38,7 +38,7 @@ def only_to(settings: OutboxSettings, aliases: Collection[str]) -> OutboxSetting
     def narrowed(route: Route) -> Route:
         alias = next((each for each in route.publishers if each in aliases), None)
         if alias is None:
-            return replace(route, shared_target="")
+            return replace(route, shared_target="", own_publisher="")
         return replace(route, publisher=alias, other_publishers=(), shared_target="")
 
     return replace(settings, routes=Routes(tuple(map(narrowed, settings.routes.routes))))

@@ -110,8 +110,8 @@ def _refuse(named: object) -> None:
             raise TypeError(f"For a consumer task, pass one of its topics: {list(topics)!r}.")
         topic = fitting_topic(CELERY_TASKS, name)
         raise TypeError(
-            f"For a Celery task, pass the topic of its calls: {topic!r}. Only calls through"
-            " OutboxCelery are enqueued."
+            f"For a Celery task, pass the topic of its calls: {topic!r}. Only the calls of"
+            " handlers and those through OutboxCelery are enqueued."
         )
     if _class_of(named) is Event:
         raise TypeError("Instead of an Event, pass its topic, and its payload as payload=….")

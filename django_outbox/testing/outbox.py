@@ -39,11 +39,13 @@ from django_outbox.deliveries.destinations import (
     store_consumers,
 )
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.deliveries.own_events import declared_routes
 from django_outbox.deliveries.recovery.stages import was_cancelled
 from django_outbox.event_types.adapters import EventInstance
 from django_outbox.event_types.registry import latest_version
 from django_outbox.messages import Message
 from django_outbox.messages.routing import (
+    CELERY_TASKS,
     DJANGO_TASKS,
     DURABLE_TASKS,
     EVENT_KINDS,
@@ -57,6 +59,7 @@ from django_outbox.models import (
     OutboxMessage,
     OutboxMessageQuerySet,
     Quota,
+    UnsentEvent,
 )
 from django_outbox.producer.event import NO_PAYLOAD, Event
 from django_outbox.producer.placement import named
@@ -75,7 +78,6 @@ from django_outbox.signals import consumer_failed
 from django_outbox.testing.celery_tasks import (
     PublisherWithTasks,
     celery_publishers,
-    log_missed_events,
     log_skipped_tasks,
 )
 from django_outbox.testing.deliveries import DrainedDeliveries, only_to, raised_by_handler
@@ -120,8 +122,14 @@ class Outbox:
 
     @property
     def messages(self) -> list[OutboxMessage]:
-        """All messages that the project has enqueued, with any status, in the order of enqueuing."""
-        own = (self._rows(alias).exclude(kind=Kind.RECEIVED) for alias in self._aliases())
+        """All messages that the project has enqueued, with any status, in the order of enqueuing.
+
+        Calls of Celery tasks that are not durable are included only with ``OutboxCelery``.
+        """
+        hidden = [Kind.RECEIVED]
+        if CELERY_TASKS not in outbox_settings().publishers:
+            hidden.append(Kind.CELERY_TASK)
+        own = (self._rows(alias).exclude(kind__in=hidden) for alias in self._aliases())
         return list(merge(*(rows.order_by("id") for rows in own), key=attrgetter("created_at")))
 
     @property
@@ -304,8 +312,6 @@ class Outbox:
                     drained[alias] = self._latest(alias)
                 # A handler may have enqueued a message in an outbox that was already drained.
                 waiting = [alias for alias, last in drained.items() if last != self._latest(alias)]
-        if publisher is None:
-            log_missed_events(recorder.published)
         if publisher is None and celery_tasks is None:
             log_skipped_tasks(recorder.published)
         if recorder.failures and not allow_failures:
@@ -372,6 +378,7 @@ class Outbox:
             Outage.objects.using(alias).delete()
             Quota.objects.using(alias).delete()
             MessageKey.objects.using(alias).delete()
+            UnsentEvent.objects.using(alias).delete()
         forget_captured()
 
     def _drain_one(
@@ -598,7 +605,7 @@ def _chosen_publisher(
 
 def _shares_a_route(aliases: Sequence[str], celery_tasks: bool | Mapping[str, str]) -> bool:
     """Return whether an event for a Celery task can also be routed to one of these publishers."""
-    routes = outbox_settings().routes
+    routes = declared_routes()
     if isinstance(celery_tasks, Mapping):
         of_tasks = routes.matching(TopicSelection.only(celery_tasks)).routes
     else:
@@ -630,7 +637,7 @@ def _for_draining(settings: OutboxSettings) -> OutboxSettings:
     """Return settings that route no calls of ``OutboxCelery``, and that delay retries beyond the end of a test."""
     retry = settings.retry
     retry = replace(retry, base=_NEVER_IN_A_TEST, cap=_NEVER_IN_A_TEST)
-    routes = settings.routes.of_kind(
+    routes = declared_routes().of_kind(
         *EVENT_KINDS, Kind.MAIL, Kind.INCOMING_WEBHOOK, Kind.DURABLE_TASK
     )
     return replace(settings, retry=retry, routes=routes, breaker_cap=_NEVER_IN_A_TEST)

@@ -133,11 +133,6 @@ class Incoming:
     The worker sets this before it calls ``Source.retry()`` or ``Source.dead_letter()``.
     With ``crashed``, a source may set ``"timed_out"`` if it knows that the attempt only took too long.
     """
-    details: str = field(default="", repr=False)
-    """The exception's message if ``SHOW_ERROR_DETAILS`` is on. Never send it to a broker.
-
-    The worker sets this together with ``cause``.
-    """
     lease: HeldLease | None = field(default=None, repr=False)
     """The claim that the attempt must still hold to store a result. Only the database transport has one."""
 

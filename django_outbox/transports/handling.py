@@ -46,7 +46,7 @@ from django_outbox.consumers.policy import (
     RetryLater,
     combined,
 )
-from django_outbox.consumers.registry import Consumer, all_consumers
+from django_outbox.consumers.registry import Consumer, Mode, all_consumers
 from django_outbox.exceptions import MalformedMessage, PostponeMessage
 from django_outbox.foundation.logs.names import with_kind
 from django_outbox.foundation.logs.safety import get_logger
@@ -65,6 +65,7 @@ from django_outbox.transports.base import (
     Transactional,
 )
 from django_outbox.transports.turns import Turns
+from django_outbox.transports.wire import OversizedMessage
 
 logger = get_logger("django_outbox.consumers")
 
@@ -113,14 +114,40 @@ class Decoded:
         """Return whether this message may be passed to a batch consumer together with other
         messages.
 
-        It may not if none of its consumers takes batches, if it may have crashed a worker, or if it
-        is ordered and has several consumers.
+        It may not if none of its consumers takes batches, if it may have crashed a worker or needs a
+        record of its attempt, or if it is ordered and has several consumers.
         """
         item = self.item
         if not _has_batch_consumer(self.consumers) or item.redelivered or item.crashed:
             return False
+        if self.needs_record:
+            return False
         # If order matters, all consumers finish a message before any of them gets the next one.
         return not (self.is_ordered and len(self.consumers) > 1)
+
+    @property
+    def needs_record(self) -> bool:
+        """Return whether the attempt must be recorded in the database first, so that a crash is noticed.
+
+        That is so if the message may have crashed a worker, or if a handler must not run twice. A lease
+        is such a record already.
+        """
+        return self.item.redelivered or bool(self.start_records)
+
+    @property
+    def start_records(self) -> dict[Consumer, AttemptRecord]:
+        """Return the records that show which handlers have used their only chance.
+
+        They outlast the attempt, because a broker redelivers the message if another consumer needs that,
+        or if the connection is lost before the message is dead-lettered.
+        """
+        if self.item.lease is not None:
+            return {}
+        return {
+            consumer: AttemptRecord(self.message, (consumer,), f"at work: {consumer.name}")
+            for consumer in self.consumers
+            if consumer.mode is Mode.SEEN and self.attempt_of(consumer).is_only_chance
+        }
 
     @property
     def max_attempts(self) -> int:
@@ -265,7 +292,8 @@ class Handlers:
         try:
             message = self._source.decode(item)
         except MalformedMessage as error:
-            return Undecoded(item, GiveUp(str(error), Cause.MALFORMED.value))
+            cause = Cause.TOO_LARGE if isinstance(error, OversizedMessage) else Cause.MALFORMED
+            return Undecoded(item, GiveUp(str(error), cause.value))
         if message is None:
             return Undecoded(item, SKIP)
         if message.attempt != item.failures + 1:
@@ -297,10 +325,9 @@ class Handlers:
             return [_without_running(received, item.failures, result)]
         if self.turns and self._take_over(received):
             return [_without_running(received, received.message.attempt, _TAKEN_OVER)]
-        if not item.redelivered:
+        if not received.needs_record:
             with self._turn(received, alone=False):
                 return self._dispose([received])
-        # The message may have crashed a worker, so its attempts are recorded in the database.
         record = _record_of(received)
         unfinished = record.unfinished(received.max_attempts)
         if unfinished:
@@ -315,7 +342,8 @@ class Handlers:
             attempt >= retry_policy(consumer, received.message).max_attempts
             for consumer in received.consumers
         )
-        with self._turn(received, alone=is_last), record.recorded(attempt):
+        alone = is_last and item.redelivered
+        with self._turn(received, alone=alone), record.recorded(attempt):
             return self._dispose([received])
 
     def _take_over(self, received: Decoded) -> bool:
@@ -469,7 +497,11 @@ class Handlers:
             else:
                 attempt = first.attempt_of(consumer, ack)
                 attempt.on_error = self.on_error
+                if start := first.start_records.get(consumer):
+                    attempt.claim_only_chance = start.claim
                 decided = [own_context().run(attempt.execute)]
+                if start and attempt.has_used_only_chance and not isinstance(decided[0], GiveUp):
+                    start.leave(None)  # It has succeeded, or has asked to run again.
             self._delivering = None
             self.activity.end()
             dispositions += decided
@@ -518,7 +550,20 @@ class Handlers:
             call = partial(received.attempt_of(consumer).announce_dead, disposition.reason)
             if not self._call_through_outages(call, inbox_alias(consumer)):
                 return False
+        for consumer in received.start_records:  # allow_requeue() needs their databases.
+            alias = inbox_alias(consumer)
+            is_down = self._source.waits_for_database(alias) and not database_answers(alias)
+            if is_down and not self._wait_for_database(alias):
+                return False
         return True
+
+    def allow_requeue(self, received: Decoded) -> None:
+        """Delete the records of only chances, now that the message is a dead letter."""
+        if starts := received.start_records:
+            with suppress(SourceUnavailable):  # The broker then redelivers the message.
+                self._source.flush()
+                for record in (*starts.values(), _record_of(received)):
+                    record.leave(None)
 
     def _call_through_outages(self, call: Callable[[], object], alias: str) -> bool:
         """Call the function, and call it again if it raises an error.

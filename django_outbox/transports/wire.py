@@ -17,6 +17,10 @@ from django_outbox.messages.cloudevents import PREFIXES, attributes_of, read_eve
 _CONTENT_TYPE: Final = "content-type"
 
 
+class OversizedMessage(MalformedMessage):
+    """A received message exceeds ``MAX_MESSAGE_BYTES``. It can be read once that limit is raised."""
+
+
 def encode(message: Message) -> tuple[dict[str, HeaderValue], bytes]:
     """Return the headers and the body with which to send the message. The headers can be stored as JSON."""
     attributes = {PREFIXES[0] + name: value for name, value in attributes_of(message).items()}
@@ -49,10 +53,10 @@ def require_json(message: Message) -> Message:
 
 
 def refuse_too_large(body: bytes) -> None:
-    """Raise ``MalformedMessage`` if the body is larger than ``OUTBOX["MAX_MESSAGE_BYTES"]``."""
+    """Raise ``OversizedMessage`` if the body is larger than ``OUTBOX["MAX_MESSAGE_BYTES"]``."""
     size = len(body)
     largest = outbox_settings().max_message_bytes
     if size > largest:
-        raise MalformedMessage(
+        raise OversizedMessage(
             "body", f"has {size:,} bytes; OUTBOX['MAX_MESSAGE_BYTES'] allows {largest:,}"
         )

@@ -427,7 +427,7 @@ class Worker:
             if delay.total_seconds() > 0:
                 if self._drain:
                     self._drain.leave(received)
-                self._settle(item, Postpone(delay, ""), received.message.attempt)
+                self._settle(received, Postpone(delay, ""), received.message.attempt)
                 return True
         return False
 
@@ -436,7 +436,7 @@ class Worker:
             if isinstance(fetched.disposition, GiveUp):
                 self._count += 1
             self._handlers.count(fetched.item, "", fetched.disposition)
-            self._settle(fetched.item, fetched.disposition, 1)
+            self._settle(fetched, fetched.disposition, 1)
         elif not fetched.consumers:
             disposition = self._handlers.unhandled(fetched)
             self._handlers.count(fetched.item, "", disposition, fetched.message)
@@ -495,7 +495,7 @@ class Worker:
             return
         if isinstance(disposition, GiveUp) and not self._handlers.announce(received, disposition):
             return
-        self._settle(received.item, disposition, attempt)
+        self._settle(received, disposition, attempt)
 
     def _retry_in_place(self, again: Decoded, until: float, *, is_postponed: bool = False) -> None:
         then = partial(self._handle_alone, again)
@@ -506,12 +506,12 @@ class Worker:
                 until = inf
         self._waiting.block(Blocked(again.item, until, then, again, is_postponed))
 
-    def _settle(self, item: Incoming, disposition: Disposition, attempt: int) -> None:
+    def _settle(self, fetched: Fetched, disposition: Disposition, attempt: int) -> None:
         """Tell the source to acknowledge, retry or dead-letter the message."""
         source = self.source
+        item = fetched.item
         if not isinstance(disposition, Ack):
             item.cause = disposition.cause
-            item.details = "" if isinstance(disposition, Postpone) else disposition.details
         match disposition:
             case Ack(processed):
                 item.was_handled = processed is not Processed.DUPLICATE
@@ -523,15 +523,18 @@ class Worker:
                 item.reason = reason
                 call = partial(source.retry, item, delay, failures=attempt - 1)
             case GiveUp(reason):
-                call = partial(self._dead_letter, item, reason)
+                call = partial(self._dead_letter, fetched, reason)
             case _ as never:
                 assert_never(never)
         self._unsettled.pop(item, None)
         self._extender.remove(item)
         self._waiting.settle(item, call)
 
-    def _dead_letter(self, item: Incoming, reason: str) -> None:
+    def _dead_letter(self, fetched: Fetched, reason: str) -> None:
+        item = fetched.item
         self.source.dead_letter(item, reason)
+        if isinstance(fetched, Decoded):
+            self._handlers.allow_requeue(fetched)
         if item.cause != Cause.STOPPED:  # A stop is not an error, and has already been logged.
             log_dead_letter(self.source.id_of(item), item.queue, reason)
 

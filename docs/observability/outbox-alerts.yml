@@ -394,7 +394,7 @@ groups:
           runbook_url: https://outbox-docs.example/howto/stuck-messages.html#work-is-paused
           summary: A process ignores a pause.
           description: >-
-            It runs an older version or is a Celery worker. Stop or upgrade it.
+            It is a Celery worker or another service. Stop it.
 
       - alert: OutboxScheduleNotRunning
         expr: max by (job, subject) (django_outbox_problems{code=~"schedule_overdue|schedule_failing|schedule_not_started", level!="info"}) > 0

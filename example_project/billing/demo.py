@@ -30,7 +30,7 @@ from django_outbox.publishers.local import LocalPublisher
 from django_outbox.relay.loop import Relay
 from example_project.billing.models import Customer, Invoice
 from example_project.billing.samples import TAX_ID, draft
-from example_project.billing.services import issue_invoice
+from example_project.billing.services import issue_invoice, record_payment
 from example_project.database import transaction
 from example_project.keys import rotate_development_key
 from example_project.ledger.models import Entry
@@ -121,7 +121,7 @@ def sealed(say: Say, message: OutboxMessage) -> None:
     entry = Entry.objects.filter(reference=message.payload["number"]).latest("pk")
     say("ledger's row", _shortened(_raw("customer", Entry, entry.pk)))
     say("in the ledger", f"the consumer has read the name: {entry.customer}")
-    say("by tax number", f"123456789 finds {Customer.objects.get(tax_id='123456789').name}")
+    say("by tax number", f"de123456789 finds {Customer.objects.get(tax_id='de123456789').name}")
 
 
 def _raw(column: str, model: type[Model], pk: int) -> str:
@@ -144,7 +144,7 @@ def duplicate(say: Say, message: Message) -> None:
 
 
 def fail(say: Say) -> OutboxMessage:
-    """Issue an invoice while the ledger rejects bookings, and return its dead message."""
+    """Issue and pay an invoice while the ledger rejects bookings, and return its dead message."""
     invoice = issue_invoice(draft().pk)
     say("simulated", f"the books are closed when invoice {invoice} arrives; no retries")
     without_retries = override_settings(OUTBOX={**settings.OUTBOX, "MAX_ATTEMPTS": 1})
@@ -152,6 +152,10 @@ def fail(say: Say) -> OutboxMessage:
         Relay(publisher_for=lambda alias: LocalPublisher(alias, {})).drain()
     message = _last_event(invoice)
     say(message.status, f"{_short(message)}: {message.last_error}")
+    payment = _last_event(record_payment(invoice.pk))
+    Relay(publisher_for=lambda alias: LocalPublisher(alias, {})).drain()
+    if OutboxMessage.objects.blocked().filter(pk=payment.pk).exists():
+        say("waits for it", f"{_short(payment)}: {payment.topic} of the same invoice")
     return message
 
 

@@ -34,7 +34,7 @@ class BilledCustomer:
     "invoice.issued",
     aggregate_id="/invoice_id",
     index_by="/customer/tax_id",
-    index_normalisers=["digits"],
+    index_normalisers=["identifier"],
 )
 @dataclass(frozen=True)
 class InvoiceIssued:

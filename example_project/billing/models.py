@@ -16,13 +16,13 @@ class Customer(models.Model):
     name = EncryptedCharField(_("name"), max_length=200)
     email = EncryptedEmailField(_("e-mail"))
     tax_id = EncryptedCharField(_("tax number"), max_length=30, null=True, blank=True)
-    tax_id_index = BlindIndexField("tax_id", normalisers=["digits"], unique=True)
+    tax_id_index = BlindIndexField("tax_id", normalisers=["identifier"], unique=True)
     tax_id_last4 = BlindIndexField(
         "tax_id", normalisers=["digits"], index_name="last4", part="last:4"
     )
 
     def __str__(self) -> str:
-        # Leave out the name, because the admin's log stores this text and error pages show it.
+        # Leave out the name, because logs and error pages show this text.
         return f"customer {self.pk}"
 
 

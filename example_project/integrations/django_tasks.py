@@ -9,11 +9,6 @@ import environ
 def configure(settings: dict[str, Any], env: environ.Env) -> None:
     if django.VERSION < (6, 0):
         return
-    settings["TASKS"] = {
-        "default": {
-            "BACKEND": "django_outbox.django_tasks.OutboxBackend",
-            "OPTIONS": {"SEAL": True},
-        }
-    }
+    settings["TASKS"] = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend"}}
     if topology := settings["OUTBOX"].get("TOPOLOGY"):
         topology["QUEUES"]["tasks"] = {"CONSUMERS": ["django-tasks"]}

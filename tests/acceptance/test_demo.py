@@ -31,6 +31,7 @@ STORY = [
     "duplicate dropped",
     "7. Let a message fail",
     "the books are closed",
+    "waits for it",
     "8. Rotate the key",
     "still decrypts     Ada Example",
     "What to try next",
@@ -93,7 +94,7 @@ def test_the_demo_shows_a_messages_life_and_can_be_run_again(root: Path) -> None
             )
             [(entries,)] = database.execute("SELECT count(*) FROM ledger_entry")
         database.close()
-        assert statuses == {"published": run, "dead": run}
+        assert statuses == {"published": run, "dead": run, "pending": run}
         assert entries == 2 * run
     assert (root / "development.keys").stat().st_mode & 0o777 == 0o600
 

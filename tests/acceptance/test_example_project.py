@@ -244,7 +244,7 @@ def test_two_variables_take_the_example_to_mongodb_and_kafka(mongodb: Any, tmp_p
     shown = manage_well("outbox_demo", **variables)
     assert re.search(r"rolled back +invoices\D+1, messages\D+1\b", shown)
     assert "duplicate dropped" in shown
-    assert "123456789 finds Ada Example" in shown
+    assert "de123456789 finds Ada Example" in shown
     manage_well("makemigrations", "--check", "--dry-run", **variables)
     manage_well("shell", "-v0", "-c", ADMIN, **variables)
     variables["OUTBOX_KEYRING"] = f"{entry('new')} {entry('old', 'retired')}"

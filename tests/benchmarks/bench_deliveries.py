@@ -37,7 +37,7 @@ from django.test.utils import setup_databases, teardown_databases
 
 from django_outbox import enqueue
 from django_outbox.consumers import Consumer
-from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_consumers
+from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_destinations
 from django_outbox.deliveries.polling import PollingClaimer
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.operations.pauses import pause
@@ -63,7 +63,7 @@ def empty():
 
 
 def destination(name="bench"):
-    return store_consumers([Consumer(name=name, patterns=("a.b",), handler=print)])[0].id
+    return store_destinations("consumer", {name: ("a.b",)}, checks_renames=False)[0].id
 
 
 def messages(count, status="pending"):

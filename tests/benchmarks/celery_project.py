@@ -8,8 +8,7 @@ from celery import Celery
 from django.db import connection, transaction
 
 import django_outbox
-from django_outbox.consumers.celery import ConsumerTask
-from django_outbox.contrib.celery import add_periodic_tasks
+from django_outbox.contrib.celery import ConsumerTask, add_periodic_tasks
 
 app = Celery("bench", broker=os.environ["BENCH_BROKER"])
 app.conf.update(task_default_queue=os.environ["BENCH_QUEUE"], task_ignore_result=True)

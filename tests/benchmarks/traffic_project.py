@@ -58,8 +58,7 @@ def consume(task, event):
 options = {"acks_late": True}
 if RUN.way == "outbox":  # The plain project must not even import the package.
     import django_outbox
-    from django_outbox.consumers.celery import ConsumerTask
-    from django_outbox.contrib.celery import add_periodic_tasks
+    from django_outbox.contrib.celery import ConsumerTask, add_periodic_tasks
 
     add_periodic_tasks(app)
 if HAS_EVENTS:

@@ -26,7 +26,7 @@ def test_a_failing_message_is_two_clicks_away_and_is_retried(script, sit_down, o
 
         page.locator('[data-step="consumer ledger"] [data-label="Retrying"] a').click()
         expect(page.locator(".outbox-groups")).to_contain_text("KeyError at browser/test_consumers")
-        page.get_by_role("link", name=str(failed.message_id)).click()
+        page.get_by_title(str(failed.message_id), exact=True).click()
 
         rates[2] = 1.0
         state = page.locator(".outbox-now .outbox-state")

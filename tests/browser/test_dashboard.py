@@ -41,7 +41,7 @@ def empty(shop):
 
 def healthy(shop):
     store_history(until=-1)
-    RelayProcess.objects.create(name=BEAT_RELAY, features="deliveries")
+    RelayProcess.objects.create(name=BEAT_RELAY)
     worker("celery@web-1", *QUEUES)
     worker("celery@web-2", "mail", "billing")
     for position, (task, queue) in enumerate(list(TASKS.items())[::7]):

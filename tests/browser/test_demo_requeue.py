@@ -33,4 +33,4 @@ def test_the_demos_dead_message_is_booked_after_a_requeue(chromium, tmp_path):
         manage_well("outbox_relay", "--once", root=tmp_path)
         page.goto(address)
         page.get_by_role("link", name="Entries").click()
-        expect(page.get_by_role("link", name=number)).to_have_count(2)
+        expect(page.get_by_role("link", name=number)).to_have_count(4)

@@ -89,7 +89,7 @@ def test_twelve_rows_are_on_the_first_screen_with_no_worker(operator):
 
 
 def test_a_row_leads_to_its_message_and_has_the_exact_values_on_hover(operator):
-    RelayProcess.objects.create(name="web-1:7", features="deliveries")
+    RelayProcess.objects.create(name="web-1:7")
     worker("celery@web-1", *QUEUES)
     photograph(operator.visit(), "empty")
     for number, task in enumerate(sorted(TASKS, key=lambda name: name[-3::-2])):
@@ -108,7 +108,7 @@ def test_a_row_leads_to_its_message_and_has_the_exact_values_on_hover(operator):
     row.get_by_role("checkbox").check()
     expect(page.locator("select[name=action]")).to_be_in_viewport()
     photograph(page, "selected")
-    link = row.get_by_role("link", name=full, exact=True)
+    link = row.get_by_role("link", name=full[-8:], exact=True)
     assert link.get_attribute("title") == full
     link.click()
     page.wait_for_url(f"**/{call.pk}/change/")

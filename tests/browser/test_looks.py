@@ -68,10 +68,12 @@ def test_dead_letters_can_be_read_by_everybody_and_on_a_telephone(
 ):
     somebody = sit_down("view", "requeue", "discard", viewport={"width": 400, "height": 800})
     page = somebody.visit(f"{LIST}dead-letters/")
-    for link in (None, "View", letters[0]):
+    view = page.get_by_role("link", name="View", exact=True)
+    letter = page.get_by_title(letters[0], exact=True)
+    for link, content in ((None, None), (view, ".outbox-letters"), (letter, "pre")):
         if link:
-            page.get_by_role("link", name=link, exact=link == "View").click()
-            page.locator(".outbox-letters" if link == "View" else "pre").wait_for()
+            link.click()
+            page.locator(content).wait_for()
         assert somebody.fits()
         assert somebody.complaints == []
         found = Axe().run(page, context={"exclude": [[each] for each in DJANGOS]})

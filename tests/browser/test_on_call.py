@@ -33,7 +33,7 @@ def test_a_dead_message_is_found_understood_requeued_and_published(script: bool,
         page.goto(f"{somebody.address}{LIST}")
     page.get_by_role("link", name="Open the dashboard").click()
     page.get_by_role("link", name="Requeue or discard").click()
-    page.get_by_role("link", name=str(dead.message_id), exact=True).click()
+    page.get_by_title(str(dead.message_id), exact=True).click()
     expect(page.get_by_text(WHY)).to_be_visible()
     expect(page.get_by_text("The broker could not route the message")).to_be_visible()
     page.get_by_role("button", name="Requeue…").click()
@@ -101,7 +101,7 @@ def test_personal_data_is_revealed_to_those_who_may_see_it_only(person: Any, sit
 
 def test_a_person_is_searched_for_and_the_value_gets_into_no_address(person: Any, sit_down: Any):
     make(topic="a.other")
-    somebody = sit_down("view")
+    somebody = sit_down("view", "reveal")
     page = somebody.visit()
     addresses: list[str] = []
     page.on("request", lambda request: addresses.append(request.url))
@@ -117,7 +117,7 @@ def test_a_person_is_searched_for_and_the_value_gets_into_no_address(person: Any
 @pytest.mark.filterwarnings("ignore::PendingDeprecationWarning", "ignore::DeprecationWarning")
 def test_the_mail_to_a_customer_is_two_clicks_from_the_dashboard(sit_down: Any, settings: Any):
     settings.EMAIL_BACKEND = "django_outbox.mail.EmailBackend"
-    somebody = sit_down("view")
+    somebody = sit_down("view", "reveal")
     for address in ("ada@example.com", "bob@example.com"):
         send_mail("Your order", "Thank you.", "shop@example.com", [address])
     Outbox().drain()

@@ -1,7 +1,7 @@
-"""A stored event whose id the consumer's inbox has with another topic becomes a dead letter."""
+"""An event with the id of a different one becomes a dead letter, and a true duplicate is skipped."""
 
 from io import StringIO
-from uuid import uuid4
+from uuid import NAMESPACE_URL, uuid4, uuid5
 
 import pytest
 from django.core.management import call_command
@@ -10,14 +10,19 @@ from django.db import transaction
 from django_outbox import enqueue
 from django_outbox.causes import Cause
 from django_outbox.consumers import Processed, consumer, process_once
-from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.inbox import remembered
 from django_outbox.consumers.registry import consumer_named
+from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.deliveries.duplicates import ClashingEvent
 from django_outbox.deliveries.loading import messages_of
+from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.jwe import erased_member, seal_member, wrap
+from django_outbox.encryption.keys.keyrings import parse_keyring
 from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage
 from tests.support.celery_shop import PATH, shop
 from tests.support.databases import on_every_database
+from tests.support.key_service import NEW_KEY
 from tests.support.origins import origin
 from tests.support.receiving import STORING, foreign, receive
 
@@ -129,3 +134,72 @@ def test_a_requeue_fails_again_and_a_forced_replay_runs_the_event(shop):
     )
     shop.tick()
     assert handled == ["order.placed", "order.closed", "order.paid"]
+
+
+@pytest.mark.parametrize(
+    "second",
+    [
+        {"payload": {"n": 2}},
+        {"payload": {"n": True}},
+        {"payload": {"n": 1, "more": None}},
+        {"payload": {"n": 2}, "source": "/other"},
+        {"aggregate": 8},
+        {"sequence": 2},
+    ],
+    ids=str,
+)
+def test_a_different_event_with_a_stored_id_and_topic_is_refused(shop, second):
+    declare(shop)
+    first = {"payload": {"n": 1}, "event_id": uuid4(), "aggregate": 7, "sequence": 1}
+    with pytest.raises(ClashingEvent):
+        receive(foreign(**first), foreign(**first | second))
+    assert not OutboxMessage.objects.exists()
+    receive(foreign(**first))
+    for named in ("", "other-task"):
+        with pytest.raises(ClashingEvent):
+            receive(foreign(**first | second), consumer=named)
+    assert Delivery.objects.count() == 1
+
+
+@pytest.mark.parametrize("same", [uuid4(), uuid5(NAMESPACE_URL, "1001")], ids=["random", "derived"])
+def test_a_received_event_is_compared_with_the_projects_own(shop, same):
+    handled = declare(shop)
+    with transaction.atomic():
+        enqueue("order.placed", {"n": 1}, message_id=same)
+    with pytest.raises(ClashingEvent):
+        receive(foreign({"n": 2}, event_id=same, source="/tests"))
+    receive(foreign({"n": 1}, event_id=same, source="/tests"))
+    shop.tick()
+    assert handled == ["order.placed"]
+
+
+def test_a_duplicate_may_differ_in_its_spelling_source_time_and_headers(shop):
+    declare(shop)
+    same = uuid4()
+    body = '{"z": [1.0, 1e23, 0.30000000000000004, 123456789012345678901234], "a": "\\u00e9"}'
+    receive(foreign(body=body, event_id=same, aggregate=7, sequence=1))
+    receive(foreign(body=body, event_id=same, aggregate=7, sequence=1))
+    respelt = '{"a":"é","z":[1,1e+23,0.30000000000000004,123456789012345678901234]}'
+    receive(foreign(body=respelt, event_id=same, source="/replayer", headers={"again": "yes"}))
+    assert Delivery.objects.count() == 1
+
+
+def test_encrypted_fields_are_compared_by_their_plaintext_if_that_is_readable(shop):
+    declare(shop)
+    same = uuid4()
+    place = {"topic": "order.placed", "message_id": same, "pointer": "/email"}
+
+    def with_email(token):
+        return foreign({"email": wrap(token)}, event_id=same)
+
+    receive(with_email(seal_member('"ann"', keyring=keyring(), **place)))
+    unknown = parse_keyring(NEW_KEY)
+    receive(
+        with_email(seal_member('"ann"', keyring=keyring(), **place)),
+        with_email(seal_member('"ann"', keyring=unknown, **place)),
+        with_email(erased_member(keyring=keyring(), **place)),
+        foreign({"email": "ann"}, event_id=same),
+    )
+    assert Delivery.objects.count() == 1
+    with pytest.raises(ClashingEvent):
+        receive(with_email(seal_member('"bob"', keyring=keyring(), **place)))

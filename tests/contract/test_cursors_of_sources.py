@@ -1,9 +1,12 @@
 """``drop_stale`` compares a stored event only with those of its own source."""
 
 import logging
+from importlib import import_module
 from io import StringIO
+from types import SimpleNamespace
 
 import pytest
+from django.apps import apps
 from django.core.management import call_command
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
@@ -78,23 +81,52 @@ def test_a_sender_does_not_adopt_the_cursor_of_the_projects_own_events(view):
     assert view.gets((NORTH, 1)) == [1]
 
 
+def upgrade():
+    """Convert the cursors as if 0.9.0 had stored them, and return their sources."""
+    AggregateCursor.objects.update(source=None)
+    migration = import_module("django_outbox.migrations.0041_sources_of_cursors")
+    migration.give_sources(apps, SimpleNamespace(connection=connection))
+    return sorted(AggregateCursor.objects.values_list("source", flat=True))
+
+
+@pytest.mark.parametrize(("origin", "source"), [(NORTH, "/north"), (Own(), "(own)")])
+def test_the_upgrade_gives_a_cursor_the_source_of_its_last_event(view, origin, source):
+    view.gets((origin, 50))
+    SOUTH.send("order.changed", {}, aggregate=("order", "7"), sequence=50)
+    assert upgrade() == [source]
+    assert view.gets((WEST, 1), (origin, 49)) == [1, 50]
+
+
 @single_and_batch
-@pytest.mark.parametrize(("sequence", "handled"), [(4, []), (6, [6])])
-def test_the_first_source_adopts_a_cursor_without_one(view, sequence, handled):
-    AggregateCursor.objects.create(
-        consumer="view", aggregate_type="order", aggregate_id="7", sequence=5
-    )
-    assert view.gets((NORTH, sequence)) == handled
-    assert view.gets((SOUTH, 1), (NORTH, 3)) == [1]
+def test_a_cursor_of_unknown_source_drops_nothing_until_it_is_merged(view, capsys):
+    directly(50)
+    assert upgrade() == ["(unknown)"]
+    assert "--merge-source '(unknown)'" in capsys.readouterr().out
+    assert view.gets((SOUTH, 1), (SOUTH, 2), (Own(), 3)) == [1, 2, 3]
+    command("--merge-source", "(unknown)", "--into", "/north")
+    assert view.gets((NORTH, 49), (NORTH, 51), (SOUTH, 2), (SOUTH, 4)) == [4, 51]
 
 
-def test_a_direct_receiver_shares_the_cursor_of_the_first_source(view):
+def test_the_cursors_of_a_project_that_cannot_receive_are_its_own(view, outbox_settings):
+    outbox_settings(SOURCE="/shop", CELERY={"APP": PATH})
+    view.gets((Own(), 5))
+    OutboxMessage.objects.all().delete()
+    assert upgrade() == ["(own)"]
+
+
+def test_the_upgrade_keeps_the_cursor_of_an_aggregate_without_a_type(view):
+    process_once("view", foreign(aggregate_id="7", sequence=5))
+    upgrade()
+    assert process_once("view", foreign(aggregate_id="7", sequence=4)) is Processed.STALE
+
+
+def test_a_direct_receiver_has_the_same_cursors_as_the_durable_inbox(view):
     directly(5)
     assert view.gets((NORTH, 4), (NORTH, 7)) == [7]
     assert directly(6) is Processed.STALE
-    assert directly(6, "/south") is Processed.STALE
+    assert directly(6, "/south") is Processed.HANDLED
     assert directly(9) is Processed.HANDLED
-    assert view.gets((NORTH, 8)) == []
+    assert view.gets((NORTH, 8), (SOUTH, 5)) == []
 
 
 def test_the_move_to_the_durable_inbox_keeps_the_cursor_of_a_sender_with_the_same_source(

@@ -36,8 +36,8 @@ def store(database, outbox_settings):
         PUBLISHERS={"default": {"BACKEND": DATABASE_PUBLISHER}},
         ROUTES=[
             ("order.loose", {"ordering": "none"}),
-            ("order.blocking", {"on_dead": "block"}),
-            ("#", {}),
+            ("order.blocking", {}),
+            ("#", {"on_dead": "pass"}),
         ],
     )
     store_consumers([declared("ledger", "order.#", "django-task.#")])

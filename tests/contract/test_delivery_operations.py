@@ -33,7 +33,7 @@ def archive(rows):
 @pytest.fixture(autouse=True)
 def project(database, outbox_settings):
     outbox_settings(
-        PUBLISHERS=PUBLISHERS, ROUTES=[("order.blocking", {"on_dead": "block"}), ("#", {})]
+        PUBLISHERS=PUBLISHERS, ROUTES=[("order.blocking", {}), ("#", {"on_dead": "pass"})]
     )
     with deployed(consumer("ledger"), consumer("mail")):
         yield

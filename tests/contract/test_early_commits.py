@@ -1,13 +1,11 @@
 """An attempt whose handler has committed early, and that did not complete, is never counted as handled."""
 
-from contextlib import nullcontext, suppress
-from datetime import timedelta
+from contextlib import suppress
 from io import StringIO
 
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import OperationalError, connection, transaction
-from django.utils import timezone
 
 from django_outbox.conf import LOCAL_PUBLISHER
 from django_outbox.consumers import Consumer, Processed, consumer, process_once
@@ -92,16 +90,24 @@ def test_a_whole_batch_is_dead_after_one_call_and_none_of_it_is_stale_later(data
     assert sorted(booked()) == [10, 20, 30, 40]
 
 
+@pytest.fixture
+def committing_procedure(database):
+    with connection.cursor() as cursor:
+        cursor.execute("CREATE PROCEDURE committing() COMMIT")
+    yield
+    with connection.cursor() as cursor:
+        cursor.execute("DROP PROCEDURE committing")
+
+
 @on_mysql
-@pytest.mark.parametrize(
-    "statement", ["CREATE TABLE IF NOT EXISTS {0} (id int)", "LOCK TABLES {0} WRITE"]
-)
-def test_a_handler_that_returns_has_not_completed_either(database, statement):
+def test_a_handler_that_returns_after_a_procedure_has_not_completed_either(
+    database, committing_procedure
+):
     @consumer("order.#", name="ledger")
     def ledger(message):
         book(message, "before")
         with connection.cursor() as cursor:
-            cursor.execute(statement.format(LedgerEntry._meta.db_table))
+            cursor.execute("CALL committing()")
         book(message)
 
     send(1)
@@ -109,6 +115,21 @@ def test_a_handler_that_returns_has_not_completed_either(database, statement):
     assert causes() == [("dead", "partly_committed")]
     assert booked("before") == [1]
     assert booked() == []
+    assert not ProcessedMessage.objects.exists()
+
+
+@on_mysql
+def test_the_row_is_taken_back_although_a_prepared_statement_has_locked_tables(database):
+    if not connection.mysql_is_mariadb:
+        pytest.skip("MySQL cannot prepare LOCK TABLES.")
+
+    def handler(message):
+        with connection.cursor() as cursor:
+            cursor.execute(f"PREPARE hidden FROM 'LOCK TABLES {LedgerEntry._meta.db_table} WRITE'")
+            cursor.execute("EXECUTE hidden")
+
+    with pytest.raises(PartlyCommitted):
+        process_once(Consumer(name="ledger", handler=handler), received())
     assert not ProcessedMessage.objects.exists()
 
 
@@ -165,93 +186,6 @@ def test_a_commit_whose_answer_is_lost_keeps_its_row(database, monkeypatch):
         with pytest.raises(OperationalError):
             process_once(Consumer(name="ledger", handler=lambda message: None), received())
     assert ProcessedMessage.objects.count() == 1
-
-
-@on_mysql
-@pytest.mark.parametrize(
-    ("statement", "commits"),
-    [
-        ("TRUNCATE {0}", True),
-        ("\n  lock tables {0} write", True),
-        ("CREATE TABLE IF NOT EXISTS {0} (id int)", True),
-        ("DROP TABLE IF EXISTS no_such_table", True),
-        ("ANALYZE TABLE {0}", True),
-        ("CHECK TABLE {0}", True),
-        ("FLUSH TABLES {0}", True),
-        ("COMMIT", True),
-        ("START TRANSACTION", True),
-        ("/* Empty\n the table. */ TRUNCATE {0}", True),
-        ("--\n-- Empty the table.\r\n# Really.\nTRUNCATE {0}", True),
-        ("/*!40000 ALTER TABLE {0} ENABLE KEYS */", True),
-        ("-- TRUNCATE is not used.\nDELETE FROM {0}", False),
-        ("/* Not */ SELECT /* a statement: */ TRUNCATE(1.5, 0)", False),
-        ("CREATE TEMPORARY TABLE IF NOT EXISTS scratch (id int)", False),
-        ("DROP TEMPORARY TABLE IF EXISTS scratch", False),
-        ("SELECT TRUNCATE(1.5, 0)", False),
-    ],
-)
-def test_a_statement_that_commits_is_logged_before_it_is_sent(database, caplog, statement, commits):
-    """A process that is killed afterwards leaves its inbox row, and nothing but this record."""
-    statement = statement.format(LedgerEntry._meta.db_table)
-    message = received()
-    wrappers = list(connection.execute_wrappers)
-    logged_by_then = []
-
-    def note_log(execute, *arguments):
-        logged_by_then.extend(caplog.records)
-        return execute(*arguments)
-
-    def handler(message):
-        with connection.execute_wrapper(note_log), connection.cursor() as cursor:
-            cursor.execute(statement)
-
-    with pytest.raises(PartlyCommitted) if commits else nullcontext():
-        process_once(Consumer(name="ledger", handler=handler), message)
-    expected = [("handler_commits_early", str(message.id))] if commits else []
-    assert [(each.event, each.message_id) for each in logged_by_then] == expected
-    assert connection.execute_wrappers == wrappers
-
-
-@on_mysql
-def test_a_statement_of_an_on_commit_callback_is_not_logged(database, caplog):
-    def handler(message):
-        LedgerEntry.objects.create(account="ledger", amount=1)
-        transaction.on_commit(empty_the_ledger)
-
-    def empty_the_ledger():
-        with connection.cursor() as cursor:
-            cursor.execute(f"TRUNCATE {LedgerEntry._meta.db_table}")
-
-    assert process_once(Consumer(name="ledger", handler=handler), received()) is Processed.HANDLED
-    assert booked() == []
-    assert caplog.records == []
-
-
-@on_mysql
-def test_the_logged_replay_repairs_an_event_whose_process_was_killed(database, caplog, monkeypatch):
-    is_fixed = False
-
-    @consumer("order.#", name="ledger")
-    def ledger(message):
-        if is_fixed:
-            book(message)
-        else:
-            commit_and_fail(message)
-
-    send(1)
-    with monkeypatch.context() as killed:  # A killed process leaves its inbox row.
-        killed.setattr(RefusingEarlyCommit, "_take_back", lambda self, row: False)
-        consume()
-        Delivery.objects.update(available_at=timezone.now() - timedelta(days=1))
-        consume()
-    assert [status for status, _ in states()] == ["done"]
-    assert booked() == []
-
-    is_fixed = True
-    [record] = [each for each in caplog.records if each.event == "handler_commits_early"]
-    call_command(*record.getMessage().partition("manage.py ")[2].split(), stdout=StringIO())
-    consume()
-    assert booked() == [1]
 
 
 @on_every_database

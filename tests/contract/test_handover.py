@@ -1,8 +1,11 @@
 """Events that have waited for a consumer reach it in order, in linear time, and without stopping the reader."""
 
 import random
+from importlib import import_module
 
 import pytest
+from django.apps import apps
+from django.db import connection
 
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
@@ -107,17 +110,24 @@ def test_a_celery_message_is_not_stored_ahead_of_its_tasks_waiting_events(small_
     assert given_to("new") == ids(events)
 
 
-def test_the_events_that_an_earlier_release_has_stored_keep_their_place(small_steps):
+def test_a_migration_gives_lanes_to_the_events_of_an_earlier_release(small_steps, monkeypatch):
     long = "a" * 120
-    events = events_of([long, "b", long + "z", long, "b", "b"])
-    receive(*events[:4])
-    waiting().update(queue="")
-    receive(events[4])
-    waiting().filter(topic=long).update(queue="")
+    events = events_of([long, "b", long + "z", long, "b", "b", "b"])
+    deploy("other", "c")
+    receive(*events[:6], *events_of("c"))
+    waiting().filter(message_id=events[5].id).update(status="discarded")
+    lanes = dict(Delivery.objects.values_list("id", "queue"))
+    waiting().exclude(message_id=events[4].id).update(queue="")
+
+    migration = import_module("django_outbox.migrations.0040_unhandled_lanes")
+    monkeypatch.setattr(migration, "BATCH", 1)
+    migration.give_lanes(apps, connection.schema_editor())
+
+    assert dict(Delivery.objects.values_list("id", "queue")) == lanes
     deploy("new", long, "b")
-    receive(events[5])
+    receive(events[6])
     hand_over()
-    assert given_to("new") == ids(events[:2] + events[3:])
+    assert given_to("new") == ids(events[:2] + events[3:5] + events[6:])
 
 
 def test_an_event_that_is_discarded_during_the_handover_stays_so(small_steps):

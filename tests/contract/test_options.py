@@ -19,17 +19,19 @@ from django.utils import timezone
 from django_outbox.causes import Cause
 from django_outbox.conf import DATABASE_PUBLISHER, SettingsReader, _routes
 from django_outbox.consumers import consumer
-from django_outbox.consumers.celery import ConsumerMixin
+from django_outbox.contrib.celery import ConsumerMixin
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.encryption import Erased, erase
+from django_outbox.encryption import erase
 from django_outbox.encryption.exceptions import UnknownKey
 from django_outbox.encryption.jwe import exported_jwk, is_wrapper, seal_member, wrap
 from django_outbox.encryption.keys.keyrings import Key, Keyring
+from django_outbox.encryption.subjects import ErasedValue
 from django_outbox.event_types import event_type, upcasts
 from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.exceptions import InvalidPayload, InvalidReceivedPayload, RejectMessage
+from django_outbox.messages.routing import Kind
 from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
@@ -39,7 +41,7 @@ from tests.support.databases import on_every_database, on_postgresql
 from tests.support.deliveries import book, booked, make_due, states
 from tests.support.limits import claim, pass_minutes
 from tests.support.origins import Received, arrive, origin
-from tests.support.receiving import STORING, foreign, receive
+from tests.support.receiving import STORING, foreign
 from tests.support.registries import forget_event_type, forget_upcaster
 from tests.support.threads import PATIENCE
 
@@ -187,8 +189,8 @@ def test_a_failing_consumer_retries_until_its_delivery_is_dead_without_delaying_
     for _ in range(2):
         make_due()
         shop.tick()
-    assert states() == [("dead", 3), ("done", 1)]
-    assert booked() == [2]
+    assert states() == [("dead", 3), ("blocked", 0)]
+    assert booked() == []
 
 
 @covers(*(f"{of} {it}_on" for of in ("consumer", "task") for it in ("retry", "fail", "outage")))
@@ -309,7 +311,7 @@ def test_a_failed_delivery_blocks_only_its_own_aggregate(
     assert [n for n in booked() if n < 10] == [*expected, *sorted({2, 3} - set(expected))]
 
 
-def warnings(check_id):
+def messages_of(check_id):
     found = run_checks(databases=["default"])
     return [each.msg for each in found if each.id == check_id]
 
@@ -318,14 +320,13 @@ def warnings(check_id):
 @pytest.mark.parametrize("ordering", ["relaxed", "none"])
 def test_only_an_own_event_overtakes_without_ordering(origin, shop, configure, ordering):
     configure(ordering=ordering)
-    function(book, "refund.*", name="refunds")
-    assert not warnings("django_outbox.W365")
     function(booking({1}), retry=[HOUR])
+    assert not messages_of("django_outbox.E371")
     send(origin, 1, 2, aggregate="a")
     shop.tick()
     assert booked() == [2] * (ordering == "none" and not origin.is_received)
-    assert ['ordering="none"' in it for it in warnings("django_outbox.W365")] == [True] * (
-        ordering == "none"
+    assert ['ordering="none"' in it for it in messages_of("django_outbox.E371")] == [True] * (
+        ordering == "none" and origin.is_received
     )
 
 
@@ -336,13 +337,16 @@ def test_only_an_own_event_overtakes_without_ordering(origin, shop, configure, o
 def test_a_received_event_is_not_published_and_a_check_says_so(shop, configure, options):
     configure(**options)
     function(book)
-    assert not warnings("django_outbox.W366")
+    assert not messages_of("django_outbox.E372")
     send(Received(), 1)
     assert Relay().drain().claimed == 0
     shop.tick()
     assert (booked(), locmem.outbox) == ([1], [])
-    [warning] = warnings("django_outbox.W366")
+    [warning] = messages_of("django_outbox.E372")
     assert repr(*options) in warning
+    OutboxMessage.objects.update(kind=Kind.EVENT)  # The route is for an own event too.
+    send(Received(), 2)
+    assert not messages_of("django_outbox.E372")
 
 
 # Event types.
@@ -418,7 +422,7 @@ def test_an_erasure_reaches_a_waiting_event(origin, shop, clinic, settings, key)
     origin.send(TOPIC, {"uid": str(ada.uid), "name": "Ada"})
     erase(subject(ada))
     shop.tick()
-    assert [type(each.payload["name"]) for each in got] == [Erased]
+    assert [type(each.payload["name"]) for each in got] == [ErasedValue]
 
 
 @reports("event_type index_by", "event_type index_normalisers")
@@ -428,7 +432,7 @@ def test_a_check_says_that_received_events_are_not_indexed(origin):
     origin.send(TOPIC, {"uid": "7"})
     is_indexed = OutboxMessage.objects.get().index_tag != ""
     assert is_indexed != origin.is_received
-    assert ["index_by" in it for it in warnings("django_outbox.W367")] == [
+    assert ["index_by" in it for it in messages_of("django_outbox.E367")] == [
         True
     ] * origin.is_received
 
@@ -436,7 +440,7 @@ def test_a_check_says_that_received_events_are_not_indexed(origin):
 def test_an_imported_key_shows_that_a_topic_is_received_before_its_first_event(settings):
     describe(index_by="/uid")
     import_key(settings)
-    assert warnings("django_outbox.W367")
+    assert messages_of("django_outbox.E367")
 
 
 @reports("event_type aggregate_id", "event_type sequence")
@@ -445,21 +449,12 @@ def test_a_check_names_the_attribute_that_received_events_lack(option):
     describe(**{option: "/n"})
     function(book)
     send(Received(), 1, aggregate="1", sequence=1)
-    assert not warnings("django_outbox.W368")
+    assert not messages_of("django_outbox.E368")
     send(Received(), 2)
-    [warning] = warnings("django_outbox.W368")
+    [warning] = messages_of("django_outbox.E368")
     assert f"has {option}," in warning
-
-
-@on_every_database
-def test_a_check_names_the_topics_whose_stored_payload_is_an_envelope():
-    envelope = {"specversion": "1.0", "id": "7", "source": "/shop", "type": TOPIC, "data": {}}
-    receive(foreign({"id": "7", "type": "gift"}))
-    receive(foreign(envelope), consumer="ledger")
-    assert not warnings("django_outbox.W369")
-    receive(foreign(envelope, "routing.key"))  # As 0.9.0 has read it without a content type.
-    [warning] = warnings("django_outbox.W369")
-    assert "of 'routing.key' have" in warning
+    send(Received(), 3, aggregate="3", sequence=3)
+    assert not messages_of("django_outbox.E368")
 
 
 # Keys, which are the exception: a received event is encrypted with its sender's.

@@ -5,11 +5,13 @@ from collections import defaultdict
 from contextlib import closing
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 
 import pytest
 from django.db.models import F
 
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.exceptions import PauseRefused
 from django_outbox.messages.batches import Released, Retry
 from django_outbox.messages.routing import TopicSelection
 from django_outbox.models import OutboxMessage, Pause
@@ -127,14 +129,37 @@ def test_a_pause_ends_by_itself_and_pausing_again_replaces_it():
     put("invoice.issued a")
     pause(topic="invoice.issued", **WHO)
     assert drain() == []
-    pause(topic="invoice.issued", by="bob", reason="one more hour", until=HOUR)
+    pause(topic="invoice.issued", by="ada", reason="one more hour", until=HOUR)
     [only] = active_pauses()
-    assert (only.paused_by, only.reason) == ("bob", "one more hour")
+    assert (only.paused_by, only.reason) == ("ada", "one more hour")
     assert abs(only.ends_at - only.paused_at - HOUR) < timedelta(minutes=1)
     assert drain() == []
     Pause.objects.update(ends_at=DatabaseNow())
     assert drain() == [0]
     assert not resume(topic="invoice.issued", by="ada")
+
+
+def test_a_short_pause_does_not_end_that_of_another_operator():
+    put("invoice.issued a")
+    pause(topic="invoice.issued", **WHO)
+    short = pause(topic="invoice.issued", by="bob", reason="a deployment", until=HOUR)
+    assert drain() == []
+    Pause.objects.filter(pk=short.pk).update(ends_at=DatabaseNow())
+    assert drain() == []
+    with pytest.raises(PauseRefused, match="ada") as refusal:
+        resume(topic="invoice.issued", by="bob")
+    assert refusal.value.code == "other_operator"
+    assert resume(topic="invoice.issued", by="bob", paused_by="ada")
+    assert drain() == [0]
+
+
+def test_simultaneous_operators_each_keep_their_own_pause():
+    names = ["ada", "bob", "cy"]
+    calls = [partial(pause, topic="invoice.issued", by=name, reason="a bug") for name in names]
+    for each in [Worker(call) for call in calls]:
+        each.result()
+    assert resume(topic="invoice.issued", by="bob")
+    assert sorted(each.paused_by for each in active_pauses()) == ["ada", "cy"]
 
 
 def test_paused_messages_are_never_late():

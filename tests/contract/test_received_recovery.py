@@ -253,10 +253,22 @@ def test_a_preview_names_the_consumers_that_then_run(shop):
     ledger.is_failing = False
     later = declare(shop, "later")
     said = run("outbox_replay", "--all", "--dry-run")
-    assert "1 discarded: booked by hand" in said
-    assert "Will run for: later (1), ledger (1).\nAlready handled by: mail (1)." in said
+    assert "Will run for: later (1).\nAlready handled by: mail (1)." in said
+    assert "Stays discarded for: ledger (1)." in said
     replay(shop, "--all")
+    replay(shop, "--all", "--consumer", "ledger", "--force")
+    assert ledger == []
+    run("outbox_requeue", "--all", "--consumer", "ledger", "--status", "discarded")
+    shop.tick()
     assert ledger == mail == later == ids(event)
+
+
+def test_a_new_consumer_gets_no_event_that_was_discarded_while_it_was_unhandled(shop):
+    receive(foreign())
+    run("outbox_discard", "--id", str(OutboxMessage.objects.get().message_id), "--status=pending")
+    later = declare(shop, "later")
+    replay(shop, "--all", "--consumer", "later")
+    assert later == []
 
 
 def test_an_event_can_be_stopped_but_not_cancelled(shop):
@@ -265,8 +277,9 @@ def test_an_event_can_be_stopped_but_not_cancelled(shop):
     assert cancel(event.id) is Cancellation.TOO_LATE
     assert stop(event.id, by="ada") is StopOutcome.NOT_STARTED
     replay(shop, "--all")
-    assert not plain
     replay(shop, "--consumer", "plain", "--all")
+    assert not plain
+    replay(shop, "--consumer", "plain", "--id", str(OutboxMessage.objects.get().message_id))
     assert plain == ids(event)
     Delivery.objects.update(status="discarded", last_cause="stopped")
     assert stop(event.id, by="ada") is StopOutcome.FINISHED

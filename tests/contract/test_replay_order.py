@@ -1,4 +1,4 @@
-"""A replay goes before the later events of its aggregate that wait, and warns of those that have run."""
+"""A replay goes before the later events of its aggregate that wait, and skips what has been passed."""
 
 from datetime import timedelta
 from time import sleep
@@ -8,8 +8,10 @@ from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.db import transaction
 
 from django_outbox import cancel, enqueue
+from django_outbox.consumers import consumer
+from django_outbox.consumers.registry import isolated_registry
 from django_outbox.databases.claims import Lease
-from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_consumers
 from django_outbox.deliveries.lifecycle import Lifecycle
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import RejectMessage
@@ -18,6 +20,8 @@ from django_outbox.models import paused as state
 from django_outbox.operations.messages.changes import REPLAY
 from django_outbox.operations.messages.replay_to_consumer import replay_to_consumer
 from django_outbox.operations.pauses import pause, resume
+from django_outbox.publishers import locmem
+from django_outbox.relay.loop import Relay
 from tests.integration.admin.conftest import LIST, browse, hidden, to_the_end
 from tests.support.celery_shop import shop
 from tests.support.databases import on_every_database
@@ -31,6 +35,7 @@ pytestmark = [on_every_database, pytest.mark.slow]
 
 HOUR = timedelta(hours=1)
 WARNING = "have already passed"
+SKIP = "1 message that would run out of order"
 
 
 class Project:
@@ -116,39 +121,46 @@ def test_it_goes_before_claimed_and_retrying_events_which_keep_their_state(proje
     assert Delivery.objects.get(message_id=second.message.id, last_error="too early").attempts == 2
 
 
-def test_it_goes_before_a_dead_event_whose_requeue_still_warns_of_later_ones(project):
+def test_it_goes_before_a_dead_event_whose_requeue_still_warns_of_later_ones(
+    project, outbox_settings
+):
+    outbox_settings(ROUTES=[("#", {"on_dead": "pass"})])
     [first] = project.send(1)
     project.deploy()
     project.rejected = {2}
     project.send(2, 3)
     assert project.finish() == [3]
     project.rejected = set()
-    assert WARNING in run("outbox_replay", "--consumer", "state", "--id", str(first))
+    assert SKIP in run("outbox_replay", "--consumer", "state", "--id", str(first))
+    run("outbox_replay", "--consumer", "state", "--id", str(first), "--out-of-order")
     assert WARNING in run("outbox_requeue", "--consumer", "state", "--all")
     assert project.finish() == [3, 1, 2]
 
 
-def test_it_waits_for_a_running_event_and_says_so(project):
+def test_it_is_passed_by_a_running_event_and_waits_for_it_if_that_is_accepted(project):
     project.send(1)
     project.deploy()
     project.send(2, 3)
     second, third = claim()
     store_for().start([second])
     assert replay().passed == 1
+    assert replay(out_of_order=True).passed == 0
     assert project.finish() == []
     assert store_for().finish([second], third) == (True, False)
     assert project.finish() == [1, 3]
 
 
-def test_it_reports_an_event_that_has_run_between_two_batches(project):
+def test_it_skips_what_an_event_has_passed_between_two_batches(project):
     project.send(1, 2)
     project.deploy()
     project.send(3)
     assert replay(chunk=1, progress=lambda seen: project.finish()).passed == 1
-    assert project.handled == [1, 3, 2]
+    assert project.handled == [1, 3]
 
 
-def test_every_preview_warns_only_of_events_that_would_run_out_of_order(project, browse):
+def test_every_preview_and_action_skips_only_the_events_that_would_run_out_of_order(
+    project, browse
+):
     client = browse("view", "replay")
     [first] = project.send(1)
     project.send(101, aggregate="8")
@@ -165,17 +177,63 @@ def test_every_preview_warns_only_of_events_that_would_run_out_of_order(project,
     def previews():
         return [confirmation().text, dry_run("--all"), dry_run("--all", "--consumer", "state")]
 
-    assert not any(WARNING in each for each in previews())
+    def confirm(**answers):
+        form = hidden(confirmation()) | {"reason": "test", "confirmed": "1"} | answers
+        form[ACTION_CHECKBOX_NAME] = list(OutboxMessage.objects.values_list("pk", flat=True))
+        return to_the_end(client, client.post(f"{LIST}act/replay/", form, follow=True)).text
+
+    assert not any(SKIP in each for each in previews())
     assert project.finish() == [2]
-    assert all(f"{WARNING} 1 " in each for each in previews())
-    form = hidden(confirmation()) | {"reason": "test", "confirmed": "1"}
-    form[ACTION_CHECKBOX_NAME] = list(OutboxMessage.objects.values_list("pk", flat=True))
-    done = to_the_end(client, client.post(f"{LIST}act/replay/", form, follow=True))
-    assert f"{WARNING} 1 " in done.text
-    assert sorted(project.finish()) == [1, 2, 101]
-    assert not any(WARNING in each for each in previews())
-    assert WARNING not in dry_run("--consumer", "state", "--force", "--all")
-    assert WARNING in dry_run("--consumer", "state", "--force", "--id", str(first))
+    assert all(SKIP in each for each in previews())
+    assert 'name="out_of_order"' in confirmation().text
+    assert SKIP in confirm()
+    assert project.finish() == [2, 101]
+    assert SKIP not in confirm(out_of_order="1")
+    assert project.finish() == [2, 101, 1]
+    assert not any(SKIP in each for each in previews())
+    assert SKIP not in dry_run("--consumer", "state", "--force", "--all")
+    assert SKIP in dry_run("--consumer", "state", "--force", "--id", str(first))
+
+
+def test_a_skipped_event_still_reaches_another_consumer_in_its_order(project):
+    project.deploy()
+    _first, missed, _last = project.send(1, 2, 3)
+    Delivery.objects.filter(message_id=missed, destination__name="state").delete()
+    assert project.finish() == [1, 3]
+    audited = []
+    project.shop.task("audit")(lambda message: audited.append(message.payload["n"]))
+    store_consumers()
+    assert "Will run for: audit (3)." in run("outbox_replay", "--all", "--dry-run")
+    done = REPLAY.apply(OutboxMessage.objects.all(), chunk=1)
+    assert (done.changed, done.passed, done.partly) == (2, 1, 1)
+    assert project.finish() == [1, 3]
+    assert audited == [1, 2, 3]
+
+
+def test_after_a_brokers_loss_it_gets_all_events_in_order(database, outbox_settings):
+    backends = {
+        "default": DATABASE_PUBLISHER,
+        "broker": "django_outbox.publishers.locmem.LocMemPublisher",
+    }
+    outbox_settings(
+        PUBLISHERS={alias: {"BACKEND": path} for alias, path in backends.items()},
+        ROUTES=[("#", {"publisher": list(backends)})],
+    )
+    handled = []
+    with isolated_registry():
+        consumer("order.#", name="state")(lambda message: handled.append(message.payload["n"]))
+        store_consumers()
+        with transaction.atomic():
+            rows = [enqueue("order.placed", {"n": n}, aggregate=("order", "7")) for n in (1, 2, 3)]
+        Relay().drain()
+        Delivery.objects.filter(message_id=rows[1].message_id, destination__name="state").delete()
+        run("outbox_consume", "--once")
+        locmem.outbox.clear()
+        assert SKIP in run("outbox_replay", "--since", "1h")
+        Relay().drain()
+        run("outbox_consume", "--once")
+    assert [each.payload["n"] for each in locmem.outbox] == [1, 2, 3]
+    assert handled == [1, 3]
 
 
 @pytest.mark.parametrize("origin", [Own], indirect=True)

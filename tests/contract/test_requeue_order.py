@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from importlib import import_module
 from io import StringIO
+from types import SimpleNamespace
 
 import pytest
+from django.apps import apps
 from django.core.management import call_command
-from django.db import transaction
+from django.db import connection, transaction
 
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
@@ -53,6 +56,34 @@ def claim():
         if heads := store.claim(lane, 10, 10**6, lease):
             return heads + store.claim_successors(lane, heads, 10, 10**6, lease)
     return []
+
+
+def upgrade():
+    migration = import_module("django_outbox.migrations.0042_dead_deliveries_block")
+    migration.keep_order(apps, SimpleNamespace(connection=connection))
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_the_upgrade_lets_a_dead_delivery_block_by_default(dead, outbox_settings, is_paused):
+    if is_paused:
+        pause(topic="order.changed", by="ada", reason="upgrade")
+        consume()
+    outbox_settings(ROUTES=[("#", {})])
+    upgrade()
+    if is_paused:
+        resume(topic="order.changed", by="ada")
+    consume()
+    assert booked() == []
+    assert not Delivery.objects.filter(blocks_when_dead=False).exists()
+    store_for().requeue(dead)
+    consume()
+    assert booked() == [1, 2, 3]
+
+
+def test_the_upgrade_obeys_a_route_that_lets_events_pass(dead):
+    upgrade()
+    consume()
+    assert booked() == [2, 3]
 
 
 def test_it_goes_before_one_that_waits_for_a_retry(dead):

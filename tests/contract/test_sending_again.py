@@ -89,8 +89,8 @@ def test_a_replay_to_a_task_ends_the_deliveries_that_would_send_its_events_again
     Delivery.objects.filter(destination__name="invoices").update(status="dead")
 
     command("outbox_replay", "--new-consumer", "audit.record", "--all")
-    assert sent() == 3
-    assert set(audit.values_list("status", flat=True)) == {"done"}
+    assert sent() == 2
+    assert sorted(audit.values_list("status", flat=True)) == ["discarded", "done", "done"]
     assert Delivery.objects.dead().count() == 3
 
 

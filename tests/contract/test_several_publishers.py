@@ -62,8 +62,8 @@ def brokers(database, outbox_settings):
         PUBLISHERS={"a": broker, "b": broker, "database": local, "again": local},
         ROUTES=[
             ("local.#", {"publisher": ["database", "again"]}),
-            ("order.blocking", {"publisher": ["a", "b"], "on_dead": "block"}),
-            ("#", {"publisher": ["a", "database", "b"]}),
+            ("order.blocking", {"publisher": ["a", "b"]}),
+            ("#", {"publisher": ["a", "database", "b"], "on_dead": "pass"}),
         ],
         MAX_ATTEMPTS=2,
         BACKOFF_BASE=HOUR,

@@ -62,7 +62,8 @@ def test_deliveries_are_read_alike_in_python_and_in_the_database():
     now, to, works = timezone.now(), Destination.objects.create(name="ledger"), []
     details = [{}, {"started_at": now}, {"succeeded_at": now}, {"requeues": 1}, *leases(now)]
     details += [{"is_running": True, "started_at": now, **each} for each in leases(now)]
-    details += [{"last_cause": each} for each in ("stopped", "expired", "crashed", "timed_out")]
+    causes = ("stopped", "expired", "crashed", "timed_out", "not_stored")
+    details += [{"last_cause": each} for each in causes]
     details += [{"last_error": each} for each in ERRORS]
     for kind, status, each in product(MESSAGES, DeliveryStatus, details):
         message = OutboxMessage(message_id=uuid4(), **kind)

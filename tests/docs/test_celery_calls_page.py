@@ -34,7 +34,7 @@ def test_only_the_relay_sends_calls_and_only_committed_ones(tmp_path):
     with small_project(tmp_path, "sqlite") as project:
         broker = 'CELERY_BROKER_URL = "memory://"\nimport project\n'
         settings = SETTINGS + set_up()
-        project.write("settings.py", settings + FILES["project/settings.py"] + broker)
+        project.write("settings.py", settings + broker)
         for name in ("project/celery.py", "project/__init__.py"):
             project.write(name, FILES[name])
         project.run(

@@ -108,7 +108,9 @@ def follow_the_readme(project):
     story = re.sub(r"\$ python -m pip install .*\n", "", story)
     events, _, rest = story.partition(f"$ {WORKER}\n```")
     durable, _, encryption = rest.partition("## Encrypt a field")
-    project.reader.do(f"{events}```{durable}")
+    before, _, failing = durable.partition("```pycon")
+    failing, _, durable = f"```pycon{failing}".partition("## Make your tasks durable")
+    project.reader.do(f"{events}```{before}{durable}")
     project.run("python manage.py migrate")
     project.python(call_tasks("purged"))
     project.run("celery -A shop purge --force")
@@ -117,9 +119,23 @@ def follow_the_readme(project):
     assert set(project.finished("purged").values()) == {1}
     project.python(ISSUE_INVOICE)
     wait_for_entries(project, ["A-1"])
+    keeps_the_order_through_a_dead_letter(project, failing)
     project.reader.do(encryption)
     (stored,) = project.query("SELECT tax_id FROM billing_customer")
     assert TAX_NUMBER not in stored
+
+
+def keeps_the_order_through_a_dead_letter(project, text):
+    def booked():
+        return re.findall(r"Booked (payment\S+)", project.log("worker"))
+
+    session, _, commands = text.partition("```console")
+    project.reader.do(session)
+    dead = "SELECT id FROM django_outbox_delivery WHERE status = 'dead'"
+    project.wait_until(lambda: project.query(dead), "the payment is a dead letter")
+    project.reader.do(f"```console{commands}")
+    project.wait_until(lambda: len(booked()) == 2, "both events are booked")
+    assert booked() == ["payment.received", "payment.refunded"]
 
 
 def as_released(project, text):
@@ -317,47 +333,3 @@ def test_a_project_moves_from_the_publisher_and_back_while_events_wait(project):
     wait_for_entries(project, ["as before"])
     assert sorted(project.query(ENTRIES)) == sorted([*numbers, "as before"])
     assert not project.query("SELECT id FROM django_outbox_storeddeadletter")
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("project", ["rabbitmq"], indirect=True)
-def test_a_project_moves_from_use_topology_queues_while_tasks_wait(project, rabbitmq):
-    new, old = 'add_consumer_queue(app, "ledger")', 'use_topology_queues(app, default="ledger")'
-    project.python(call_tasks("left behind"))
-    follow_the_page(
-        project,
-        lambda text: (
-            as_released(project, text)
-            .replace("import add_consumer_queue, add_periodic_tasks", "import *")
-            .replace(new, old)
-            .replace('{"TYPE": "classic"}', "{}")
-        ),
-    )
-    warnings = project.run("python manage.py check")
-    assert sorted(re.findall(r"W18\d", warnings)) == ["W181", "W182"]
-    tick = "from django_outbox.tasks import relay; relay.apply_async(expires=0.01); relay()\n"
-    project.python(call_tasks("old", tomorrow=4) + enqueue("A-1") + tick)
-
-    steps = section("howto/celery-publisher.md", "Move from `use_topology_queues`")
-    assert new in steps
-    path = project.directory / "shop/celery.py"
-    path.write_text(path.read_text().replace(old, new))
-    assert "W18" not in project.run("python manage.py check")
-    project.start("worker", f"{WORKER} -l info")
-    project.start("mail", MAIL_WORKER)
-    usual = project.finished("left behind")
-    assert "does not read the quorum queue 'ledger'" in project.log("worker")
-    assert "Global QoS is disabled" not in project.log("worker")
-    project.start("events", re.findall(r"`(celery -A .*?)`", steps)[0] + " -l info")
-    project.start("beat", BEAT)
-    project.python(call_tasks("new") + enqueue("A-2"))
-    assert project.finished("new") == usual
-    assert [each[:2] for each in sorted(project.finished("old").elements(), key=str)] == [
-        each[:2] for each in sorted(usual.elements(), key=str)
-    ]
-    wait_for_entries(project, ["A-1", "A-2"])
-    assert len(project.query(ENTRIES)) == 2
-    assert "Discarding revoked task: django_outbox.tasks.relay" in project.log("events")
-    assert not project.query("SELECT id FROM django_outbox_storeddeadletter")
-    rabbitmq.disconnect()
-    assert rabbitmq.count("ledger.dead") == 0

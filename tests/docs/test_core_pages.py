@@ -81,25 +81,29 @@ def test_the_checks_name_only_a_task_that_the_recipe_does_not_reach(project):
     assert reported(project) == ["I002"]
 
     project.append("shop/settings.py", 'OUTBOX["ROUTES"].append(("#", {}))\n')
-    errors = ["django_outbox.E217", "django_outbox.E218"]  # The long form has only the warnings.
+    errors = ["django_outbox.E218"]  # The long form has only the warnings.
     project.append("shop/settings.py", f"SILENCED_SYSTEM_CHECKS = {errors}\n")
     project.append(
         "ledger/tasks.py", re.findall(r"```python\n(.*?)```", opening("retries.md"), re.S)[0]
     )
-    [warning] = re.findall(r"W018.*", project.run(CHECK))
+    assert reported(project) == ["I002"]  # It gets the events from the database.
+    project.append(
+        "shop/settings.py", 'OUTBOX["ROUTES"].insert(0, ("invoice.*", {"publisher": "invoices"}))\n'
+    )
+    [warning] = re.findall(r"E021.*", project.run(CHECK, fails=True))
     assert "'tax_office.report'" in warning
 
     names = 'OUTBOX["CELERY"]["SEND_TO"]["invoices"]'
     project.append(
         "shop/settings.py", f'{names} = {{"invoice.issued": "tax_office.report"}} | {names}\n'
     )
-    [warning] = re.findall(r"W018.*", project.run(CHECK))
+    [warning] = re.findall(r"E021.*", project.run(CHECK, fails=True))
     assert "'ledger.book' handles 'invoice.issued'" in warning
     project.append("shop/settings.py", f'del {names}["invoice.issued"]\n')
 
     project.append(
         "shop/settings.py",
-        'OUTBOX["ROUTES"].insert(0, ("invoice.*", {"publisher": ["default", "invoices"]}))\n',
+        'OUTBOX["ROUTES"][0] = ("invoice.*", {"publisher": ["default", "invoices"]})\n',
     )
     [warning] = re.findall(r"W323.*", project.run(CHECK))
     assert "'ledger.book_invoice'" in warning

@@ -45,7 +45,8 @@ for name, tax_id in (("Ada", "12"), ("Bo", "34")):
     assert customers(factory.post("/", {"name": name, "tax_id": tax_id})).status_code == 201
 taken = customers(factory.post("/", {"name": "Cy", "tax_id": "1-2"}))
 assert (taken.status_code, taken.data["tax_id"][0].code) == (400, "unique")
-listed = customers(factory.get("/?ordering=tax_id,-name"))
+assert customers(factory.get("/?ordering=tax_id,-name")).status_code == 400
+listed = customers(factory.get("/?ordering=-name"))
 assert [row["name"] for row in listed.data] == ["Bo", "Ada"]
 
 with connection.cursor() as cursor:

@@ -107,6 +107,9 @@ def test_duplicates_are_skipped_and_bad_messages_become_dead_letters(
         wait_until(lambda: rabbitmq.count(f"{queue}.dead") == 3, "three messages are dead")
         wait_for_shipments(shipping, "A-1", "A-2")
         assert log.read_text().count(f"Event {failing.message_id} failed") == 11
+        # The consumer gets this message only after it has acknowledged the last shipment.
+        rabbitmq.channel.basic_publish(queue, "invoice.issued", b'{"number": "no id"}')
+        wait_until(lambda: rabbitmq.count(f"{queue}.dead") == 4, "the last message is dead")
     assert column(shipping, "SELECT source || ' ' || id FROM inbox") == sorted(
         f"/billing {row.message_id}" for row in (first, last)
     )

@@ -47,14 +47,14 @@ def tables_with(text):
     return found
 
 
-def warnings(number):
+def errors(number):
     found = [m for m in checks.run_checks() if m.id == f"django_outbox_encryption.{number}"]
-    assert not any(each.is_serious() for each in found)
+    assert all(each.is_serious() for each in found)
     return [each.msg for each in found]
 
 
-def warned(number, package):
-    found = [each for each in warnings(number) if each.startswith(package)]
+def refused(number, package):
+    found = [each for each in errors(number) if each.startswith(package)]
     return {next(word for word in each.split() if "." in word) for each in found}
 """
 
@@ -66,6 +66,7 @@ def run(project, story, *commands):
 
 
 MIGRATE = ("$ makemigrations crm -v 0", "$ migrate -v 0")
+MIGRATE_UNCHECKED = tuple(f"{command} --skip-checks" for command in MIGRATE)
 
 # Packages that only read and write the values.
 
@@ -275,7 +276,7 @@ from django.core.management import call_command
 from django.db import IntegrityError
 from django.forms import modelform_factory
 
-assert not warnings("W295")
+assert not errors("E295")
 assert Contact.objects.get(phone="0470 12 34 56").phone.country_code == 32
 call_command("outbox_reencrypt", "crm.contact", stdout=io.StringIO())
 assert Contact.objects.get(phone__in=["+32 470 123456"]).phone.as_national == "0470 12 34 56"
@@ -362,11 +363,11 @@ assert [tables_with(each) for each in (TAX_ID, key, secret)] == [LOGS] * 3
 assert "auditlog_logentry" in tables_with(tag)
 assert tables_with(ADDRESS) == LOGS | {{"easyaudit_loginevent"}}
 for package in ("django-auditlog", "django-easy-audit"):
-    assert warned("W106", package) == {{"crm.Customer", "crm.Score", "crm.User"}}
-    assert warned("W107", package) == {{
+    assert refused("E106", package) == {{"crm.Customer", "crm.Score", "crm.User"}}
+    assert refused("E107", package) == {{
         "django_outbox_encryption.SubjectKey", "django_outbox_webhooks.Endpoint", "django_outbox_webhooks.Attempt",
     }}
-    assert warned("W108", package) == {{"crm.User.email"}}
+    assert refused("E108", package) == {{"crm.User.email"}}
 assert not any(text in str(checks.run_checks()) for text in (TAX_ID, ADDRESS, key, secret))
 for table in (*LOGS, "easyaudit_loginevent"):
     connection.cursor().execute(f"DELETE FROM {{table}}")
@@ -387,7 +388,7 @@ from auditlog.models import LogEntry
 
 assert LogEntry.objects.filter(actor=user).count() == 2
 assert not any(map(tables_with, (TAX_ID, "1815-12-10", tag, key, secret, ADDRESS)))
-assert warnings("W106") == warnings("W107") == warnings("W108") == []
+assert errors("E106") == errors("E107") == errors("E108") == []
 
 # The page's call of register().
 {EXAMPLES["crm/models.py, with django-auditlog"]}
@@ -395,9 +396,9 @@ bob = Customer.objects.create(tax_id="1", born=BORN)
 bob.tax_id = TAX_ID
 bob.save()
 assert LogEntry.objects.latest("pk").changes == {{"tax_id": ["••••••", "••••••"]}}
-assert not (tables_with("5-6789") or tables_with("1815-12-10") or warnings("W106"))
+assert not (tables_with("5-6789") or tables_with("1815-12-10") or errors("E106"))
 
-# The check warns exactly if the log gets a part of the value.
+# The check fails exactly if the log gets a part of the value.
 MASK = {{"mask_callable": "django_outbox.encryption.mask"}}
 ONLY = {{"serialize_data": True, "serialize_auditlog_fields_only": True}}
 for model, values in [(Score, {{"points": 987654321}}), (Customer, {{"tax_id": "987654321"}})]:
@@ -418,7 +419,7 @@ for model, values in [(Score, {{"points": 987654321}}), (Customer, {{"tax_id": "
         entry = LogEntry.objects.latest("pk")
         logged = [(entry.serialized_data or {{}}).get("fields", {{}}), entry.changes]
         is_copied = any("4321" in str(each.get(names[0])) for each in logged)
-        assert bool(warnings("W106")) is is_copied, (model, options)
+        assert bool(errors("E106")) is is_copied, (model, options)
         row.delete()
     auditlog.unregister(model)
 
@@ -432,7 +433,7 @@ for exclude, is_copied in [((), True), (("tax_id", "born"), False)]:
         bob.save()
     version = Version.objects.latest("pk")
     assert (TAX_ID in version.serialized_data) is is_copied
-    assert warned("W106", "django-reversion") == ({{"crm.Customer"}} if is_copied else set())
+    assert refused("E106", "django-reversion") == ({{"crm.Customer"}} if is_copied else set())
     version.revert()
     assert Customer.objects.get(pk=bob.pk).tax_id == (TAX_ID if is_copied else "")
     reversion.unregister(Customer)
@@ -445,9 +446,74 @@ def test_the_checks_name_what_audit_logs_copy_and_the_recipes_prevent_it(tmp_pat
         project.write("crm/models.py", CUSTOMER + USER)
         project.write("crm/middleware.py", EXAMPLES["crm/middleware.py"])
         project.write("settings.py", AUDITED)
-        run(project, WITH_DEFAULTS, *MIGRATE)
+        run(project, WITH_DEFAULTS, *MIGRATE_UNCHECKED)
         project.write("settings.py", AUDITED + RECIPES)
-        run(project, WITH_RECIPES)
+        run(project, WITH_RECIPES, *MIGRATE)
+
+
+NAMED = """
+import reversion
+from auditlog.registry import auditlog
+
+Customer.__str__ = lambda self: self.tax_id
+
+@reversion.register()
+class Visit(models.Model):
+    customer = models.ForeignKey(Customer, models.CASCADE)
+    def __str__(self): return f"of {self.customer}"
+
+class Tour(models.Model):
+    guests = models.ManyToManyField(Customer)
+    def __str__(self): return "Grand tour"
+
+auditlog.register(Visit)
+auditlog.register(Tour, m2m_fields={"guests"})
+"""
+NAMED_SETTINGS = """
+AUDITLOG_USE_FK_STRING_REPRESENTATION = True
+DJANGO_EASY_AUDIT_UNREGISTERED_CLASSES_EXTRA = [
+    "crm.Customer", "auditlog.LogEntry", "django_outbox_encryption.SubjectKey"
+]
+"""
+NAMES = """
+ada, bob = (Customer.objects.create(tax_id=f"{TAX_ID}{n}") for n in range(2))
+with reversion.create_revision():
+    visit = Visit.objects.create(customer=ada)
+visit.customer = bob
+visit.save()
+Tour.objects.create().guests.add(ada)
+logs = {"auditlog_logentry", "easyaudit_crudevent"}
+assert tables_with(f"Visit object ({visit.pk})") == {*logs, "reversion_version"}
+assert tables_with(f"Customer object ({bob.pk})") == tables_with("Grand tour") == logs
+visit.delete()
+assert not tables_with(TAX_ID)
+"""
+
+
+def test_audit_logs_get_no_name_with_an_encrypted_value(tmp_path):
+    apps = ["crm", "auditlog", "easyaudit", "reversion", "django.contrib.sessions", *DJANGO]
+    with small_project(tmp_path, "sqlite", *apps, "django_outbox") as project:
+        project.write("crm/models.py", CUSTOMER + NAMED)
+        project.write("settings.py", SITE + NAMED_SETTINGS)
+        run(project, NAMES, *MIGRATE)
+
+
+START_WORKER = (
+    "from django_outbox.celery_workers import installing; installing._exit_if_checks_fail()"
+)
+
+
+def test_nothing_starts_while_an_audit_log_copies_plaintext(tmp_path):
+    apps = ["crm", "easyaudit", "django.contrib.sessions", *DJANGO, "django_outbox"]
+    with small_project(tmp_path, "sqlite", *apps) as project:
+        model = "class Note(models.Model):\n    text = EncryptedCharField(max_length=9)\n"
+        project.write("crm/models.py", CUSTOMER.partition("class ")[0] + model)
+        for step in ("$ migrate", "$ outbox_relay --once", "$ outbox_consume --once", START_WORKER):
+            assert "django_outbox_encryption.E106" in project.run(step, fails=True)
+        # This project has no subjects, so it need not exclude their keys.
+        excluded = 'DJANGO_EASY_AUDIT_UNREGISTERED_CLASSES_EXTRA = ["crm.Note"]'
+        project.write("settings.py", SETTINGS + excluded)
+        project.run("$ check", START_WORKER)
 
 
 # History tables, whose copies are encrypted.
@@ -525,7 +591,7 @@ class Ledger(models.Model):
     text = EncryptedCharField(max_length=20, previously=[EncryptedModelFields(Fernet.generate_key())])
 
 assert apps.get_model("crm.LedgerEvent")._meta.get_field("text").previously
-assert [each.split()[0] for each in warnings("W109")] == ["crm.LedgerEvent"]
+assert [each.split()[0] for each in errors("E109")] == ["crm.LedgerEvent"]
 """
 
 
@@ -634,15 +700,15 @@ assert not is_erased(("customer", ada.uid))
 before = str(redis.mget(["none", *redis.keys()]))
 erase(("customer", ada.uid))
 after = str(redis.mget(["none", *redis.keys()]))
-print("plaintext:", TAX_ID in after, bool(warnings("W110")))
-print("key:", key in before + after, bool(warnings("W111")))
+print("plaintext:", TAX_ID in after, bool(errors("E110")))
+print("key:", key in before + after, bool(errors("E111")))
 print("returned:", Customer.objects.get(pk=ada.pk).tax_id == TAX_ID)
 """
 
 
 @pytest.mark.full_except("cachalot")
 @pytest.mark.parametrize(("app", "has_plaintext"), [("cacheops", True), ("cachalot", False)])
-def test_checks_warn_of_what_a_query_cache_keeps(tmp_path, redis_server, app, has_plaintext):
+def test_checks_refuse_what_a_query_cache_keeps(tmp_path, redis_server, app, has_plaintext):
     caching = f"""{SITE}
 CACHEOPS_REDIS = "redis://127.0.0.1:{redis_server.port}/0"
 CACHEOPS = {{"*.*": {{"ops": "all", "timeout": 3600}}}}
@@ -651,14 +717,14 @@ CACHES = {{"default": {{"BACKEND": "django.core.cache.backends.redis.RedisCache"
     with small_project(tmp_path, "sqlite", "crm", app) as project:
         project.write("crm/models.py", CUSTOMER)
         project.write("settings.py", caching)
-        printed = run(project, READ_AND_ERASE, *MIGRATE)
+        printed = run(project, READ_AND_ERASE, *MIGRATE_UNCHECKED)
         assert printed.splitlines()[-3:] == [
             f"plaintext: {has_plaintext} {has_plaintext}",
             # Our own tables are never cached, but django-cachalot stores a key with the project's row.
             "key: True True" if app == "cachalot" else "key: False False",
             f"returned: {has_plaintext}",
         ]
-        assert "crm.Customer: (django_outbox_encryption.W11" in printed
+        assert "crm.Customer: (django_outbox_encryption.E11" in project.run(*MIGRATE, fails=True)
         project.write("settings.py", caching + EXAMPLES[f"settings.py, with django-{app}"])
-        printed = run(project, READ_AND_ERASE)
+        printed = run(project, READ_AND_ERASE, *MIGRATE)
         assert printed.endswith("plaintext: False False\nkey: False False\nreturned: False\n")

@@ -35,6 +35,7 @@ from django_outbox.encryption.admin import BlindSearchMixin
 admin.site.register(Permission, type("Admin", (BlindSearchMixin, admin.ModelAdmin), {}))
 """
 DRF = "With an encrypted field, or an event type with a subject"
+ERASED = "With a field or an event type that has a subject"
 
 SECRETS = "With a secret in the settings, or with Celery"  # The project has keys in its settings.
 
@@ -72,7 +73,10 @@ def test_encryption_patches_only_what_each_feature_needs(tmp_path):
             (IMPORTS, ["django_outbox", "django_outbox.encryption"]),
             (f"{IMPORTS}EncryptedTextField()", ["With an encrypted field", DRF]),
             (f"{IMPORTS}BlindIndexField('a')", ["With a blind index"]),
-            (f"{IMPORTS}EncryptedTextField({subject})", ["With a field that has a subject"]),
+            (
+                f"{IMPORTS}EncryptedTextField({subject})",
+                ["With a field that has a subject", ERASED],
+            ),
             (ADMIN, ["With an admin that has BlindSearchMixin"]),
         ],
     )
@@ -87,7 +91,7 @@ class Joined:
     assert_patches(
         tmp_path,
         ["django_outbox", "django_outbox.encryption"],
-        [(IMPORTS + declaration, ["django_outbox", "django_outbox.encryption", DRF])],
+        [(IMPORTS + declaration, ["django_outbox", "django_outbox.encryption", DRF, ERASED])],
     )
 
 
@@ -102,7 +106,7 @@ def test_the_app_for_mongodb():
 
 WORKER = """
 from celery import Celery, Task
-from django_outbox.consumers.celery import ConsumerTask
+from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.contrib.celery import add_periodic_tasks, send_through_outbox
 from tests.support.patched import patched, patched_objects
 

@@ -16,7 +16,7 @@ def rows_in(text):
 def test_the_manual_has_the_rule_of_every_action_in_every_stage():
     documented = {(stage, verb): Rule.NO for stage in Stage for verb in Verb}
     for stage, actions in rows_in(section("reference/recovery.md", "Stages and actions")):
-        for action in actions.replace("replay to one", Verb.RESEND).split(", "):
+        for action in actions.replace("replay to one", Verb.REPLAY_ONE).split(", "):
             verb, _, rule = action.removesuffix(")").partition(" (")
             key = Stage(stage.replace(", ", "_")), Verb(verb)
             documented[key] = Rule(rule.removeprefix("if ") or Rule.YES)

@@ -37,7 +37,7 @@ ScheduleTiming.objects.filter(name="sales-report").update(next_due=F("next_due")
 @pytest.mark.thorough
 def test_the_schedules_are_discovered_and_their_tests_pass(tmp_path):
     with small_project(tmp_path, "sqlite") as project:
-        settings = SETTINGS + "INSTALLED_APPS = []\n" + set_up()
+        settings = SETTINGS + "INSTALLED_APPS = []\ndel OUTBOX_ENCRYPTION\n" + set_up()
         files = {"shop/settings.py": settings, "shop/tests.py": TESTS}
         for path, text in FILES:
             files[path] = files.get(path, "") + text.replace("django.tasks", PACKAGE)

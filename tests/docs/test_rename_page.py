@@ -19,6 +19,7 @@ pytestmark = pytest.mark.thorough
 PAGE = "howto/rename-a-consumer.md"
 KEPT = dict(re.findall(r'(\w*name)="(.+)"', section(PAGE, "Keep the name")))
 OLD, NEW = {"name": KEPT["consumer_name"]}, {"name": KEPT["name"]}
+[RENAME] = re.findall(r"\$ python manage.py (.+)", section(PAGE, "Change the name"))
 PAUSE, MERGE, RESUME = re.findall(r"\$ python manage.py (.+)", section(PAGE, "Merge two names"))
 
 
@@ -34,13 +35,13 @@ class Shop:
     def worker(self, task):
         return self.woken.worker("--concurrency", "1", CHILD_TASK=self._code(task))
 
-    def manage(self, task, line):
+    def manage(self, task, line, status=0):
         woken = self.woken
         broker = {"CHILD_BROKER": woken.app.conf.broker_url, "CHILD_QUEUE": woken.queue}
         process = woken.workers.manage(
             woken.outbox, *line.split(), CHILD_TASK=self._code(task), **broker
         )
-        assert process.wait() == 0, process.text
+        assert process.wait() == status, process.text
         return process.text
 
     def sell(self):
@@ -79,18 +80,27 @@ def shop(woken):
 
 @pytest.mark.full
 def test_the_advice_of_migrate_keeps_the_name(shop):
-    assert f'consumer_name="{OLD["name"]}"' in shop.manage(NEW, "migrate")
+    assert f'consumer_name="{OLD["name"]}"' in shop.manage(NEW, "migrate", status=1)
+    shop.manage(KEPT, "migrate")
     shop.worker(KEPT)
     shop.catch_up()
     shop.old.stop()
-    swapped = {OLD["name"]: NEW["name"], NEW["name"]: OLD["name"]}
-    for line in (PAUSE, MERGE, RESUME):
-        shop.manage(KEPT, " ".join(swapped.get(word, word) for word in line.split()))
+    shop.assert_every_effect_once()
+
+
+@pytest.mark.full
+def test_the_name_is_changed_between_the_old_and_the_new_workers(shop):
+    shop.catch_up()
+    shop.old.stop()
+    shop.manage(NEW, RENAME)
+    shop.manage(NEW, "migrate")
+    shop.worker(NEW)
     shop.assert_every_effect_once()
 
 
 @pytest.mark.full
 def test_a_merge_changes_the_name(shop):
+    shop.manage(NEW, f"outbox_consumers --add {NEW['name']}")
     shop.manage(NEW, "migrate")
     shop.manage(NEW, PAUSE)
     shop.worker(NEW)

@@ -108,7 +108,7 @@ def workers(project):
 def test_each_member_and_each_final_task_takes_effect_once(tmp_path, django_db_blocker):
     with django_db_blocker.unblock(), small_project(tmp_path, "postgresql") as project:
         project.env["APPS"] = "django_outbox,shop"
-        project.write("settings.py", SETTINGS + OUTBOX)
+        project.write("settings.py", f"{SETTINGS}del OUTBOX_ENCRYPTION\n{OUTBOX}")
         project.write("shop/prices.py", PRICES)
         page = section("howto/django-tasks.md", "Run a task when others have finished")
         Reader(tmp_path).do(page.replace("django.tasks", PACKAGE).replace("minutes=1", "seconds=1"))

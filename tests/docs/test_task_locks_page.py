@@ -28,7 +28,9 @@ assert has_expired
 @pytest.mark.thorough
 def test_the_recipe_runs_the_locked_tasks_and_not_the_late_one(tmp_path):
     with small_project(tmp_path, "sqlite") as project:
-        settings = SETTINGS + 'INSTALLED_APPS = ["shop"]\n' + set_up() + BACKEND
+        settings = (
+            SETTINGS + 'INSTALLED_APPS = ["shop"]\ndel OUTBOX_ENCRYPTION\n' + set_up() + BACKEND
+        )
         project.write("settings.py", settings)
         project.write("shop/tasks.py", FILES["shop/tasks.py"].replace("django.tasks", PACKAGE))
         output = project.run("$ migrate", SESSION, *COMMANDS, RESULT)

@@ -15,13 +15,6 @@ pytestmark = pytest.mark.timeout(600)
 
 PAGE = "two-services.md"
 DELIVERIES = "django_outbox_delivery WHERE"
-LOCAL_TASK = """
-from celery import shared_task
-from django_outbox.contrib.celery import ConsumerTask
-
-@shared_task(base=ConsumerTask, topics=["invoice.*"])
-def remind(message): ...
-"""
 SEARCH = """
 from django.test import Client
 client = Client(SERVER_NAME="localhost")
@@ -186,9 +179,6 @@ def test_the_ledger_books_each_invoice_although_the_key_changes(terminals, rabbi
     do(section(PAGE, "Add a second receiver"))
     assert (rabbitmq.count("audit"), rabbitmq.count("invoices")) == (5, 0)
 
-    (terminals.directory / "billing/billing/tasks.py").write_text(LOCAL_TASK)
-    assert "E217" in run(f"timeout 120 {BILLING_WORKER} -c 1 2>&1; test $? = 1")
-
     do(section(PAGE, "Send a reply"))
     terminals.start("worker", f"{WORKER} -c 1")
     terminals.start("billing", f"{BILLING_WORKER} -c 1")
@@ -196,4 +186,4 @@ def test_the_ledger_books_each_invoice_although_the_key_changes(terminals, rabbi
     wait_for_rows(terminals, "billing", "billing_invoice WHERE is_booked AND number = 'A-6'", 1)
     replies = f"SELECT message_id, causation_id FROM {MESSAGES} topic = 'entry.booked'"
     [(reply, cause)] = query(terminals, "ledger", replies)
-    assert UUID(reply) == uuid5(UUID(cause), "entry.booked")
+    assert UUID(reply) == uuid5(UUID(cause), "entry.booked {'number': 'A-6'}")

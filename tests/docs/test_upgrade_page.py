@@ -42,12 +42,6 @@ from django_outbox.databases import database_for
 limits = Limits(rows=1, bytes=1 << 20, lease=timedelta(milliseconds=1))
 assert database_for("default").claim(limits, "killed:1")
 """
-ONLY_RELEASED = """
-from django.db import connection
-from django.db.migrations.loader import MigrationLoader
-loader = MigrationLoader(connection)
-assert set(loader.applied_migrations) == set(loader.disk_migrations)
-"""
 NO_TABLES = """
 from django.db import connection
 assert not [name for name in connection.introspection.table_names() if "outbox" in name]
@@ -127,25 +121,21 @@ IN_FLIGHT = [
 
 def test_no_message_is_lost_or_repeated(project, tmp_path_factory):
     release = shared_release(tmp_path_factory, RELEASE)
-    old_beside_new = [enqueue(7), DRAIN, handled_once(8), enqueue(8), "$ outbox_relay --once"]
-    with still_running(project, [install(project, release), *IN_FLIGHT], old_beside_new):
+    with still_running(project, [install(project, release), *IN_FLIGHT], [enqueue(6)]):
         project.run(
-            *(install(project, ROOT), *commands("Upgrade"), enqueue(5), DRAIN, handled_once(6)),
-            enqueue(6),
+            install(project, ROOT), *commands("Upgrade"), enqueue(5), DRAIN, handled_once(6)
         )
 
-    # The commands must lead to exactly the schema of the release.
-    project.run(enqueue(9), *commands("Roll back"))
-    project.run(install(project, release), ONLY_RELEASED, DRAIN, handled_once(10), enqueue(10))
-
-    project.run(install(project, ROOT), *commands("Upgrade"), "$ outbox_relay --once")
+    project.run(DRAIN, handled_once(7), enqueue(7), "$ outbox_relay --once")
     refusal = project.run("$ migrate django_outbox 0011", fails=True)
-    shown = re.search(r"```text\n(.*?)```", section("howto/upgrade.md", "Roll back"), re.DOTALL)
+    shown = re.search(
+        r"```text\n(.*?)```", section("howto/upgrade.md", "If a rollback is refused"), re.DOTALL
+    )
     assert shown[1].replace("(5)", "(1)") in refusal, refusal
     project.run(
         *commands("Finish the work", "howto/uninstall.md"),
         *commands("Drop the tables", "howto/uninstall.md"),
-        *(handled_once(11), NO_TABLES),
+        *(handled_once(8), NO_TABLES),
     )
 
 
@@ -169,10 +159,7 @@ def fail(message):
 """
 
 
-def test_a_rollback_is_refused_until_on_give_up_has_run(
-    tmp_path, tmp_path_factory, django_db_blocker
-):
-    release = shared_release(tmp_path_factory, OLDER_RELEASE)
+def test_a_rollback_is_refused_until_on_give_up_has_run(tmp_path, django_db_blocker):
     with (
         django_db_blocker.unblock(),
         small_project(tmp_path, "sqlite", "django_outbox", "shop") as project,
@@ -189,6 +176,3 @@ def test_a_rollback_is_refused_until_on_give_up_has_run(
 
         resume = "$ outbox_resume --consumer notes.on_give_up"
         project.run(resume, DRAIN, handled_once(1), to_older_release)
-        project.write("shop/consumers.py", CONSUMERS)
-        project.env["PYTHONPATH"] = python_path(tmp_path, release)
-        project.run(enqueue(1), DRAIN, handled_once(2))

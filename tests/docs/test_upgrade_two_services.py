@@ -1,4 +1,4 @@
-"""Two services upgrade from the previous release and roll back to it, while stored events are waiting."""
+"""Two services upgrade from the previous release, one after the other, while stored events are waiting."""
 
 import pytest
 
@@ -16,36 +16,6 @@ RECEIVER_SETTINGS = """
 OUTBOX["CELERY"]["DURABLE_INBOX"] = True
 """
 CONSUMER = "--consumer ledger.book_invoice"
-
-
-class Deployer:
-    """Replaces the processes of both services."""
-
-    def __init__(self, pair):
-        self._pair = pair
-        self._workers = []
-        self._senders = []
-
-    def receiver(self, release, package):
-        pair = self._pair
-        use(pair.ledger, release, package)
-        worker = pair.start(pair.ledger, f"{release} worker", WORKER)
-        pair.wait(lambda: " ready." in worker.text, f"the {release} worker is ready")
-        if self._workers:
-            assert pair.stop(self._workers.pop()) == 0
-        self._workers.append(worker)
-        pair.wait(lambda: "stores the events" in worker.text, f"the {release} worker reads")
-
-    def sender(self, release, package):
-        pair = self._pair
-        while self._senders:
-            pair.stop(self._senders.pop())
-        use(pair.billing, release, package)
-        self._senders.append(pair.start(pair.billing, f"{release} relay", "django outbox_relay"))
-        self._senders.append(pair.start(pair.billing, f"{release} producer", "producer"))
-
-    def stop_producer(self):
-        self._pair.stop(self._senders.pop())
 
 
 @pytest.fixture
@@ -74,47 +44,42 @@ def let_events_wait(pair):
     return number
 
 
-def resume(pair, release, waiting):
-    pair.ledger.run(f"$ outbox_resume {CONSUMER}")
-    pair.wait_for_traffic(release)
-    pair.wait(lambda: waiting in pair.booked(release), "the waiting event is booked")
+def start_worker(pair, release):
+    worker = pair.start(pair.ledger, f"{release} worker", WORKER)
+    pair.wait(lambda: "stores the events" in worker.text, f"the {release} worker reads")
+    return worker
 
 
-def upgrade(pair):
-    for project in (pair.billing, pair.ledger):
-        use(project, "new", ROOT)
-        project.run(*commands("Upgrade"))
+def upgrade(project):
+    use(project, "new", ROOT)
+    project.run(*commands("Upgrade"))
 
 
-def test_each_stored_event_is_handled_once_and_in_order(pair, release):
-    deploy = Deployer(pair)
-    deploy.receiver("old", release)
-    deploy.sender("old", release)
+def test_each_stored_event_is_handled_once_and_in_order(pair):
+    worker = start_worker(pair, "old")
+    relay = pair.start(pair.billing, "old relay", "django outbox_relay")
+    producer = pair.start(pair.billing, "old producer", "producer")
     pair.wait(lambda: pair.count("delivery WHERE status = 'dead'") == len(REJECTED), "some die")
 
     waiting = let_events_wait(pair)
-    upgrade(pair)
-    deploy.sender("new", ROOT)
-    deploy.receiver("new", ROOT)
-    resume(pair, "new", waiting)
+    assert pair.stop(worker) == 0
+    upgrade(pair.ledger)
+    start_worker(pair, "new")
+    pair.ledger.run(f"$ outbox_resume {CONSUMER}")
+    pair.wait_for_traffic("new")
+    pair.wait(lambda: waiting in pair.booked("new"), "the waiting event is booked")
 
-    waiting = let_events_wait(pair)
-    deploy.receiver("old again", release)
-    deploy.sender("old again", release)
-    for project in (pair.billing, pair.ledger):
-        use(project, "new", ROOT)
-        project.run(*commands("Roll back"))
-        use(project, "old again", release)
-    resume(pair, "old again", waiting)
-
-    upgrade(pair)
-    deploy.receiver("new again", ROOT)
-    deploy.sender("new again", ROOT)
-    pair.wait_for_traffic("new again")
+    assert pair.stop(relay) == 0
+    upgrade(pair.billing)
+    pair.start(pair.billing, "new relay", "django outbox_relay")
+    pair.wait_for_traffic("new")
+    pair.stop(producer)
+    producer = pair.start(pair.billing, "new producer", "producer")
+    pair.wait_for_traffic("new")
     assert not (RETRIED | REJECTED) & set(pair.booked())
     (pair.ledger.directory / "repaired").touch()
     pair.ledger.run(f"$ outbox_requeue {CONSUMER} --all")
-    deploy.stop_producer()
+    pair.stop(producer)
     numbers = range(1, pair.issued() + 1)
     pair.wait(lambda: set(pair.booked()) == set(numbers), "all events are booked")
 

@@ -1,4 +1,4 @@
-"""The upgrade from the previous release and the rollback to it, while events are being committed."""
+"""The upgrade from the previous release, while its web process keeps committing events."""
 
 from uuid import uuid4
 
@@ -16,6 +16,7 @@ OUTBOX = {"PUBLISHERS": {"default": {"BACKEND": "django_outbox.publishers.databa
 """
 RABBITMQ = """
 OUTBOX = {
+    "SOURCE": "/django",
     "PUBLISHERS": {"default": {
         "BACKEND": "django_outbox.publishers.rabbitmq.RabbitMQPublisher",
         "URL": env("BROKER"), "EXCHANGE": env("QUEUE"),
@@ -39,7 +40,7 @@ CELERY_BROKER_URL = env("BROKER")
 CELERY_TASK_DEFAULT_QUEUE = f"{QUEUE}-default"
 CELERY_WORKER_ENABLE_REMOTE_CONTROL = False  # Other tests' workers may use the same virtual host.
 
-OUTBOX = {"CONSUMERS": {"DEAD_LETTERS_IN": "table"}}
+OUTBOX = {"SOURCE": "/django", "CONSUMERS": {"DEAD_LETTERS_IN": "table"}}
 if STEP >= 3:
     OUTBOX["CELERY"] = {"APP": "shop.celery:app"}
 if STEP < 4:
@@ -73,8 +74,12 @@ else:
 CELERY_TASKS = """
 from celery import Task, shared_task
 from django.conf import settings
-from django_outbox.consumers.celery import ConsumerMixin
 from shop.booking import book
+
+try:
+    from django_outbox.contrib.celery import ConsumerMixin
+except ImportError:  # 0.3.0
+    from django_outbox.consumers.celery import ConsumerMixin
 
 class EventTask(ConsumerMixin, Task): ...
 
@@ -95,6 +100,17 @@ def book_later(payload):
 def book(message):
     book_later.delay(dict(message.payload))
 """
+ISSUING_WITH_CALLS = """
+from django_outbox import enqueue
+from shop.tasks import book_later
+
+def issue(payload, customer):
+    if payload["number"] % 2:
+        book_later.delay(payload)
+    else:
+        enqueue("invoice.issued", payload, aggregate=customer)
+"""
+MIGRATIONS = "SELECT count(*) FROM django_migrations"
 
 
 @pytest.fixture
@@ -137,14 +153,8 @@ def install_celery(shop, broker_url, release, step=0, settings="", tasks=""):
     shop.install(Deployment("old", release, {"STEP": str(step)}), *topology)
 
 
-def upgrade_and_roll_back(shop, release):
-    new = Deployment("new", ROOT)
-    shop.run(new, *commands("Upgrade"))
-    shop.wait_for_traffic()
-    shop.deploy(new)
-    shop.deploy(Deployment("old again", release))
-    shop.run(new, *commands("Roll back"))
-    shop.wait_for_traffic()
+def upgrade(shop):
+    shop.upgrade(Deployment("new", ROOT), *commands("Upgrade"))
 
 
 @pytest.mark.parametrize("vendor", ["postgresql", pytest.param("mysql", marks=pytest.mark.deep)])
@@ -154,7 +164,7 @@ def test_the_database_transport_handles_each_event_once_and_in_order(shop, relea
     shop.commands["worker"] = ["django", "outbox_consume", "--relay"]
     shop.install(Deployment("old", release))
 
-    upgrade_and_roll_back(shop, release)
+    upgrade(shop)
 
     shop.assert_booked_once()
     shop.assert_booked_in_order()
@@ -163,18 +173,20 @@ def test_the_database_transport_handles_each_event_once_and_in_order(shop, relea
 @pytest.mark.parametrize(
     "broker", ["redis_server", pytest.param("rabbitmq", marks=pytest.mark.deep)]
 )
-def test_old_and_new_celery_workers_share_one_queue(broker, request, shop, release):
+def test_migrate_is_refused_until_the_celery_worker_has_stopped(broker, request, shop, release):
     install_celery(shop, request.getfixturevalue(broker).url, release, step=5)
+    applied = shop.query(MIGRATIONS)
+    assert "UpgradeRefused" in shop.run(Deployment("new", ROOT), "$ migrate", fails=True)
+    assert shop.query(MIGRATIONS) == applied
 
-    upgrade_and_roll_back(shop, release)
+    upgrade(shop)
 
     shop.assert_booked_once()
     shop.assert_booked_in_order()
-    # A tick would cover up for a wake-up that the other release cannot run.
-    for name in ("old", "new", "old again"):
-        log = (shop.project.directory / f"{name} worker.log").read_text()
-        assert "raised unexpected" not in log
-        assert "unregistered task" not in log
+    # A tick would cover up for an old wake-up that the new release cannot run.
+    log = (shop.project.directory / "new worker.log").read_text()
+    assert "raised unexpected" not in log
+    assert "unregistered task" not in log
 
 
 @pytest.mark.parametrize(
@@ -186,9 +198,10 @@ def test_old_and_new_celery_workers_share_one_queue(broker, request, shop, relea
 )
 def test_each_durable_call_runs_once(broker, request, shop, release):
     url = request.getfixturevalue(broker).url
+    shop.project.write("shop/issuing.py", ISSUING_WITH_CALLS)
     install_celery(shop, url, release, 5, 'OUTBOX["CELERY"]["DURABLE"] = ["#"]', BOOKING_IN_A_TASK)
 
-    upgrade_and_roll_back(shop, release)
+    upgrade(shop)
 
     shop.assert_booked_once()
     calls = "SELECT DISTINCT status FROM django_outbox_delivery WHERE topic LIKE 'durable-task.%'"
@@ -205,7 +218,7 @@ def test_outbox_consume_on_rabbitmq_handles_each_event_once(rabbitmq, shop, rele
     shop.commands["worker"] = ["django", "outbox_consume", "--queue", queue]
     shop.install(Deployment("old", release), "$ outbox_topology")
 
-    upgrade_and_roll_back(shop, release)
+    upgrade(shop)
 
     shop.assert_booked_once()
 
@@ -215,7 +228,7 @@ def test_outbox_consume_on_rabbitmq_handles_each_event_once(rabbitmq, shop, rele
 def test_the_celery_set_up_of_an_older_release_is_stopped_and_upgraded(rabbitmq, shop, release):
     install_celery(shop, rabbitmq.url, release)
 
-    shop.replace(Deployment("new", ROOT), *commands("Upgrade"))
+    shop.upgrade(Deployment("new", ROOT), *commands("Upgrade"), keeps_producer=False)
 
     shop.assert_booked_once()
 
@@ -229,8 +242,8 @@ def test_the_move_from_celery_publisher_and_back_handles_each_event_once(
         return Deployment(f"{name} {number}", ROOT, {"STEP": str(number)})
 
     install_celery(shop, request.getfixturevalue(broker).url, release)
-    shop.run(step(1), *commands("Upgrade"))
-    for number in (1, 2, 3):
+    shop.upgrade(step(1), *commands("Upgrade"))
+    for number in (2, 3):
         shop.deploy(step(number))
     shop.run(step(4), "$ migrate")
     shop.deploy(step(4))
@@ -244,8 +257,5 @@ def test_the_move_from_celery_publisher_and_back_handles_each_event_once(
     shop.catch_up()  # No event waits in the database now.
     for number in (2, 1):
         shop.deploy(step(number, "back to"))
-    shop.deploy(Deployment("old again", release, {"STEP": "0"}))
-    shop.run(step(0), *commands("Roll back"))
-    shop.wait_for_traffic()
 
     shop.assert_booked_once()

@@ -72,7 +72,8 @@ def test_the_workers_send_webhooks_beside_the_consumers(woken, pool, settings, o
         "default": {"BACKEND": DATABASE_PUBLISHER},
         "webhooks": {"BACKEND": "django_outbox.webhooks.WebhookPublisher"},
     }
-    routes = [("order.placed", {"publisher": "webhooks"}), ("#", {})]
+    topics = ("order.placed", "order.paid", "person.added")
+    routes = [*((topic, {"publisher": "webhooks"}) for topic in topics), ("#", {})]
     woken.outbox |= {"PUBLISHERS": publishers, "ROUTES": routes}
     outbox_settings(**woken.outbox)
     settings.OUTBOX_WEBHOOKS = LOOPBACK

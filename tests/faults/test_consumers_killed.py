@@ -20,7 +20,7 @@ from django_outbox.consumers import (
 from django_outbox.context import context
 from django_outbox.exceptions import CallInProgress, OutcomeUnknown
 from django_outbox.idempotency.calls import NotMade
-from django_outbox.idempotency.http import REPLAYED
+from django_outbox.idempotency.reservation import REPLAYED
 from django_outbox.models import CallState, ExternalCall, ProcessedMessage, StoredResponse
 from tests.support import consumer_children as children
 from tests.support.children import Child
@@ -104,13 +104,13 @@ def test_a_call_that_was_killed_is_not_made_again_by_guess(database):
 
 
 def test_killed_in_a_view_the_request_had_no_effect_and_may_be_made_again(database):
-    with Child(children.order_and_stand_still, "0.2") as child:
+    with Child(children.order_and_stand_still) as child:
         child.wait_to_hear("ordered")
     assert not LedgerEntry.objects.exists()
-    assert StoredResponse.objects.get().status_code is None
+    assert not StoredResponse.objects.exists()
     view = idempotent_request(children.order)
     wait_until(
-        lambda: view(children.order_request()).status_code == 201, "the lease is over", every=0.1
+        lambda: view(children.order_request()).status_code == 201, "the key is free", every=0.1
     )
     assert view(children.order_request())[REPLAYED] == "true"
     assert LedgerEntry.objects.count() == 1

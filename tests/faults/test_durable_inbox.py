@@ -51,7 +51,8 @@ def test_events_take_effect_once_and_in_order_and_bad_ones_hold_up_nothing(recei
     sender = receiver.sender
     receiver.worker("--pool", pool, CHILD_NAMED="named").wait_for_line(READING)
     first, *later = [foreign({"do": "raise", "until": 2}, aggregate=7), *events(3)]
-    ids = sender.send(first, first)
+    clashing = foreign({"other": True}, event_id=first.id, aggregate=8)
+    ids = sender.send(first, clashing, first)
     deep = json.loads("[" * 40 + "]" * 40)
     sender.publish("{", to_amqp(foreign()).headers)
     sender.send(foreign(deep), foreign({"note": "\0"}), foreign(topic="durable-task.plain"))
@@ -61,8 +62,36 @@ def test_events_take_effect_once_and_in_order_and_bad_ones_hold_up_nothing(recei
     assert receiver.handled(4) == ids
     [named] = sender.send(foreign(topic="anything"), task="named")
     assert receiver.handled(5)[-1] == named
-    wait_until(lambda: StoredDeadLetter.objects.count() == 6, "the bad ones are in the table")
+    wait_until(lambda: StoredDeadLetter.objects.count() == 7, "the bad ones are in the table")
+    assert StoredDeadLetter.objects.filter(cause="id_clash").count() == 1
     assert LedgerEntry.objects.count() == OutboxMessage.objects.count() == 5
+
+
+@pytest.mark.full_except("event")
+@on_postgresql
+@pytest.mark.parametrize("task", ["", "order"], ids=["event", "call"])
+def test_later_events_wait_until_the_readers_dead_letter_is_requeued_or_discarded(receiver, task):
+    sender = receiver.sender
+    call_command("outbox_topology")
+    requeued = [foreign({"note": "x" * 3000}, aggregate=7), foreign(aggregate=7)]
+    discarded = [foreign(body='{"tiny": 1e-20000}', aggregate=8), foreign(aggregate=8)]
+    sender.send(*discarded)
+    ids = sender.send(*requeued, foreign(aggregate=9), task=task)
+    roomy, receiver.outbox = receiver.outbox, receiver.outbox | {"MAX_MESSAGE_BYTES": 2000}
+    worker = receiver.worker()
+    wait_until(lambda: StoredDeadLetter.objects.count() == 2, "both are in the table")
+    assert receiver.handled(1) == ids[2:]
+    assert Delivery.objects.blocked().count() == 2
+    worker.stop()
+    receiver.outbox = roomy
+    receiver.worker().wait_for_line(READING)
+    call_command(
+        "outbox_dead_letters", "--discard", "--id", str(discarded[0].id), "--reason", "bad"
+    )
+    assert receiver.handled(2)[1] == str(discarded[1].id)
+    call_command("outbox_dead_letters", "--requeue", "--all")
+    assert receiver.handled(4)[2:] == ids[:2]
+    assert not Delivery.objects.dead().exists()
 
 
 @pytest.mark.full
@@ -216,7 +245,6 @@ def test_a_call_that_is_not_due_runs_after_a_requeue_and_its_id_is_not_logged(re
         sender.broker.channel.basic_publish("", sender.queue, json.dumps(whole), properties)
     [last] = sender.send(foreign())
     assert sorted(receiver.handled(3)[1:]) == sorted([str(event_identity("/shop", "7")), last])
-    worker.wait_for_line("has whole CloudEvents")
 
 
 @pytest.mark.full

@@ -75,6 +75,8 @@ def test_plain_tasks_run_while_the_database_is_silent(site, forks):
     ):
         start(site, database={"HOST": "127.0.0.1", "PORT": proxy.port})
         run_durable_calls(site, range(forks // 2))
+        # A call can run before its batch is settled, which an outage would prolong until the lease ends.
+        wait_until(lambda: not OutboxMessage.objects.pending().exists(), "the batches are settled")
         proxy.stall()
         other_app.send_task(RELAY_TASK)
         for number in range(plain):

@@ -128,7 +128,7 @@ def stage(
         def worker(outbox: dict[str, Any], *more: str) -> Process:
             return woken.worker(*more, **QUICKLY)
 
-        yield Stage(transport, woken.outbox, worker, "ledger", wake=woken.wake_all)
+        yield Stage(transport, woken.outbox, worker, "ledger", wake=woken.tick)
         return
     outbox, served, arguments = {"PUBLISHERS": DATABASE}, "ledger", ["--consumers", "ledger"]
     with ExitStack() as stack:
@@ -196,7 +196,7 @@ def health(**options: Any) -> set[str]:
 
 
 def assert_told_everywhere(code: str) -> None:
-    """The admin, the command, the metrics and, only with its option, the health view report the problem."""
+    """The admin, the command, the metrics and the health view report the problem."""
     client = Client()
     client.force_login(User.objects.create_superuser(uuid4().hex))
     page = client.get("/admin/django_outbox/outboxmessage/dashboard/")
@@ -208,7 +208,7 @@ def assert_told_everywhere(code: str) -> None:
     (problems,) = (each for each in registry.collect() if each.name == "django_outbox_problems")
     assert code in {sample.labels["code"] for sample in problems.samples}
     assert code in health(whole_flow=True)
-    assert code not in health()
+    assert code not in health(whole_flow=False)
 
 
 def let_silence_pass(model: Any, silence: timedelta) -> None:

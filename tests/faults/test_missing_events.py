@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from tests.support import services
-from tests.support.previous_release import ROOT, shared_release
+from tests.support.previous_release import ROOT
 from tests.support.service_pair import (
     CELERY_APP,
     SHARED_SETTINGS,
@@ -21,8 +21,6 @@ from tests.support.small_project import SETTINGS, small_project
 
 pytestmark = pytest.mark.timeout(900)
 
-#: The commit of version 0.9.0.
-BEFORE_COUNTS = "b23fa2a8"
 SENDER_SETTINGS = """
 DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE", "init_command": "PRAGMA journal_mode=WAL;"}
 CELERY_TASK_DEFAULT_QUEUE = f"{QUEUE}-billing"
@@ -32,10 +30,11 @@ RECEIVER_SETTINGS = """
 CELERY_TASK_DEFAULT_QUEUE = f"{QUEUE}-ledger"
 OUTBOX = {
     "SOURCE": "/ledger",
-    "CELERY": {"APP": "shop.celery:app", "RECEIVE_FROM": [QUEUE], "DURABLE_INBOX": True, "TICK": 1},
+    "CELERY": {"APP": "shop.celery:app", "RECEIVE_FROM": [QUEUE], "TICK": 1},
     "TOPOLOGY": {"EXCHANGE": QUEUE, "QUEUES": {QUEUE: {"TYPE": "classic"}}},
     "MAX_MESSAGE_BYTES": 10_000,
 }
+OUTBOX["CELERY"]["DURABLE_INBOX"] = env("RELEASE") != "direct"
 """
 MODELS = """
 from django.db import models
@@ -231,16 +230,17 @@ def test_a_database_that_goes_back_under_a_running_reader_is_reported(pair):
     pair.cure(3)
 
 
-def test_dead_letters_and_the_events_of_an_older_reader_are_not_missed(pair, tmp_path_factory):
+def test_dead_letters_and_the_events_of_a_direct_receiver_are_not_missed(pair):
     pair.issue(size=20_000)
     pair.issue_and_book()
     assert not pair.has_gaps()
 
     pair.stop_worker()
-    use(pair.ledger, "old", shared_release(tmp_path_factory, BEFORE_COUNTS))
-    pair.start_worker()
-    pair.issue_and_book(2)
-    pair.stop_worker()
+    use(pair.ledger, "direct", ROOT)
+    direct = pair.start(pair.ledger, "direct worker", f"{WORKER} --pool=threads")
+    pair.issue(2)
+    pair.wait(lambda: pair.count("storeddeadletter") == 3, "it has refused the events")
+    assert pair.stop(direct) == 0
     use(pair.ledger, "new", ROOT)
     pair.start_worker()
     pair.stop_worker()
@@ -253,7 +253,7 @@ def test_dead_letters_and_the_events_of_an_older_reader_are_not_missed(pair, tmp
     for _ in range(2):
         pair.channel.basic_reject(pair.channel.basic_get(pair.queue)[0].delivery_tag, requeue=False)
     pair.start_worker()
-    pair.wait(lambda: pair.count("storeddeadletter") == 3, "the dead letters are in the table")
+    pair.wait(lambda: pair.count("storeddeadletter") == 5, "the dead letters are in the table")
     pair.issue_and_book()
     pair.wait(lambda: not pair.has_gaps(), "the reader has decided")
     assert pair.alarms() == []

@@ -11,9 +11,7 @@ from django.utils import timezone
 
 from django_outbox.messages.amqp import from_amqp, safe_from_celery
 from django_outbox.models import OutboxMessage, Status, StoredDeadLetter
-from tests.support.children import python_path
 from tests.support.databases import on_postgresql
-from tests.support.previous_release import ROOT, shared_release
 from tests.support.receiving import foreign, receiver
 from tests.support.threads import wait_until
 from tests.support.woken import project_of
@@ -21,9 +19,6 @@ from tests.support.workers import workers
 from tests.transports import woken_app
 
 __all__ = ["receiver", "workers"]
-
-#: The commit of version 0.8.0.
-BEFORE_DURABLE_INBOX = "e0e73d98"
 
 
 @pytest.fixture
@@ -140,17 +135,7 @@ def test_a_replay_names_the_queue_and_sends_old_events_only_to_a_new_one(sender,
 
 @pytest.mark.full
 @on_postgresql
-@pytest.mark.parametrize(
-    ("release", "has_tasks"),
-    [
-        ("", False),
-        (BEFORE_DURABLE_INBOX, True),
-        pytest.param(BEFORE_DURABLE_INBOX, False, marks=pytest.mark.deep),
-    ],
-)
-def test_a_receiver_without_the_durable_inbox_keeps_each_event_as_a_dead_letter(
-    receiver, tmp_path_factory, release, has_tasks
-):
+def test_a_receiver_without_the_durable_inbox_keeps_each_event_as_a_dead_letter(receiver):
     events = [
         foreign(),
         foreign(headers={"task": "plain"}),
@@ -160,23 +145,13 @@ def test_a_receiver_without_the_durable_inbox_keeps_each_event_as_a_dead_letter(
         foreign({"task": "water the plants"}),
         foreign({"a": {"__type__": "unknown", "__value__": 1}}),
     ]
-    environment = {} if has_tasks else {"CHILD_NO_CONSUMERS": "1"}
-    if release:
-        folder = shared_release(tmp_path_factory, release)
-        environment |= {"PYTHONPATH": python_path(folder, ROOT), "PYTHONSAFEPATH": "1"}
     storing, sender = receiver.outbox, receiver.sender
     celery = {key: storing["CELERY"][key] for key in ("APP", "RECEIVE_FROM")}
     receiver.outbox = storing | {"CELERY": celery}
-    direct = receiver.worker("--pool", "solo", **environment)
+    direct = receiver.worker("--pool", "solo", CHILD_NO_CONSUMERS="1")
     ids = sender.send(*map(safe_from_celery, events))
-
-    def dead():
-        return StoredDeadLetter.objects.count() + receiver.waiting(f"{sender.queue}.dead")
-
-    wait_until(lambda: dead() == len(ids), "all are dead letters", every=0.1)
-    if not release:
-        wait_until(lambda: StoredDeadLetter.objects.count() == len(ids), "all are in the table")
-        assert all("DURABLE_INBOX" in each.reason for each in StoredDeadLetter.objects.all())
+    wait_until(lambda: StoredDeadLetter.objects.count() == len(ids), "all are in the table")
+    assert all("DURABLE_INBOX" in each.reason for each in StoredDeadLetter.objects.all())
     assert direct.stop() == 0
 
     receiver.outbox = storing

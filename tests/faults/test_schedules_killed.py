@@ -96,7 +96,7 @@ def test_every_occurrence_is_enqueued_exactly_once(tmp_path, database, vendor):
                     (tmp_path / step).touch()
                 wait_until(lambda: any(each.poll() for each in relays), "a relay is killed")
                 assert {each.returncode for each in relays} == {None, -signal.SIGKILL}
-                # The others must take over, and the new relay then finds no downtime.
+                # The others must take over before a new relay starts.
                 wait_for_occurrence()
                 relays[:] = [start() if each.returncode else each for each in relays]
             wait_until(have_started, "three relays are running")

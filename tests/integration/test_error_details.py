@@ -1,4 +1,4 @@
-"""The message of an exception is shown with DEBUG or SHOW_ERROR_DETAILS, and never sent to a broker."""
+"""The message of an exception is logged with DEBUG or SHOW_ERROR_DETAILS, and is never in a reason."""
 
 from __future__ import annotations
 
@@ -70,9 +70,11 @@ def test_a_local_consumer_is_reported_in_log_row_and_commands(failing, is_shown,
     failing(TypeError(VALUE))
     produce()
     relay_all()
-    for text in (caplog.text, OutboxMessage.objects.get().last_error, output_of("outbox_stats")):
+    for text in (OutboxMessage.objects.get().last_error, output_of("outbox_stats")):
         assert "TypeError" in text
-        assert (VALUE in text) is is_shown
+        assert VALUE not in text
+    assert "TypeError" in caplog.text
+    assert (VALUE in caplog.text) is is_shown
     assert (CAUSE in caplog.text) is is_shown
     assert "in fail\n" in caplog.text
 
@@ -90,7 +92,7 @@ def test_an_external_call_is_reported_in_its_row(database, is_shown):
 
     with pytest.raises(TimeoutError):
         once_outside(received(), call, name="pay")
-    assert (VALUE in ExternalCall.objects.get().last_error) is is_shown
+    assert ExternalCall.objects.get().last_error == "TimeoutError"
 
 
 def test_a_publisher_that_raises_is_reported_in_the_log(is_shown, caplog):

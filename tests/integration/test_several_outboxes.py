@@ -1,7 +1,6 @@
 """Writing to, and operating, outboxes in two databases."""
 
 import json
-import logging
 import re
 from io import StringIO
 from types import ModuleType
@@ -20,13 +19,13 @@ from django_outbox import Event, admin, cancel, current_outbox, enqueue, enqueue
 from django_outbox.admin.audit import audit_rows, entries_of
 from django_outbox.conf import settings_problems
 from django_outbox.consumers import Consumer, consumer, once_outside, process_once
-from django_outbox.consumers.registry import isolated_registry
+from django_outbox.consumers.registry import Mode, isolated_registry
 from django_outbox.contrib.health.views import HealthView
 from django_outbox.databases import serving
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.runners import needed_runners, registered_runners
 from django_outbox.encryption.management import database_errors_in_words
-from django_outbox.exceptions import ImproperlyConfiguredOutbox, WrongDatabase
+from django_outbox.exceptions import ImproperlyConfiguredOutbox, UnsafeWrite, WrongDatabase
 from django_outbox.mail import EmailBackend, forget_recipient
 from django_outbox.messages import Message
 from django_outbox.models import Delivery, OutboxMessage, Status
@@ -38,7 +37,7 @@ from django_outbox.testing import Outbox
 from django_outbox.webhooks.outgoing import capture, publisher
 from tests.support.celery_apps import no_app_stays  # noqa: F401 - a fixture
 from tests.support.databases import needs_postgresql
-from tests.support.deliveries import SETTINGS
+from tests.support.deliveries import SETTINGS, consume, send
 from tests.support.receiving import foreign, receive
 from tests.support.tables import empty_tables
 from tests.support.tasks import default_task_backend, task
@@ -70,10 +69,6 @@ def listed(settings, _has_two_databases):
 
 def stored():
     return [OutboxMessage.objects.using(alias).count() for alias in ("default", OTHER)]
-
-
-def logged(caplog, event):
-    return [each for each in caplog.records if getattr(each, "event", "") == event]
 
 
 def run(*arguments):
@@ -164,9 +159,10 @@ def test_a_celery_call_is_refused_beside_the_transaction_and_stored_in_the_named
 
 @pytest.mark.usefixtures("no_app_stays")
 @pytest.mark.parametrize("origin", [OTHER, None])
-def test_a_celery_task_works_for_the_outbox_of_its_caller(listed, origin):
+def test_a_celery_task_works_for_the_outbox_of_its_caller(listed, origin, settings):
     from django_outbox.contrib.celery import OutboxCelery
 
+    settings.OUTBOX = {**settings.OUTBOX, "CELERY": {"SEAL": False}}
     app = OutboxCelery("several", broker="memory://", set_as_current=False)
 
     @app.task(name="charge", shared=False)
@@ -229,13 +225,13 @@ def test_an_aggregate_in_another_database_is_refused(listed):
     assert stored() == [1, 0]
 
 
-def test_without_the_list_each_place_is_warned_about_once(caplog):
+def test_without_the_list_a_write_beside_the_transaction_is_refused_too():
     with transaction.atomic(using=OTHER):
-        for _ in range(3):
+        with pytest.raises(WrongDatabase, match="DATABASES"):
             enqueue("order.placed", {})
-        enqueue("order.placed", {})
-    assert [each.database for each in logged(caplog, "write_beside_transaction")] == [OTHER, OTHER]
-    assert stored() == [4, 0]
+        assert stored() == [0, 0]
+        enqueue("order.placed", {}, using="default")
+    assert stored() == [1, 0]
 
 
 def test_test_cases_requests_and_replicas_cause_no_alarm(listed, settings, monkeypatch):
@@ -271,24 +267,66 @@ def received():
     return Message(id=uuid7(), topic="order.placed", body=b"{}")
 
 
-def test_the_first_write_of_a_handler_outside_its_inbox_is_logged(caplog):
+def write_elsewhere(message):
+    Group.objects.using(OTHER).create(name=str(message.id))
+
+
+def test_a_handlers_write_to_another_database_with_an_inbox_is_refused():
     def reads(message):
         Group.objects.using(OTHER).count()
-        Group.objects.create(name=str(message.id))
 
-    def writes(message):
-        Group.objects.using(OTHER).create(name=str(message.id))
+    process_once("reads", received(), reads)
+    with pytest.raises(UnsafeWrite, match=f"database='{OTHER}'"), transaction.atomic(using=OTHER):
+        process_once("writes", received(), write_elsewhere)
+    assert not Group.objects.using(OTHER).exists()
 
-    wrappers = list(connections[OTHER].execute_wrappers)
-    for handler in (reads, writes, writes):
-        process_once(Consumer(name=handler.__name__, handler=handler), received())
-    [warning] = logged(caplog, "write_beside_inbox")
-    assert (warning.consumer, warning.database, warning.levelno) == (
-        "writes",
-        OTHER,
-        logging.WARNING,
-    )
-    assert connections[OTHER].execute_wrappers == wrappers
+
+@pytest.mark.parametrize(
+    "options", [{"database": OTHER}, {"database": "default"}, {"mode": Mode.SEEN}]
+)
+def test_a_consumer_that_names_its_database_or_has_no_transaction_may_write_there(options):
+    process_once(Consumer(name="writes", handler=write_elsewhere, **options), received())
+    assert Group.objects.using(OTHER).exists()
+
+
+@pytest.mark.parametrize("options", [{"database": "default"}, {"mode": "seen"}, {}])
+def test_on_give_up_may_write_where_its_consumer_may(settings, options):
+    settings.OUTBOX = SETTINGS
+    with isolated_registry():
+
+        @consumer(
+            "order.#",
+            name="sms",
+            max_attempts=1,
+            on_give_up=transaction.atomic(OTHER)(lambda message, _: write_elsewhere(message)),
+            **options,
+        )
+        def sms(message):
+            raise ConnectionError
+
+        send(1)
+        consume()
+    assert Group.objects.using(OTHER).exists() == bool(options)
+
+
+def test_a_handler_may_fill_a_temporary_table_in_another_database():
+    def fill(message):
+        with connections[OTHER].cursor() as cursor:
+            cursor.execute("CREATE TEMPORARY TABLE scratch (id int)")
+            cursor.execute("INSERT INTO scratch VALUES (1)")
+            cursor.execute("DROP TABLE scratch")
+
+    assert process_once("fills", received(), fill).name == "HANDLED"
+
+
+def test_a_handler_may_write_to_a_database_without_an_inbox(settings):
+    class OnlyLogs:
+        def allow_migrate(self, db, app_label, **hints):
+            return db != OTHER or app_label == "auth"
+
+    settings.DATABASE_ROUTERS = [OnlyLogs()]
+    process_once("writes", received(), write_elsewhere)
+    assert Group.objects.using(OTHER).exists()
 
 
 def test_the_relay_task_publishes_from_each_outbox(listed):
@@ -316,7 +354,7 @@ def test_health_and_metrics_cover_each_outbox(listed):
     from django_outbox.contrib.prometheus import OutboxCollector
 
     dead_message()
-    view = HealthView.as_view(max_dead=0, require_relay=False)
+    view = HealthView.as_view(whole_flow=False, require_relay=False)
     [problem] = json.loads(view(RequestFactory().get("/")).content)["troubles"]
     assert (problem["code"], OTHER in problem["text"]) == ("dead", True)
     up = OutboxCollector().collect()[0]

@@ -26,7 +26,7 @@ from django.test import Client
 
 from django_outbox import enqueue
 from django_outbox.consumers import consumer
-from django_outbox.consumers.celery import ConsumerTask
+from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.event_types import event_type
 from django_outbox.exceptions import RejectMessage
 from django_outbox.models import AuditEntry, ConsumerProcess, Delivery, OutboxMessage

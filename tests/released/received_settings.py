@@ -7,5 +7,5 @@ OUTBOX["CELERY"] |= {"RECEIVE_FROM": ["invoices"], "DURABLE_INBOX": True}
 OUTBOX["RETENTION"] = {"published": None, "discarded": None, "dead": None, "processed": None}
 OUTBOX_WEBHOOKS = {}
 ROOT_URLCONF = "received_urls"
-# No reader runs, so RabbitMQ is not needed. No webhooks arrive either.
-SILENCED_SYSTEM_CHECKS = ["django_outbox.E361", "django_outbox_webhooks.W023"]
+# No reader runs, so RabbitMQ is not needed.
+SILENCED_SYSTEM_CHECKS = ["django_outbox.E361"]

@@ -20,6 +20,7 @@ DATABASES = {
 }
 DATABASE_ROUTERS = [Router()]
 OUTBOX = {
+    "SOURCE": "/shop",
     "DATABASES": list(DATABASES),
     "PUBLISHERS": {"default": {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}},
     **json.loads(os.environ["OUTBOX"]),

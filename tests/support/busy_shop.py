@@ -74,6 +74,12 @@ def book(message):
         has_failed.touch()
         raise RuntimeError("The first attempt fails on purpose.")
 """
+_ISSUING = """
+from django_outbox import enqueue
+
+def issue(payload, customer):
+    enqueue("invoice.issued", payload, aggregate=customer)
+"""
 _PRODUCER = """
 import random, time
 import django
@@ -81,7 +87,7 @@ import django
 django.setup()
 from django.conf import settings
 from django.db import transaction
-from django_outbox import enqueue
+from shop.issuing import issue
 from shop.models import Customer, Entry, Invoice
 
 while True:
@@ -89,8 +95,8 @@ while True:
         # The lock makes the numbers of a customer's invoices ascend in the order of their commits.
         customer = Customer.objects.select_for_update().get(pk=random.randint(1, 10))
         number = Invoice.objects.create(customer=customer, issued_by=settings.DEPLOYMENT).pk
-        payload = {"number": number, "tax_number": f"tax #{number}"}
-        enqueue("invoice.issued", payload, aggregate=customer)
+        payload = {"number": number, "tax_number": f"## {number}"}
+        issue(payload, customer)
         transaction.set_rollback(number % 10 == 0)
     # On a busy machine, the backlog would otherwise grow faster than the workers can handle it.
     backlog = Invoice.objects.count() - Entry.objects.count()
@@ -105,12 +111,12 @@ from django_outbox.models import OutboxMessage
 from shop.models import Entry
 
 for entry in Entry.objects.all():
-    assert entry.tax_number == f"tax #{entry.number}"
+    assert entry.tax_number == f"## {entry.number}"
     assert Entry.objects.get(tax_number=str(entry.number)) == entry
 payloads = str(list(OutboxMessage.objects.values_list("payload")))
 assert "tax_number" in payloads
 # Base64 has no space, so the ciphertext cannot contain this by chance.
-assert "tax #" not in payloads, payloads[payloads.find("tax #") :][:200]
+assert "## " not in payloads, payloads[payloads.find("## ") :][:200]
 """
 
 
@@ -136,6 +142,7 @@ class BusyShop:
         project.write("shop/models.py", _MODELS)
         project.write("shop/events.py", _EVENTS)
         project.write("shop/booking.py", _BOOKING)
+        project.write("shop/issuing.py", _ISSUING)
         # The files do not change, and compiling the old release for each process would take long.
         del project.env["PYTHONDONTWRITEBYTECODE"]
 
@@ -143,10 +150,10 @@ class BusyShop:
         """Write the project's settings, which end with this text."""
         self.project.write("settings.py", SETTINGS + _SETTINGS + settings)
 
-    def run(self, deployment: Deployment, *steps: str) -> str:
+    def run(self, deployment: Deployment, *steps: str, fails: bool = False) -> str:
         """Run commands and code with the deployment's package and settings."""
         self._select(deployment)
-        return self.project.run(*steps)
+        return self.project.run(*steps, fails=fails)
 
     def install(self, deployment: Deployment, *steps: str) -> None:
         """Create the tables, run the steps, and start the first deployment."""
@@ -167,24 +174,36 @@ class BusyShop:
             assert process.stop() == 0, process.text
         self.wait_for_traffic()
 
-    def replace(self, new: Deployment, *steps: str) -> None:
-        """Stop the old processes while events are waiting, run the steps, and only then start the new ones."""
+    def upgrade(self, new: Deployment, *steps: str, keeps_producer: bool = True) -> None:
+        """Stop the old relay and worker, run the steps while events are waiting, and start the new processes.
+
+        The old producer is killed before the steps, or once the new worker has booked one of its later events.
+        """
         [old] = self._running
-        worker = old.processes.pop("worker")
-        assert worker.stop() == 0, worker.text
+        for role in old.processes.keys() - {"producer"}:
+            process = old.processes.pop(role)
+            if role == "beat":
+                process.kill()
+            else:
+                assert process.stop() == 0, process.text
         latest = self._latest_number()
         self.wait(lambda: self._latest_number() > latest + 2, "events are waiting")
-        for process in old.processes.values():
-            process.kill()
-        self._running.remove(old)
+        if not keeps_producer:
+            old.processes.pop("producer").kill()
         self.run(new, *steps)
         self._start(new)
+        if keeps_producer:
+            self.wait_for_traffic()
+            old.processes.pop("producer").kill()
+        self._running.remove(old)
         self.wait_for_traffic()
 
     def wait_for_traffic(self) -> None:
-        """Wait until each running deployment has booked a new invoice of each running deployment."""
+        """Wait until each running worker has booked a new invoice of each running producer."""
         latest = self._latest_number()
-        expected = set(product([each.name for each in self._running], repeat=2))
+        producers = [each.name for each in self._running if "producer" in each.processes]
+        workers = [each.name for each in self._running if "worker" in each.processes]
+        expected = set(product(producers, workers))
         booked = f"""
             SELECT issued_by, booked_by FROM shop_entry JOIN shop_invoice ON shop_invoice.id = number
             WHERE number > {latest}

@@ -11,9 +11,8 @@ from django_outbox.brokers.celery import state
 from django_outbox.brokers.celery.wakeups import sender
 from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups
 from django_outbox.celery_workers.passes import waking
-from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.registry import isolated_registry
-from django_outbox.contrib.celery import add_periodic_tasks
+from django_outbox.contrib.celery import ConsumerTask, add_periodic_tasks
 
 PATH = f"{__name__}:app"
 

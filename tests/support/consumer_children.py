@@ -83,14 +83,14 @@ def order_request() -> HttpRequest:
     )
 
 
-def order_and_stand_still(say: Say, lease: str) -> None:
+def order_and_stand_still(say: Say) -> None:
     def view(request: HttpRequest) -> HttpResponse:
         order(request)
         say("ordered")
         stand_still()
         raise AssertionError
 
-    idempotent_request(lease=timedelta(seconds=float(lease)))(view)(order_request())
+    idempotent_request(view)(order_request())
 
 
 def process_all(say: Say, *message_ids: str) -> None:

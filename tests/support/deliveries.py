@@ -20,7 +20,7 @@ from tests.testapp.models import LedgerEntry
 
 SETTINGS = {
     "PUBLISHERS": {"default": {"BACKEND": DATABASE_PUBLISHER}},
-    "ROUTES": [("order.blocking", {"on_dead": "block"}), ("#", {})],
+    "ROUTES": [("order.blocking", {}), ("#", {"on_dead": "pass"})],
     "POLL_INTERVAL": (0.02, 0.05),
 }
 

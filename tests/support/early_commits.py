@@ -6,6 +6,10 @@ from tests.testapp.models import Balance
 
 
 def commit_early():
-    statement = f"TRUNCATE {Balance._meta.db_table}" if connection.vendor == "mysql" else "COMMIT"
+    """On MySQL, hide the statement as a procedure does, because a handler's plain COMMIT is refused."""
     with connection.cursor() as cursor:
-        cursor.execute(statement)
+        if connection.vendor == "mysql":
+            cursor.execute(f"PREPARE hidden FROM 'TRUNCATE {Balance._meta.db_table}'")
+            cursor.execute("EXECUTE hidden")
+        else:
+            cursor.execute("COMMIT")

@@ -8,6 +8,7 @@ from django.db import connection
 from django.test import override_settings
 
 from django_outbox.encryption import rotation
+from django_outbox.encryption.indexing import state
 from django_outbox.encryption.rotation import FieldSource
 from tests.encryptionapp.models import Customer
 from tests.support.children import Say, stand_still
@@ -20,7 +21,7 @@ def reencrypt_and_stand_still(say: Say, default: str, index: str, after_updates:
     def watch(execute: Any, sql: str, params: Any, many: bool, context: Any) -> Any:
         nonlocal updates
         result = execute(sql, params, many, context)
-        updates += sql.startswith("UPDATE")
+        updates += sql.startswith("UPDATE") and Customer._meta.db_table in sql
         if updates == int(after_updates):
             say("in the middle")
             stand_still()
@@ -29,4 +30,5 @@ def reencrypt_and_stand_still(say: Say, default: str, index: str, after_updates:
     rings = {"KEYRINGS": {"default": default, "index": index}}
     with override_settings(OUTBOX_ENCRYPTION=rings), connection.execute_wrapper(watch):
         source = FieldSource(Customer._meta.get_field("tax_id"))
+        state.REMEMBERED_FOR = 0
         rotation.reencrypt(source, rotation.Task(index=True, limit=10))

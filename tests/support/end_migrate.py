@@ -1,9 +1,15 @@
-"""What happens at the end of ``migrate``, without the time that the command needs to read all migrations."""
+"""What happens at the start and the end of ``migrate``, without the time that the command needs to read all migrations."""
 
 from io import StringIO
 
 from django.apps import apps
-from django.db.models.signals import post_migrate
+from django.db.models.signals import post_migrate, pre_migrate
+
+
+def begin_migrate(using="default"):
+    """Send ``pre_migrate``, as ``migrate`` does if there is nothing to apply."""
+    config = apps.get_app_config("django_outbox")
+    pre_migrate.send(config, app_config=config, using=using, apps=apps, plan=[], stdout=StringIO())
 
 
 def end_migrate(using="default"):

@@ -59,6 +59,7 @@ def patched():
             yield logger.name
     others = {
         "logging.getLogRecordFactory": logging.getLogRecordFactory(),
+        "LogRecord.getMessage": logging.LogRecord.getMessage,
         "logging.getLoggerClass": logging.getLoggerClass(),
         "sys.excepthook": sys.excepthook,
         "sys.meta_path": sys.meta_path,

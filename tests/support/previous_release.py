@@ -13,12 +13,10 @@ from tests.support import services
 from tests.support.pages import section
 
 ROOT = Path(__file__).parents[2]
-#: The commit of the previous release, version 0.9.0.
-RELEASE = "b23fa2a8"
+#: The commit of the previous release, version 0.10.0.
+RELEASE = "da760868"
 #: The commit after which the dumps of that version in ``tests/released/data`` are named.
-RELEASE_DATA = "90bfbca"
-#: The commit of version 0.8.0.
-BEFORE_DURABLE_INBOX = "e0e73d98"
+RELEASE_DATA = "2f4469c"
 #: The commit of version 0.3.0, for projects that skip a release.
 OLDER_RELEASE = "0ffb456"
 

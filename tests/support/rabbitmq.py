@@ -216,7 +216,7 @@ _PATIENCE = 600
 class Node:
     """A RabbitMQ node of the test session: its limits are low, and it may be stopped and starved.
 
-    It has the plugins for consistent hashing, STOMP and the management API.
+    It has the plugins for certificate logins, consistent hashing, STOMP and the management API.
     """
 
     def __init__(self, base: Path) -> None:
@@ -240,13 +240,17 @@ class Node:
             f"ssl_options.keyfile = {key}\n"
             "ssl_options.verify = verify_peer\n"
             "ssl_options.fail_if_no_peer_cert = false\n"
+            "auth_mechanisms.1 = PLAIN\n"
+            "auth_mechanisms.2 = EXTERNAL\n"
+            "ssl_cert_login_from = common_name\n"
             "log.console = false\n"
             "management.tcp.ip = 127.0.0.1\n"
             f"management.tcp.port = {self.management_port}\n"
             f"stomp.listeners.tcp.1 = 127.0.0.1:{self.stomp_port}\n"
         )
         (base / "enabled_plugins").write_text(
-            "[rabbitmq_consistent_hash_exchange, rabbitmq_management, rabbitmq_stomp].\n"
+            "[rabbitmq_auth_mechanism_ssl, rabbitmq_consistent_hash_exchange, rabbitmq_management,"
+            " rabbitmq_stomp].\n"
         )
         self._environment = {
             **os.environ,

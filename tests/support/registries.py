@@ -8,6 +8,7 @@ def forget_event_type(topic, version):
     registry._registered.pop((topic, version), None)
     topic_subjects.pop((topic, version), None)
     registry._event_types_of.cache_clear()
+    registry.marking_event_types.cache_clear()
     if versions := [known for other, known in registry._registered if other == topic]:
         registry._latest[topic] = max(versions)
     else:

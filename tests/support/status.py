@@ -59,7 +59,7 @@ def scraped(name: str, collector: Any = None) -> dict[tuple[str, ...], float]:
 
 def health(**options: Any) -> dict[str, str]:
     response = HealthView.as_view(**options)(RequestFactory().get("/"))
-    return {each["code"]: each["text"] for each in json.loads(response.content)["troubles"]}
+    return {each["code"]: each.get("text", "") for each in json.loads(response.content)["troubles"]}
 
 
 def ago(minutes):

@@ -24,10 +24,12 @@ LOOPBACK = {"ALLOW_HTTP": True, "ALLOWED_NETWORKS": ["127.0.0.1/32"]}
 
 _PERSONAL = {"type": "string", "x-gdpr-sensitive": True}
 _PLAIN = {"type": "object", "properties": {"account": {}, "n": {}}}
+_OF_TENANT = {"type": "object", "properties": {"account": {}, "n": {}, "email": {}}}
 _WITH_PERSON = {
     "type": "object",
     "properties": {
         "account": {},
+        "n": {},
         "email": _PERSONAL,
         "phones": {"type": "array", "items": _PERSONAL},
         "people": {
@@ -46,7 +48,7 @@ def event_types(*, with_tenant=False):
         "order.paid": (_PLAIN, "/account"),
         "person.added": (_WITH_PERSON, "/account"),
         "order.audited": (_PLAIN, None),
-        **({"plan.changed": (_PLAIN, TENANT)} if with_tenant else {}),
+        **({"plan.changed": (_OF_TENANT, TENANT)} if with_tenant else {}),
     }
     for topic, (schema, owner) in declared.items():
         definition = event_type(topic)(type("Event", (), {"schema": schema}))

@@ -8,8 +8,6 @@ from django.db import transaction
 
 from django_outbox import enqueue
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.wakeups.jobs import Job, Work
-from django_outbox.brokers.celery.wakeups.sender import send_wake_up
 from tests.transports import woken_app
 
 
@@ -46,10 +44,6 @@ class Woken:
     def tick(self):
         """Do what beat does every five seconds."""
         self.app.send_task("django_outbox.tasks.relay")
-
-    def wake_all(self):
-        """Make a worker look for all due work, as it does when it connects."""
-        send_wake_up(self.app, Job(Work.START))
 
     def send(self, topic, *payloads, **options):
         """Commit the events, and return their ids."""

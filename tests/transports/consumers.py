@@ -22,6 +22,8 @@ if seconds := os.environ.get("CHILD_GRACE"):
     consumer("patient.*", name="patient", timeout=600)(act)
 if seconds := os.environ.get("CHILD_LEASE_GRACE"):
     shorten_grace(float(seconds))
+if "CHILD_ONLY_CHANCE" in os.environ:
+    consumer("sms.*", name="sms", mode="seen", max_attempts=1)(act)
 
 
 @consumer("invoice.*", name="ledger", max_attempts=3)

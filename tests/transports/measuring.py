@@ -5,7 +5,7 @@ import traceback
 
 from celery.worker.request import Request
 
-from django_outbox.consumers.celery import ConsumerTask
+from django_outbox.contrib.celery import ConsumerTask
 from tests.transports import observed_app
 
 

@@ -254,7 +254,7 @@ def make_app(broker, *, is_durable, **conf):
 
 
 def add_consumer(app):
-    from django_outbox.consumers.celery import ConsumerTask
+    from django_outbox.contrib.celery import ConsumerTask
 
     app.task(name="consume", base=ConsumerTask, topics=["observed.*"], shared=False)(consume)
 

@@ -11,6 +11,8 @@ from tests.settings import INSTALLED_APPS
 # No other alias, because a Celery worker runs the system checks, which connect to each of them.
 DATABASES = {"default": json.loads(os.environ["CHILD_DATABASE"])}
 OUTBOX = json.loads(os.environ["CHILD_OUTBOX"])
+if OUTBOX:
+    OUTBOX.setdefault("SOURCE", "/tests")
 TASKS = json.loads(os.environ.get("CHILD_TASKS", "{}"))
 INSTALLED_APPS = [*INSTALLED_APPS, "tests.transports"]
 if level := os.environ.get("CHILD_LOG", "INFO"):
@@ -21,3 +23,6 @@ if level := os.environ.get("CHILD_LOG", "INFO"):
         "loggers": {"django_outbox": {"handlers": ["console"], "level": level}},
     }
 globals().update(json.loads(os.environ.get("CHILD_SETTINGS", "{}")))
+
+# This project has consumers and tasks for every set-up, and each test configures only one of them.
+SILENCED_SYSTEM_CHECKS = [f"django_outbox.{each}" for each in ("E021", "E194", "E213", "E307")]

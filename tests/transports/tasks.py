@@ -11,7 +11,7 @@ from django.db import transaction
 
 from django_outbox import Message
 from django_outbox.brokers.celery.events.format import from_celery
-from django_outbox.consumers.celery import ConsumerMixin, ConsumerTask
+from django_outbox.contrib.celery import ConsumerMixin, ConsumerTask
 from tests.testapp.models import LedgerEntry
 from tests.transports import behaviour
 from tests.transports.behaviour import act, misbehave, note

@@ -18,7 +18,7 @@ from django.urls import path
 from django_structlog.celery.steps import DjangoStructLogInitStep
 
 from django_outbox import enqueue
-from django_outbox.consumers.celery import ConsumerTask
+from django_outbox.contrib.celery import ConsumerTask
 from tests.support.pages import section
 from tests.transports.woken_app import app
 
@@ -110,7 +110,7 @@ def ship(message):
 def pay(request, number):
     note("request")
     with transaction.atomic():
-        enqueue("parcel.paid", {"number": number}, aggregate=("parcel", "7"))
+        enqueue("parcel.paid", {"number": number}, aggregate=("parcel", number))
     return HttpResponse()
 
 

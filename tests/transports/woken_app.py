@@ -7,8 +7,7 @@ from pathlib import Path
 import django
 from celery import Celery
 
-from django_outbox.consumers.celery import ConsumerTask
-from django_outbox.contrib.celery import add_periodic_tasks
+from django_outbox.contrib.celery import ConsumerTask, add_periodic_tasks
 from tests.support.threads import wait_until
 
 PATH = f"{__name__}:app"

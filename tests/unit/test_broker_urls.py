@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 from celery import Celery
 
-from django_outbox.brokers.celery.connection import connection_options
+from django_outbox.brokers.celery.connection import CeleryConnection, connection_options
 from django_outbox.brokers.rabbitmq.connection import Connection
 from django_outbox.brokers.rabbitmq.options import read_connection_options
 from tests.support.certificates import Authority
@@ -87,6 +87,52 @@ def test_the_relay_trusts_an_authority_without_a_key_usage_as_celery_does(tmp_pa
         connection = Connection(read_connection_options(connection_options(app), "test")[0], "test")
         with closing(connection), tls.wrap_socket(server.accept()[0], server_side=True) as client:
             assert client.recv(4) == b"AMQP"
+
+
+def parameters_of_calls(**settings):
+    app = Celery(set_as_current=False)
+    app.conf.update(settings)
+    options = CeleryConnection.of(app, read_connection_options(connection_options(app), "test")[0])
+    return lambda: options.parameters("test")
+
+
+def test_the_login_in_separate_settings_applies_to_a_failover_list():
+    login = {"broker_user": "shop", "broker_password": "secret", "broker_vhost": "v"}
+    found = [
+        (each.host, each.credentials.username, each.credentials.password, each.virtual_host)
+        for each in parameters_of_calls(broker_url="amqp://one;amqp://two", **login)()
+    ]
+    assert found == [("one", "shop", "secret", "v"), ("two", "shop", "secret", "v")]
+
+
+def test_task_calls_use_a_password_that_has_been_rotated():
+    passwords = ["old"]
+    parameters = parameters_of_calls(broker_url="amqp://mq", broker_password=lambda: passwords[-1])
+    passwords.append("new")
+    assert parameters()[0].credentials.password == "new"
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"broker_url": "amqps://mq", "broker_login_method": "EXTERNAL"},
+        {"broker_url": "amqps://mq?login_method=EXTERNAL"},
+        {"broker_url": "amqps://mq", "broker_transport_options": {"login_method": "EXTERNAL"}},
+    ],
+)
+def test_task_calls_log_in_with_a_certificate_if_celery_does(settings):
+    assert parameters_of_calls(**settings)()[0].credentials.TYPE == "EXTERNAL"
+
+
+@pytest.mark.parametrize(
+    ("tls", "name"),
+    [(True, None), ({"server_hostname": None}, "mq"), ({"server_hostname": "rabbit"}, "rabbit")],
+)
+def test_task_calls_verify_the_certificate_and_the_name_that_celery_verifies(tls, name):
+    [made] = parameters_of_calls(broker_url="amqp://mq", broker_use_ssl=tls)()
+    context = made.ssl_options.context
+    assert context.verify_mode == ssl.CERT_REQUIRED
+    assert (made.ssl_options.server_hostname if context.check_hostname else None) == name
 
 
 def test_a_semicolon_in_a_password_does_not_separate_urls():

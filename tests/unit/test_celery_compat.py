@@ -263,3 +263,14 @@ def test_the_pool_returns_to_the_event_loop_if_a_process_stops_writing_its_repor
         os.write(writer.fileno(), body)
         assert list(reading) == []
     assert reports == ["late"]
+
+
+def test_every_app_of_the_process_is_found():
+    app = Celery(set_as_current=False, fixups=[])
+    assert app in compat.loaded_apps(), changed("_get_active_apps()")
+
+
+def test_py_amqp_creates_its_tls_context_without_connecting():
+    cipher = "ECDHE-RSA-AES256-GCM-SHA384"
+    context = compat.amqp_tls_context({"ciphers": cipher})
+    assert [it["name"] for it in context.get_ciphers() if it["protocol"] != "TLSv1.3"] == [cipher]

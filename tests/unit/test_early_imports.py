@@ -24,7 +24,6 @@ from celery import Celery, Task
 
 from django_outbox import Message, cancel, enqueue, enqueue_many
 from django_outbox.consumers import Mode, handling, once_outside, process_once
-from django_outbox.consumers.celery import ConsumerMixin, ConsumerTask
 from django_outbox.contrib.celery import *
 from django_outbox.exceptions import PostponeMessage, RejectMessage
 from django_outbox.tasks import prune, relay

@@ -63,11 +63,10 @@ def test_the_first_of_a_kind_is_written_then_a_count_at_growing_intervals_then_t
     assert 1 + sum(each.count for each in (*counts, last)) == 1000
 
 
-@pytest.mark.parametrize("event", ["call_missing", "handler_commits_early"])
-def test_each_record_of_work_to_repeat_is_written_at_once(event):
+def test_each_record_of_work_to_repeat_is_written_at_once():
     log = Log()
     for message_id in "abc":
-        log.fails(0.1, event=event, message_id=message_id)
+        log.fails(0.1, event="call_missing", message_id=message_id)
     assert [each.message_id for each in log.written] == ["a", "b", "c"]
     log.passes(3600, every=30)
     assert len(log.written) == 3

@@ -54,14 +54,14 @@ def test_relays_agree_whenever_they_look(expression, zone, change):
     every = occurrences(timing, middle - 200_000, middle + 200_000)
     for second in range(middle - 7200, middle + 7200, 450):
         assert timing.after(second) == min(each for each in every if each > second)
-        assert timing.latest(every[0], second) == max(each for each in every if each <= second)
+        assert timing.latest(2, every[0], second) == [each for each in every if each <= second][-2:]
 
 
-def test_the_latest_occurrence_respects_both_bounds():
+def test_the_latest_occurrences_respect_both_bounds():
     timing = Interval(timedelta(minutes=1))
-    assert timing.latest(60, 60) == 60
-    assert timing.latest(61, 119) is None
-    assert timing.latest(0, 10**9) == 999_999_960
+    assert timing.latest(2, 60, 60) == [60]
+    assert timing.latest(2, 61, 119) == []
+    assert timing.latest(2, 0, 10**9) == [999_999_900, 999_999_960]
 
 
 @pytest.mark.parametrize(

@@ -314,7 +314,7 @@ class EventAttempt(CeleryAttempt):
         """Return the disposition. If ``self.retry()`` has allowed a retry, no other option overrules it."""
         if self._is_retried and isinstance(result, Failed) and self.number < MAX_ATTEMPTS:
             delay = result.delay or timedelta(0)
-            return RetryLater(delay, result.reason, result.cause.value, result.details)
+            return RetryLater(delay, result.reason, result.cause.value)
         return super().decide(result)
 
     def record(self, result: Result, disposition: Disposition) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import Any
 
 from django.core import checks
 from django.core.checks import CheckMessage
@@ -83,7 +83,7 @@ def _queues_of_tasks(app: Any) -> Iterator[tuple[str, str, Mapping[str, Any]]]:
 
 
 def check_queues(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn about queues that workers do not read, and about queues that affect an app's other tasks.
+    """Warn about queues that workers do not read.
 
     Only the configuration is inspected, so the options with which workers are started are unknown.
     """
@@ -92,7 +92,6 @@ def check_queues(**kwargs: Any) -> Iterator[CheckMessage]:
     from celery import current_app
 
     from django_outbox.brokers.celery.events import queues
-    from django_outbox.brokers.celery.project import is_on_rabbitmq
 
     for app, changes in list(queues.added.items()):
         if app != current_app:
@@ -102,25 +101,13 @@ def check_queues(**kwargs: Any) -> Iterator[CheckMessage]:
             yield default_queue_unread(default)
         for name in sorted(changes.needed - known.keys()):
             yield overridden_queue(name)
-        seen = queues.quorum_queues(known.values())
-        imposed = [name for name in changes.imposed_quorum if name in seen]
-        if imposed and is_on_rabbitmq(app):
-            yield quorum_for_all_tasks(imposed[0])
-        if changes.former_default not in ("", default):
-            yield default_queue_replaced(changes.former_default, default)
-
-
-_MOVE: Final = (
-    "Replace use_topology_queues() with add_consumer_queue(). Follow the steps in"
-    " docs/howto/celery-publisher.md, under 'Move from use_topology_queues', so that no task is left behind."
-)
 
 
 def default_queue_unread(name: str) -> checks.Warning:
     return checks.Warning(
         f"Celery workers that are started without -Q do not read the default queue {name!r}, so"
         " tasks without a route never run.",
-        hint=f"{_MOVE} Call the function at the end of celery.py.",
+        hint="Call add_consumer_queue() at the end of celery.py.",
         id="django_outbox.W180",
     )
 
@@ -131,22 +118,4 @@ def overridden_queue(name: str) -> checks.Warning:
         " overridden after the queue had been added.",
         hint=f"Call add_consumer_queue(app, {name!r}) at the end of celery.py.",
         id="django_outbox.W184",
-    )
-
-
-def quorum_for_all_tasks(name: str) -> checks.Warning:
-    return checks.Warning(
-        f"use_topology_queues() gives every Celery worker the quorum queue {name!r}. A few tasks with"
-        " a countdown or an ETA then block the other tasks of their queue until they are due.",
-        hint=_MOVE,
-        id="django_outbox.W181",
-    )
-
-
-def default_queue_replaced(former: str, name: str) -> checks.Warning:
-    return checks.Warning(
-        f"use_topology_queues() sends all tasks without a route to {name!r} instead of {former!r}."
-        f" Those that expire become dead letters, and those that wait in {former!r} may never run.",
-        hint=_MOVE,
-        id="django_outbox.W182",
     )

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import inspect
 import json
+import socket
+import ssl
 import threading
 import traceback
 from collections.abc import Callable, Iterable, Iterator
@@ -43,6 +45,13 @@ _importing = threading.local()
 
 
 # The app.
+
+
+@needs(STORED_CALLS)
+def loaded_apps() -> list[Any]:
+    """Return all Celery apps of this process."""
+    untyped: Any = _state
+    return _copy(untyped._get_active_apps())
 
 
 def forget_cached_classes(app: Any) -> None:
@@ -193,6 +202,16 @@ def amqp_properties() -> Iterator[tuple[str, int, Callable[[Any], bytes]]]:
 
     for position, (name, kind) in enumerate(AMQPMessage.PROPERTIES):
         yield name, 1 << (15 - position), partial(encode, kind)
+
+
+def amqp_tls_context(options: dict[str, Any]) -> ssl.SSLContext:
+    """Return the context that py-amqp creates for this value of ``broker_use_ssl``, without connecting."""
+    from amqp.transport import SSLTransport
+
+    transport: Any = SSLTransport("localhost")
+    with socket.socket() as plain, transport._wrap_socket(plain, **options) as wrapped:
+        context: ssl.SSLContext = wrapped.context
+    return context
 
 
 def visibility_timeout(connection: Any) -> float:

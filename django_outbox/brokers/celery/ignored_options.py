@@ -1,14 +1,18 @@
-"""Warn about attributes of a consumer task that were meant as options.
+"""Find attributes of a consumer task that were meant as options.
 
 Celery makes any keyword of its decorator an attribute, and projects use that for their own purposes.
-So only the options of ``@consumer`` and names that are nearly those of an option are reported.
+So only the options of ``@consumer`` and names that are nearly those of an option are reported, and only
+if the task's own code does not read them.
 """
 
 from __future__ import annotations
 
+import dis
+import inspect
 from collections.abc import Iterator
 from difflib import get_close_matches
-from typing import Any, Final
+from types import CodeType, FunctionType
+from typing import Any, Final, cast
 
 from django.core import checks
 
@@ -43,25 +47,58 @@ _SIMILARITY: Final = 0.83
 _ORDINARY: Final = ("model", "customer_name", "max_date")
 
 
-def check_task(task: Any) -> Iterator[checks.Warning]:
-    """Yield a warning for each attribute of this consumer task that looks like an option, but is none."""
-    own: dict[str, object] = {}
-    for base in reversed(type(task).__mro__):
-        if base.__module__.partition(".")[0] not in ("builtins", "celery", "django_outbox"):
-            own |= {name: value for name, value in vars(base).items() if value is not None}
+def check_task(task: Any) -> Iterator[checks.Error]:
+    """Yield an error for each attribute of this consumer task that looks like an option, but is none."""
+    own = _own_attributes(task)
     unset = [each for each in _OPTIONS if each not in own]
     for name in sorted(own):
+        advice = ""
         if name in _OF_FUNCTIONS:
             if not callable(getattr(type(task), name)):
-                yield option_ignored(task.name, name, _OF_FUNCTIONS[name])
+                advice = _OF_FUNCTIONS[name]
         elif name not in (*_OPTIONS, *_ORDINARY) and not name.startswith("_"):
             for meant in get_close_matches(name.lower(), unset, n=1, cutoff=_SIMILARITY):
-                yield option_ignored(task.name, name, f"Did you mean {meant}?")
+                advice = f"Did you mean {meant}?"
+        # Code that reads self.retry means Celery's method, which the attribute hides.
+        if advice and (name == "retry" or not is_read_by(task, name)):
+            yield option_ignored(task.name, name, advice)
 
 
-def option_ignored(task: str, option: str, advice: str) -> checks.Warning:
-    return checks.Warning(
+def is_read_by(task: Any, name: str) -> bool:
+    """Return whether the task's function or methods read an attribute of this name, which is then their own."""
+    for base in _own_classes(task):
+        for value in vars(base).values():
+            function = value.fget if isinstance(value, property) else value
+            if not isinstance(function, FunctionType | staticmethod | classmethod):
+                continue
+            code = getattr(inspect.unwrap(cast("Any", function)), "__code__", None)
+            if code and _reads(code, name):
+                return True
+    return False
+
+
+def _reads(code: CodeType, name: str) -> bool:
+    if any(it.opname == "LOAD_ATTR" and it.argval == name for it in dis.get_instructions(code)):
+        return True
+    return any(isinstance(each, CodeType) and _reads(each, name) for each in code.co_consts)
+
+
+def _own_classes(task: Any) -> Iterator[type]:
+    for base in reversed(type(task).__mro__):
+        if base.__module__.partition(".")[0] not in ("builtins", "celery", "django_outbox"):
+            yield base
+
+
+def _own_attributes(task: Any) -> dict[str, object]:
+    own: dict[str, object] = {}
+    for base in _own_classes(task):
+        own |= {name: value for name, value in vars(base).items() if value is not None}
+    return own
+
+
+def option_ignored(task: str, option: str, advice: str) -> checks.Error:
+    return checks.Error(
         f"The Celery task {task!r} has {option}, which is not an option of a consumer task.",
         hint=f"{advice} If the attribute is your own, rename it or silence this check.",
-        id="django_outbox.W266",
+        id="django_outbox.E266",
     )

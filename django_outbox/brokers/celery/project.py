@@ -9,7 +9,8 @@ from typing import Any
 from celery import Celery
 from celery.app.utils import find_app
 
-from django_outbox.conf import celery_app_path
+from django_outbox.brokers.celery import compat
+from django_outbox.conf import celery_app_path, note_celery_app
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 
 
@@ -33,6 +34,13 @@ def project_app() -> Any:
         f"OUTBOX['CELERY']['APP'] is {path!r}, which {problem}. Write the module and the name of"
         ' your Celery app, as in "shop.celery:app".'
     )
+
+
+def note_only_app() -> None:
+    """Take the loaded Celery app for the project's, unless several of them have ``set_as_current``."""
+    apps = [app for app in compat.loaded_apps() if app.set_as_current]
+    if len(apps) == 1:
+        note_celery_app(apps[0])
 
 
 def is_eager() -> bool:

@@ -59,6 +59,9 @@ def is_from_pool(error: BaseException) -> bool:
 #: Whether ``delay_on_commit()`` or ``apply_async_on_commit()`` is making the current call.
 is_for_commit: Final = ContextVar("django_outbox_for_commit", default=False)
 
+#: The ``HandlerCalls`` of the handler whose transaction is open, or None.
+running_handler: Final[ContextVar[Any]] = ContextVar("django_outbox_handler", default=None)
+
 # Retries and replacements.
 
 _is_resending: ContextVar[bool] = ContextVar("django_outbox_resending", default=False)

@@ -27,7 +27,6 @@ from celery.exceptions import Ignore, MaxRetriesExceededError, Reject, Retry
 from celery.utils.time import maybe_make_aware
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.early_calls import watch_calls
 from django_outbox.brokers.celery.hooks import ending_of, guard_hooks, in_context_of, reason_of
 from django_outbox.brokers.celery.state import attempt_number
 from django_outbox.causes import Cause
@@ -36,7 +35,7 @@ from django_outbox.consumers.options import AttemptOptions, Exceptions, takes_ar
 from django_outbox.consumers.registry import Consumer, EarlyReturn, Handler, Mode, read_topics
 from django_outbox.consumers.retry_schedules import Schedule, read_schedule
 from django_outbox.databases.errors import is_disk_full, is_retryable, lost_connection
-from django_outbox.encryption.exceptions import is_about_erased, provider_outage
+from django_outbox.encryption.exceptions import JournalError, is_about_erased, provider_outage
 from django_outbox.exceptions import (
     ImproperlyConfiguredOutbox,
     PostponeMessage,
@@ -46,7 +45,6 @@ from django_outbox.exceptions import (
 )
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy, retry_delay
-from django_outbox.messages.unlabelled import unguarded
 
 if TYPE_CHECKING:
     from django_outbox.brokers.celery.attempt import CeleryAttempt
@@ -80,7 +78,7 @@ class ConsumerMixin:
     """Makes a Celery task class a consumer, as in ``class BookInvoice(ConsumerMixin, Task)``.
 
     ``run(self, message)`` is the handler. Its return value is ignored, and the task's result is
-    ``"handled"``, ``"duplicate"``, ``"stale"`` or ``"erased"``.
+    ``"handled"``, ``"duplicate"`` or ``"stale"``.
 
     ``self.retry``, ``autoretry_for`` and time limits work as in any task. In the default ``mode``,
     they roll back the handler's transaction. Raise ``RejectMessage`` to dead-letter the message,
@@ -153,8 +151,7 @@ class ConsumerMixin:
 
         :param argument: The CloudEvent from the task message. Tests can pass a ``Message`` instead,
             which is tried only once, and any exception from the handler is then raised unchanged.
-        :returns: ``"handled"``, ``"duplicate"``, ``"stale"`` (skipped because of ``drop_stale``) or
-            ``"erased"`` (the handler tried to store data for an erased person).
+        :returns: ``"handled"``, ``"duplicate"`` or ``"stale"`` (skipped because of ``drop_stale``).
         :raises celery.exceptions.Retry: If the message will be tried again later.
         :raises RejectMessage: If the message is dead-lettered. If the task was called directly or
             eagerly, the handler's own exception is raised instead.
@@ -199,7 +196,6 @@ class ConsumerMixin:
                 " transport. Give the task topics and set OUTBOX['CELERY']['APP'], or remove it."
             )
         guard_hooks(cls, ConsumerMixin)
-        watch_calls()
         parent: Any = super()
         parent.on_bound(app)
 
@@ -226,11 +222,6 @@ class ConsumerMixin:
             outage_on=self.outage_on,
             attempt_class=partial(_create_attempt, self),
         )
-
-    @property
-    def declared(self) -> Consumer:
-        """An alias of ``outbox_consumer``, which is kept for backward compatibility."""
-        return self.outbox_consumer
 
     @cached_property
     def for_deliveries(self) -> Consumer:
@@ -475,27 +466,29 @@ def _handler_for(run: Any) -> Handler:
 
     def with_payload(message: Message, *args: Any, **kwargs: Any) -> object:
         __traceback_hide__ = True
-        return run(unguarded(message.payload), *args, **kwargs)
+        from django_outbox.event_types.erased_instances import with_erased
 
-    if compat.uses_pydantic(run) and _takes_model(run):
-        return with_payload
-    return cast("Handler", run)
+        return run(with_erased(models[0], message.payload), *args, **kwargs)
+
+    models = _payload_models(run) if compat.uses_pydantic(run) else []
+    return with_payload if models else cast("Handler", run)
 
 
-def _takes_model(run: Any) -> bool:
-    """Return whether the first argument is annotated with a Pydantic model of the payload."""
+def _payload_models(run: Any) -> list[Any]:
+    """Return the Pydantic models of the payload with which the first argument is annotated."""
     first = next(iter(inspect.signature(run).parameters.values()), None)
     if first is None:
-        return False
+        return []
     annotation = first.annotation
     with contextlib.suppress(NameError, AttributeError, TypeError):  # Celery does the same.
         annotation = get_type_hints(run).get(first.name)
     models = [hint for hint in (annotation, *get_args(annotation)) if hasattr(hint, "model_fields")]
     # A model can also read the attributes of the Message itself.
-    return any(
-        not (model.model_config.get("from_attributes") and "payload" in model.model_fields)
+    return [
+        model
         for model in models
-    )
+        if not (model.model_config.get("from_attributes") and "payload" in model.model_fields)
+    ]
 
 
 def _is_not_for_celery_to_retry(error: object) -> bool:
@@ -504,7 +497,7 @@ def _is_not_for_celery_to_retry(error: object) -> bool:
     This is true if the handler has chosen what happens to the message, if a database or a key
     provider is down, if the database aborted the transaction, or if the message is about an erased person.
     """
-    if isinstance(error, RejectMessage | RetryMessage | PostponeMessage):
+    if isinstance(error, RejectMessage | RetryMessage | PostponeMessage | JournalError):
         return True
     tests = (lost_connection, is_disk_full, is_retryable, provider_outage, is_about_erased)
     return isinstance(error, BaseException) and any(test(error) for test in tests)

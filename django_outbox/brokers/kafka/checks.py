@@ -76,14 +76,14 @@ _IGNORED: Final = {
 
 
 def check_config(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn about Kafka client properties in ``CONFIG`` that are unsafe, ignored or invalid."""
+    """Report Kafka client properties in ``CONFIG`` that are unsafe, ignored or invalid."""
     timeout = outbox_settings().consumers.consumer_timeout.total_seconds()
     for alias, options in _kafka_publishers():
         for written, name, value in properties(options.config):
             place = f"{where(alias)}['CONFIG'] sets {written!r}"
             if consequence := _consequence(name, str(value).strip().lower(), timeout):
                 yield weakened_guarantee(place, consequence)
-            elif name in _IGNORED:
+            elif name in _IGNORED and not _agrees(name, str(value).strip().lower()):
                 yield ignored_property(place, _IGNORED[name])
         try:
             from django_outbox.brokers.kafka.client import config_problem
@@ -104,6 +104,13 @@ def _kafka_publishers() -> Iterator[tuple[str, KafkaOptions]]:
         is_kafka = isinstance(backend, type) and issubclass(backend, KafkaPublisher)
         if is_kafka and (options := read_options(alias, config.options)[0]):
             yield alias, options
+
+
+def _agrees(name: str, value: str) -> bool:
+    """Return whether an ignored property only asks for what the outbox does anyway."""
+    if name.endswith("acks"):
+        return value in ("all", "-1")
+    return _IGNORED[name] == _OFFSETS and value in _FALSE
 
 
 def _consequence(name: str, value: str, consumer_timeout: float) -> str:
@@ -127,11 +134,11 @@ def weakened_guarantee(place: str, consequence: str) -> checks.Warning:
     )
 
 
-def ignored_property(place: str, reason: str) -> checks.Warning:
-    return checks.Warning(
+def ignored_property(place: str, reason: str) -> checks.Error:
+    return checks.Error(
         f"{place}, which has no effect, because {reason}.",
         hint="Remove the property.",
-        id="django_outbox.W076",
+        id="django_outbox.E076",
     )
 
 

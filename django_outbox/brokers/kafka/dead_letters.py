@@ -8,7 +8,7 @@ remaining dead letter is then committed, so that readers need not start at the b
 offset expires, the markers still prevent duplicates.
 
 Committing only an offset would not be enough, because Kafka deletes the offsets of an inactive
-group, and every old dead letter would then return. Older releases understand the marker too.
+group, and every old dead letter would then return.
 """
 
 from __future__ import annotations

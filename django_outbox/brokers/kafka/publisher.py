@@ -243,6 +243,10 @@ class KafkaPublisher:
     def _probe_timeout(self) -> float:
         return min(_PROBE_TIMEOUT, self._options.confirm_timeout)
 
+    def destination_of(self, topic: str) -> str | None:
+        """Return the Kafka topic to which the messages of this topic go, if there is one."""
+        return self._options.topic_for(topic)
+
     def _encode(self, messages: Sequence[Message]) -> tuple[list[Sending], list[Receipt]]:
         from django_outbox.brokers.kafka.client import Sending
 

@@ -184,7 +184,7 @@ class RabbitMQDeadLetters:
         """Rebuild a ``DeadLetter`` from the AMQP data that was stored when it was moved to the
         database.
         """
-        return _letter(_restored(raw))
+        return _letter(restored_delivery(raw))
 
     @contextmanager
     def returning(self, queue: str) -> Iterator[SendBack]:
@@ -196,7 +196,7 @@ class RabbitMQDeadLetters:
         """
 
         def send(raws: Sequence[RawLetter], visit: Visit) -> list[int]:
-            deliveries = [_restored(raw, tag) for tag, raw in enumerate(raws)]
+            deliveries = [restored_delivery(raw, tag) for tag, raw in enumerate(raws)]
             return [each.tag for each in self._requeue(queue, deliveries, publisher, visit)]
 
         with quiet_pika(), closing(self._publisher()) as publisher:
@@ -537,7 +537,7 @@ def _taken(delivery: AmqpDelivery) -> TakenLetter:
     return TakenLetter(_letter(delivery), raw, identity + delivery.body, may_recur=True)
 
 
-def _restored(raw: RawLetter, tag: int = 0) -> AmqpDelivery:
+def restored_delivery(raw: RawLetter, tag: int = 0) -> AmqpDelivery:
     """Rebuild a ``AmqpDelivery`` from a dead letter that is stored in the database.
 
     The result has no subscription, so it cannot be acknowledged.

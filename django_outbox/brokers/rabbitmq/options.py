@@ -17,8 +17,19 @@ from typing import Any, Final
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 import pika
+from pika.credentials import ExternalCredentials
 
 from django_outbox.conf import Problem, SettingsReader, WrongValue, seconds, text, unknown_key
+
+
+def use_login(parameters: pika.ConnectionParameters, login: tuple[str, str] | None) -> None:
+    """Make the connection log in with this user and password, or with its certificate if there are none."""
+    parameters.credentials = pika.PlainCredentials(*login) if login else ExternalCredentials()
+
+
+def use_tls(parameters: pika.ConnectionParameters, context: ssl.SSLContext, host: str) -> None:
+    """Make the connection use this TLS context, and expect this host name."""
+    parameters.ssl_options = pika.SSLOptions(context, host)
 
 
 def host_and_port(host: str, port: int) -> str:

@@ -163,6 +163,10 @@ class ConfirmingPublisher:
         body = utf8(message.body, "its body")
         return Outgoing(message.id, self._options.exchange, key, properties, body)
 
+    def destination_of(self, topic: str) -> str:
+        """Return the exchange to which the messages of this topic go."""
+        return self._options.exchange
+
     def _send(self, batch: PendingConfirms, deadline: float) -> None:
         """Send a batch over the shared connection, and wait until the batch has finished."""
         try:

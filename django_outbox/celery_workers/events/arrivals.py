@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from django_outbox.brokers.celery.events.format import call_in, from_celery
+from django_outbox.brokers.celery.events.format import call_in, from_celery, from_task_message
 from django_outbox.brokers.celery.events.options import refuse_lost_options
 from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.brokers.rabbitmq.retries import first_routing_key
@@ -15,17 +16,18 @@ from django_outbox.consumers.registry import MAX_NAME, REACTION_SUFFIX, all_cons
 from django_outbox.deliveries.receiving import Arrival
 from django_outbox.event_types.registry import find_event_type, latest_version
 from django_outbox.exceptions import MalformedMessage
+from django_outbox.messages import Message
 from django_outbox.messages.amqp import (
     DEBEZIUM_HEARTBEAT_PREFIX,
     from_amqp,
     has_unlabelled_event,
     named_task,
 )
-from django_outbox.messages.cloudevents import Unusable, is_json
+from django_outbox.messages.cloudevents import Unusable, is_json, message_from, split_headers
 from django_outbox.messages.received import NotStorableYet
 from django_outbox.messages.routing import TASK_CONSUMERS
-from django_outbox.messages.unlabelled import marked
 from django_outbox.producer.received import refuse_unstorable
+from django_outbox.tenants import TENANT_HEADER, tenant_of
 
 _NO_CONSUMER: Final = "is not a consumer task. Give it ConsumerMixin, or send it to another queue"
 
@@ -57,13 +59,55 @@ def arrival_of(amqp: AmqpDelivery, tasks: Mapping[str, Any]) -> Arrival | None:
     return arrival
 
 
+def outline_of(amqp: AmqpDelivery, tasks: Mapping[str, Any]) -> Arrival | None:
+    """Return a refused message as far as it can be read, or None if that shows no aggregate."""
+    __traceback_hide__ = True
+    consumer = ""
+    if _is_from_celery(amqp.headers):
+        try:
+            consumer = _consumer_of(amqp.headers["task"], tasks)
+        except MalformedMessage:
+            return None
+    for read in (_read_whole, _read_headers):
+        with suppress(Exception):  # The message must not block its queue.
+            message = read(amqp, consumer)
+            return Arrival(message, amqp.queue, consumer) if message.is_ordered else None
+    return None
+
+
+def _read_whole(amqp: AmqpDelivery, consumer: str) -> Message:
+    __traceback_hide__ = True
+    if consumer:
+        return from_task_message(amqp.headers, amqp.body, consumer, str(amqp.headers["id"]))
+    return from_amqp(
+        amqp.properties,
+        amqp.body,
+        routing_key=first_routing_key(amqp),
+        is_structured=has_unlabelled_event(amqp.properties, amqp.body),
+        unusable={},
+    )
+
+
+def _read_headers(amqp: AmqpDelivery, consumer: str) -> Message:
+    __traceback_hide__ = True
+    attributes, _ = split_headers(amqp.headers)
+    fallbacks = {
+        "id": amqp.properties.message_id or amqp.headers.get("id"),
+        "type": amqp.properties.type or consumer or first_routing_key(amqp),
+        "source": amqp.properties.app_id,
+    }
+    tenant = tenant_of(amqp)
+    headers = {} if tenant is None else {TENANT_HEADER: tenant}
+    return message_from(fallbacks | attributes, "{}", headers, unusable={})
+
+
 def _from_unlabelled(amqp: AmqpDelivery, unusable: Unusable) -> Arrival:
     __traceback_hide__ = True
     message = from_amqp(amqp.properties, amqp.body, is_structured=True, unusable=unusable)
     try:
         former = from_amqp(amqp.properties, amqp.body, routing_key=first_routing_key(amqp))
     except MalformedMessage:  # No release has handled it, for example because it has no message_id.
-        return Arrival(marked(message), amqp.queue)
+        return Arrival(message, amqp.queue)
     for consumer in consumers_for(former.topic):
         if not consumer.handles(message.topic):
             # It has got these envelopes so far, and would now miss them without any sign.
@@ -73,7 +117,7 @@ def _from_unlabelled(amqp: AmqpDelivery, unusable: Unusable) -> Arrival:
                 f" {consumer.name!r} handles only its routing key. Add the type to its topics, use"
                 " message.payload as the event's data, and requeue the message",
             )
-    return Arrival(marked(message), amqp.queue, former=former)
+    return Arrival(message, amqp.queue, former=former)
 
 
 def _user_of(attribute: str, arrival: Arrival) -> str:

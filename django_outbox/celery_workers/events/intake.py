@@ -5,11 +5,13 @@ A message is acknowledged only after its event is committed, or its dead letter 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from itertools import takewhile
 from math import inf
 from time import monotonic
 from typing import Any, Final, NamedTuple
+from uuid import UUID
 
 from django.db import Error as DatabaseError
 
@@ -20,13 +22,15 @@ from django_outbox.brokers.rabbitmq.retries import Republisher
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
 from django_outbox.brokers.rabbitmq.topology import configured_connection, topology
 from django_outbox.causes import Cause
-from django_outbox.celery_workers.events.arrivals import arrival_of
+from django_outbox.celery_workers.events.arrivals import arrival_of, outline_of
+from django_outbox.celery_workers.events.earlier_letters import earlier_letters, outlines_of
 from django_outbox.celery_workers.events.missing import GapWatch
 from django_outbox.celery_workers.passes.waking import Waker
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.connection_cache import shared_connection, tenants_connection
 from django_outbox.databases.errors import is_unfit_value
 from django_outbox.databases.outboxes import OutboxTable, outbox_for_tenant
+from django_outbox.deliveries.duplicates import ClashingEvent
 from django_outbox.deliveries.receiving import Arrival, DurableInbox
 from django_outbox.exceptions import (
     InvalidPayload,
@@ -41,6 +45,7 @@ from django_outbox.messages.received import NotStorableYet
 from django_outbox.tenants import in_served_outbox, tenant_of
 from django_outbox.transports import SourceUnavailable
 from django_outbox.transports.handling import log_dead_letter
+from django_outbox.transports.wire import OversizedMessage
 
 #: The seconds after which a dead letter that RabbitMQ has refused is published again.
 _DEAD_LETTER_AGAIN: Final = 30.0
@@ -48,15 +53,17 @@ _NO_OUTBOX: Final = "its tenant is missing or unknown, and only tenants have an 
 _TOO_LARGE: Final = "it exceeds the database's max_allowed_packet. Raise that limit, and requeue it"
 
 
-class _Unstored(NamedTuple):
-    amqp: AmqpDelivery
-    arrival: Arrival
-
-
 class _Refused(NamedTuple):
     amqp: AmqpDelivery
     reason: str
     cause: str = Cause.MALFORMED
+
+
+class _Unstored(NamedTuple):
+    amqp: AmqpDelivery
+    arrival: Arrival
+    refusal: _Refused | None = None
+    """If it is set, only the event's place in its aggregate is stored, and it then becomes a dead letter."""
 
 
 class _Unstorable(Exception):
@@ -83,6 +90,8 @@ class Intake:
         self._declare = declare
         self._republisher = Republisher(configured_connection(), topology())
         self._inboxes: dict[OutboxTable, DurableInbox] = {}
+        self._letter_ids: set[UUID] = set()
+        """The ids of the queue's dead letters. Their events may arrive again."""
         self._unstored: list[_Unstored] = []
         """The received events that have yet to be committed, in the order of their arrival."""
         self._suspects = 0
@@ -93,7 +102,6 @@ class Intake:
         """The first event that was not stored when its subscription ended."""
         self._has_had_new = False
         """Whether a message has arrived for the first time since the last one that was returned."""
-        self._has_reported_unlabelled = False
         self._dead_letters_at = -inf
 
     @property
@@ -102,14 +110,16 @@ class Intake:
 
     def work(self) -> None:
         """Store one batch, and make one dead letter."""
-        if self._unstored:
+        if self._unstored and self._unstored[0].refusal:
+            self._keep_place(self._unstored[0].arrival, self._unstored[0].refusal)
+        elif self._unstored:
             self._store_first()
         if self._has_dead_letters():
             self._dead_letter_first()
 
     def forget(self) -> None:
         """Drop the messages of a closed subscription. RabbitMQ delivers them again."""
-        if self._unstored:
+        if self._unstored and not self._unstored[0].refusal:
             self._left_behind = self._unstored[0].arrival
         self._inboxes.clear()  # The next reader may leave events waiting.
         self._unstored.clear()
@@ -147,20 +157,34 @@ class Intake:
         try:
             arrival = arrival_of(amqp, self._tasks)
         except InvalidReceivedPayload as error:
-            self._refused.append(_Refused(amqp, str(error), Cause.INVALID))
+            self._add_refused(_Refused(amqp, str(error), Cause.INVALID))
         except NotStorableYet as error:  # The advice for a malformed message is to discard it.
-            self._refused.append(_Refused(amqp, str(error), cause=""))
+            self._add_refused(_Refused(amqp, str(error), cause=""))
+        except OversizedMessage as error:
+            self._add_refused(_Refused(amqp, str(error), Cause.TOO_LARGE))
         except MalformedMessage as error:
-            self._refused.append(_Refused(amqp, str(error)))
+            self._add_refused(_Refused(amqp, str(error)))
         except Exception as error:  # The message must not block its queue.
-            self._refused.append(_Refused(amqp, f"reading it raised {class_name(error)}"))
+            self._add_refused(_Refused(amqp, f"reading it raised {class_name(error)}"))
         else:
             if arrival is None:
                 amqp.ack()
             else:
                 self._unstored.append(_Unstored(amqp, arrival))
-                if arrival.former:
-                    self._report_unlabelled(arrival.message.topic)
+
+    def _add_refused(self, refusal: _Refused) -> None:
+        if outline := outline_of(refusal.amqp, self._tasks):
+            self._unstored.append(_Unstored(refusal.amqp, outline, refusal))
+        else:
+            self._refused.append(refusal)
+
+    def _keep_place(self, arrival: Arrival, refusal: _Refused) -> None:
+        """Block the aggregate of the first event, which was refused, before any later one is stored."""
+        __traceback_hide__ = True
+        with suppress(_Unstorable), self._writing_for(tenant_of(arrival.message)) as outbox:
+            self._inbox_of(outbox).keep_place(arrival, UUID(dead_letter_id(refusal.amqp)))
+        self._remove(self._unstored[:1])
+        self._refused.append(refusal)
 
     def _store_first(self) -> None:
         """Commit and acknowledge the first events of one tenant."""
@@ -182,8 +206,18 @@ class Intake:
     def _store(self, arrivals: Sequence[Arrival], messages: Sequence[AmqpDelivery]) -> bool:
         """Store events and the numbers of messages of one tenant, or return False if that must be repeated."""
         __traceback_hide__ = True
-        self.outbox = None
         tenant = tenant_of(arrivals[0].message if arrivals else messages[0])
+        with self._writing_for(tenant) as outbox:
+            is_stored = not arrivals or self._inbox_of(outbox).store(arrivals)
+            if is_stored and self.watch:
+                self.watch.record(outbox, tenant, messages)
+            return is_stored
+
+    @contextmanager
+    def _writing_for(self, tenant: str | None) -> Iterator[OutboxTable]:
+        """Serve the tenant's outbox, and raise ``_Unstorable`` for an error that would happen again."""
+        __traceback_hide__ = True
+        self.outbox = None
         with tenants_connection():
             outbox = outbox_for_tenant(tenant)
         self.outbox = outbox
@@ -191,12 +225,11 @@ class Intake:
             raise _Unstorable(_NO_OUTBOX)
         try:
             with shared_connection(outbox.database), outbox.served(), in_served_outbox():
-                is_stored = not arrivals or self._inbox_of(outbox).store(arrivals)
-                if is_stored and self.watch:
-                    self.watch.record(outbox, tenant, messages)
-                return is_stored
+                yield outbox
+        except ClashingEvent as error:
+            raise _Unstorable(str(error), Cause.ID_CLASH) from None
         except MessageTooLarge:
-            raise _Unstorable(_TOO_LARGE, cause="") from None
+            raise _Unstorable(_TOO_LARGE, Cause.TOO_LARGE) from None
         except (DatabaseError, InvalidPayload) as error:
             if isinstance(error, DatabaseError) and not is_unfit_value(error):
                 raise
@@ -206,6 +239,7 @@ class Intake:
         if self._suspects:
             return self._unstored[:1]
         own = [event for event in self._unstored if tenant_of(event.arrival.message) == tenant]
+        own = list(takewhile(lambda event: event.refusal is None, own))
         sizes = enumerate(len(event.arrival.message.body) for event in own)
         return own[: len(first_within(sizes, outbox_settings().batch_bytes))]
 
@@ -213,8 +247,23 @@ class Intake:
         if outbox not in self._inboxes:
             waker = Waker(Job(Work.RELAY, *outbox))
             waker.store_consumers()
-            self._inboxes[outbox] = DurableInbox(outbox.database, waker.wake_unpaused)
+            inbox = DurableInbox(outbox.database, waker.wake_unpaused, self._letter_ids)
+            self._keep_earlier_places(inbox, outbox.database)
+            self._inboxes[outbox] = inbox
         return self._inboxes[outbox]
+
+    def _keep_earlier_places(self, inbox: DurableInbox, alias: str) -> None:
+        """Block the aggregates of the dead letters that the queue has already."""
+        __traceback_hide__ = True
+        letters = earlier_letters(alias, self.queue)
+        self._letter_ids.update(letters.values())
+        lacking = {pk: each for pk, each in letters.items() if not inbox.has_place(each)}
+        for outline, letter_id in outlines_of(lacking, alias, self._tasks):
+            try:
+                inbox.keep_place(outline, letter_id, is_new=False)
+            except DatabaseError as error:  # The event that is being stored must not get the blame.
+                if not is_unfit_value(error):
+                    raise
 
     def _remove(self, batch: Sequence[_Unstored]) -> None:
         tags = {event.amqp.tag for event in batch}
@@ -222,12 +271,17 @@ class Intake:
         self._suspects = max(self._suspects - len(batch), 0)
 
     def _refuse(self, batch: Sequence[_Unstored], reason: str, cause: str) -> None:
+        first = batch[0]
+        if len(batch) == 1 and first.arrival.message.is_ordered:
+            self._unstored[0] = first._replace(refusal=_Refused(first.amqp, reason, cause))
+            return
         self._remove(batch)
         self._refused += [_Refused(event.amqp, reason, cause) for event in batch]
 
     def _dead_letter_first(self) -> None:
         """Move one refused message to the dead-letter queue. If that fails, hold it and read on."""
         amqp, reason, cause = self._refused[0]
+        self._letter_ids.add(UUID(dead_letter_id(amqp)))
         if COUNT_HEADER in amqp.headers:
             with suppress(_Unstorable):
                 self._store([], [amqp])
@@ -248,20 +302,6 @@ class Intake:
             " stored. Those events are handled too, but may be out of order.",
             self.queue,
             extra={"event": "events_overtaken", "queue": self.queue},
-        )
-
-    def _report_unlabelled(self, topic: str) -> None:
-        if self._has_reported_unlabelled:
-            return
-        self._has_reported_unlabelled = True
-        logger.warning(
-            "The queue %r has whole CloudEvents, such as %r, that are not labelled"
-            " application/cloudevents+json. Their message.payload is the event's data, and no longer"
-            " the envelope, so change any handler that unwraps them. Ask the sender to set that"
-            " content type.",
-            self.queue,
-            topic,
-            extra={"event": "events_unlabelled", "queue": self.queue, "topic": topic},
         )
 
 

@@ -113,7 +113,7 @@ class GapWatch:
 
 
 def _last_uncounted(queue: str, alias: str) -> datetime | None:
-    """Return the last heartbeat of a direct receiver or an older reader. A row keeps it after their pruning."""
+    """Return the last heartbeat of a direct receiver. A row keeps it after the heartbeat is pruned."""
     processes = ConsumerProcess.objects.using(alias).order_by("-seen_at")
     rows = WakeUpCount.objects.using(alias)
     name = fitted(f"uncounted {queue}", 255)

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from django_outbox.brokers.rabbitmq.sole_subscription import QueueCount, SoleSubscription
 from django_outbox.celery_workers.turns import row_of
-from django_outbox.consumers.activity import RELAY_READER, ReaderState
+from django_outbox.consumers.activity import ReaderState
 from django_outbox.context import fitted
 from django_outbox.databases import database_for, main_alias
 from django_outbox.databases.clock import DatabaseNow
@@ -32,7 +32,6 @@ from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.models import ConsumerProcess, WakeUpCount
 from django_outbox.observers import untraced
 from django_outbox.tenants import in_served_outbox
-from django_outbox.transports import SourceUnavailable
 
 #: For this long after a reader was allowed to start, no other one is.
 LEASE: Final = timedelta(seconds=3)
@@ -46,8 +45,6 @@ UNCLEAR: Final = LAPSE.total_seconds() + 2 * RENEWAL
 _LOOKS: Final = 3
 #: The seconds for which a reader that leaves waits for its last write.
 _LAST_WRITE: Final = 2.0
-#: The transports in the reports of a process that may claim deliveries.
-_CLAIMING: Final = ("database", RELAY_READER)
 
 
 class ReaderLease:
@@ -96,7 +93,6 @@ class ReaderLease:
                     self._looks = looks + 1
                 if self._looks < _LOOKS:
                     return
-            _refuse_older_workers(alias)
             self._create_row(alias)
             deadline = monotonic() + LEASE.total_seconds()
             if self._row_older_than(alias, silence).update(sent_at=DatabaseNow()):
@@ -126,7 +122,7 @@ class ReaderLease:
         return row_of(alias, self._name).filter(sent_at__lte=DatabaseNow() - age)
 
     def _has_consuming_worker(self, alias: str) -> bool:
-        """Return whether a direct worker or a reader of 0.9.0, neither of which renews the row, has the queue."""
+        """Return whether a live worker reports that it has the queue. A direct worker does not renew the row."""
         alive = ConsumerProcess.objects.using(alias).with_is_alive().filter(is_alive=True)
         return any(
             report.get("queue") == self._queue and _is_consuming(report)
@@ -193,20 +189,6 @@ def _is_consuming(report: Mapping[str, Any]) -> bool:
     if report.get("reader"):
         return bool(report["reader"] == ReaderState.READING)
     return not (report.get("consumer") or report.get("is_cancelled"))
-
-
-def _refuse_older_workers(alias: str) -> None:
-    """Wait for the workers of earlier releases, which would pass a received event's ciphertext to its handler."""
-    alive = ConsumerProcess.objects.using(alias).with_is_alive().filter(is_alive=True)
-    for name, reports in alive.order_by("name").values_list("name", "reports"):
-        # Only releases that know received events write the key "reader".
-        if any(
-            report.get("transport") in _CLAIMING and "reader" not in report for report in reports
-        ):
-            raise SourceUnavailable(
-                f"it waits for the worker {name}, whose release would misread stored events. Upgrade"
-                " or stop that worker"
-            )
 
 
 def _shared_first(outbox: OutboxTable) -> tuple[str, bool]:

@@ -33,7 +33,7 @@ from django_outbox.celery_workers.passes.backlog import Backlog
 from django_outbox.celery_workers.passes.consuming import Budget, RouteWorker, Share
 from django_outbox.celery_workers.passes.publishing import Published, Publishing
 from django_outbox.celery_workers.passes.waking import Waker, hints_for, lanes_in
-from django_outbox.conf import outbox_settings, with_durable_route, without_mail
+from django_outbox.conf import outbox_settings, with_call_route, with_durable_route, without_mail
 from django_outbox.consumers.history.recorder import Recorder
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases import database_for
@@ -225,7 +225,7 @@ class Passes:
                 return mail_relays(self._database, self.settings, is_task=True)
             relay = Relay(
                 self._database,
-                without_mail(with_durable_route(self.settings)),
+                without_mail(with_call_route(with_durable_route(self.settings))),
                 runs_schedules=runs_schedules,
                 task_heartbeat=TaskHeartbeat if is_tick else WakeUpHeartbeat,
                 pauses=self.waker.pauses,

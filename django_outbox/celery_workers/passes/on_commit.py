@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from django.db import connections
 
@@ -14,10 +15,14 @@ from django_outbox.brokers.celery.wakeups.jobs import MOST_IDS, Hints, Job, Work
 from django_outbox.brokers.celery.wakeups.sender import wake_for_commit
 from django_outbox.databases.clock import as_microseconds, as_moment
 from django_outbox.databases.outboxes import outbox_in
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.logs import Traceback, class_name
 from django_outbox.foundation.orm.transactions import on_commit
 from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, Status
+
+#: A call for the broker that is due later than this is left to its handler's process, or to a tick.
+_SOON: Final = timedelta(seconds=1)
 
 
 def wake_on_commit(messages: Sequence[OutboxMessage], **kwargs: Any) -> None:
@@ -34,6 +39,9 @@ def wake_on_commit(messages: Sequence[OutboxMessage], **kwargs: Any) -> None:
     if len(messages) <= MOST_IDS and isinstance(first.pk, int):
         ids = [message.pk for message in messages]
     created_at = as_moment(first.created_at, connections[alias])
+    is_for_later = as_moment(first.available_at, connections[alias]) > created_at + _SOON
+    if first.kind == Kind.CELERY_TASK and is_for_later:  # It is always enqueued alone.
+        return
     hints = Hints(since=as_microseconds(created_at), ids=ids)
     send = partial(wake_for_commit, job, hints)
     if first.kind == Kind.DURABLE_TASK:  # It is always enqueued alone.
@@ -52,6 +60,14 @@ def _wake(job: Job, id_range: tuple[int, int], send: Callable[[], None]) -> None
             publish_committed(job.database, id_range)
         else:
             send()
+    except ImproperlyConfiguredOutbox as error:
+        lines = str(error).splitlines()  # The logger escapes line breaks within an argument.
+        logger.error(
+            "No consumer was run or woken, and the messages stay in the outbox until you fix this:"
+            + "\n%s" * len(lines),
+            *lines,
+            extra={"event": "wake_up_failed", "error": class_name(error)},
+        )
     except Exception as error:  # The transaction has committed, so its caller must not fail.
         logger.error(
             "Waking the consumers after a commit raised %s. The messages stay in the outbox.\n%s",

@@ -37,7 +37,7 @@ CALL_SECONDS: Final = 1.0
 _SERIES_TIMEOUT: Final = 60.0
 #: The seconds for which a call waits for an answer of the broker.
 _SEND_TIMEOUT: Final = 4.0
-#: Where a series continues. It is a header because workers of older releases refuse unknown arguments.
+#: The header that says where a series continues.
 _HEADER: Final = "outbox_pruning"
 
 #: The monotonic time at which this process sent the next call of a series that may not have ended.

@@ -27,7 +27,6 @@ from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups
 from django_outbox.celery_workers.keeper import log_unavailable
 from django_outbox.celery_workers.passes.answering import Passes
 from django_outbox.celery_workers.passes.consuming import Budget
-from django_outbox.celery_workers.turns import note_arrival
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.consumers.history.recorder import Recorder, recording, recording_in, writing
 from django_outbox.databases import database_for, outbox_alias
@@ -41,7 +40,7 @@ from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.operations.prune import prune
 from django_outbox.relay.outcomes import Totals
 from django_outbox.runtime.visiting import take_turns
-from django_outbox.tenants import current_tenant, in_served_outbox
+from django_outbox.tenants import current_tenant
 from django_outbox.transports import SourceUnavailable
 
 #: The seconds after which a task starts no further handler.
@@ -80,7 +79,7 @@ def patience_for(waited: float, time_limit: float | None) -> float:
 def receive(task: Any, kwargs: Mapping[str, Any]) -> None:
     """Make a pass for the wake-up that ``task`` has received. Ignore a kind of job that is unknown."""
     wake_up = WakeUp.read(kwargs, task.request.id)
-    if not celery_app_path() or wake_up is None or wake_up.job.work is Work.START:
+    if not celery_app_path() or wake_up is None:
         return
     if is_from_broker(task.request):
         _prepare_process()
@@ -91,9 +90,6 @@ def receive(task: Any, kwargs: Mapping[str, Any]) -> None:
     with untraced(), without_event_loop, _serving(wake_up.job, keep_for=keep_for) as passes:
         if passes is None:
             return
-        if wake_up.number:
-            with in_served_outbox():
-                note_arrival(wake_up.job, wake_up.number)
         with recording_in(passes.recorder):
             budget = Budget(slice_for(waited, limit), patience_for(waited, limit))
             passes.answer(wake_up, budget)

@@ -33,6 +33,7 @@ from django_outbox.deliveries.grace import EndedLeases
 from django_outbox.deliveries.lanes import full_survey
 from django_outbox.deliveries.receiving import DurableInbox
 from django_outbox.deliveries.store import Lane
+from django_outbox.deliveries.unsent import waiting_events
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.routing import EVERY_TOPIC, Kind, Routes
 from django_outbox.models import DestinationKind, OutboxMessage
@@ -148,12 +149,16 @@ class DueWorkSearch(Passes):
 
     def _has_work_for_pool(self) -> bool:
         """Return whether a publisher that may run any code, or connect to any server, has due work."""
-        if not self._has_other_publishers:
-            return False
         alias = self._outbox.database
         due = OutboxMessage.objects.using(alias).due()
         with in_served_outbox():
+            if not self._has_other_publishers:
+                # During a backlog, this would read all of it. The commits' wake-ups then send the calls.
+                is_behind = self._publishing[self._relay].is_behind
+                return not is_behind and due.filter(kind=Kind.CELERY_TASK).exists()
             if due.exclude(kind__in=(Kind.MAIL, Kind.DURABLE_TASK)).exists():
+                return True
+            if waiting_events(alias):
                 return True
             # A publisher can still have deliveries from a time when its route had several.
             lanes = full_survey(

@@ -16,6 +16,7 @@ from django_outbox.brokers.celery.wakeups.routes import WakeUpRoute, route_of
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
 from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.ownership import require_ownership
 from django_outbox.consumers.registry import Consumer, all_consumers, with_reactions
 from django_outbox.databases.features import uses_sql
 from django_outbox.deliveries.destinations import store_consumers
@@ -77,6 +78,7 @@ class Waker:
     def store_consumers(self) -> None:
         """Save this code's consumers once, so that relays create deliveries for them."""
         if self._has_deliveries and not self._are_stored:
+            require_ownership(self._relay.database)
             store_consumers(using=self._relay.database)
             self._are_stored = True
 

@@ -25,18 +25,23 @@ from django_outbox.operations.monitoring.stats import Stats, collect_stats
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.runtime.visiting import read_each
 
-#: The codes of the problems that fail the health check by default, in the order in which the
-#: response lists them.
-_BASIC: Final = ("too_old", "no_relay", "relay_missing", "broker_down", "calls_unresolved", "dead")
+#: The codes of the problems with publishing, in the order in which the response lists them.
+_PUBLISHING: Final = (
+    *("too_old", "no_relay", "relay_missing", "broker_down", "calls_unresolved", "dead"),
+)
+#: The warnings which mean that work has stopped or was lost. They fail the check, as all errors do.
+_STOPPING: Final = (
+    *("no_consumer", "unknown_to_workers", "events_unhandled", "schedule_not_started"),
+    *("queue_missing", "calls_missing"),
+)
 #: Warnings that are a normal part of retrying, delay no message or may be intended. They never fail the check.
 _HARMLESS: Final = (
     "retrying",
     "blocked",
     "schedule_skipping",
+    "schedule_missed",
     "not_pruned",
     "vacuum_blocked",
-    "calls_missing",
-    "database_shared",
 )
 
 
@@ -45,18 +50,18 @@ def stats_and_problems(
     max_age: timedelta | None,
     max_dead: int | None,
     require_relay: bool,
-    whole_flow: bool,
+    whole_flow: bool | None,
     *,
     with_all_stats: bool = False,
 ) -> tuple[Stats | None, list[Diagnosis]]:
     """Return the outbox's statistics, and the problems that make the health check fail.
 
     The positional arguments mean the same as the attributes of ``HealthView``. With
-    ``with_all_stats``, the statistics cover consumers and their queues even without ``whole_flow``.
+    ``with_all_stats``, the statistics cover consumers and their queues in any case.
     If the database cannot be read, the statistics are None and that is the only problem. With
     several outboxes, the problems are those of all, and the statistics are those of the main one.
     """
-    collect = collect_status if whole_flow or with_all_stats else collect_stats
+    collect = collect_status if whole_flow is not False or with_all_stats else collect_stats
     failing = partial(_failing, max_age, max_dead, require_relay, whole_flow)
     if database is None and listed_aliases():
         found = read_each(listed_aliases(), lambda it: collect(database=it))
@@ -83,7 +88,7 @@ def _failing(
     max_age: timedelta | None,
     max_dead: int | None,
     require_relay: bool,
-    whole_flow: bool,
+    whole_flow: bool | None,
     stats: Stats,
 ) -> list[Diagnosis]:
     ignored = set(_HARMLESS)
@@ -99,12 +104,24 @@ def _failing(
         and (each.level is not Level.INFO or (each.code == "no_relay" and not is_restart))
         and (each.code, each.level) != ("calls_unresolved", Level.WARNING)
     ]
-    basic = [each for code in _BASIC for each in found if each.code == code]
-    return basic + [each for each in found if whole_flow and each.code not in _BASIC]
+    publishing = [each for code in _PUBLISHING for each in found if each.code == code]
+    others = [each for each in found if each.code not in _PUBLISHING]
+    if whole_flow is None:
+        return publishing + list(filter(_stops_work, others))
+    return publishing + others if whole_flow else publishing
+
+
+def _stops_work(problem: Diagnosis) -> bool:
+    return problem.level is Level.ERROR or (problem.code in _STOPPING and not problem.is_recent)
+
+
+def codes_of(problems: list[Diagnosis]) -> list[str]:
+    """Return each code of the problems once, for a response that anyone may read."""
+    return list(dict.fromkeys(each.code for each in problems))
 
 
 def public_text(diagnosis: Diagnosis) -> str:
-    """Return a problem's summary and advice, for a response that anyone may read.
+    """Return a problem's summary and advice, which can name queues, consumers and topics.
 
     The details are left out, because they can name messages, hosts and errors.
     """
@@ -114,9 +131,10 @@ def public_text(diagnosis: Diagnosis) -> str:
 class HealthView(View):
     """Respond with status 200 if the outbox is healthy, and with 503 if it needs attention.
 
-    The body is ``{"status": "ok" or "failing", "troubles": [{"code": …, "text": …}]}``. If
-    ``show_stats`` is true, the key ``"stats"`` contains the output of ``outbox_stats --json``,
-    which includes the host names of relays and the classes of errors.
+    The body is ``{"status": "ok" or "failing", "troubles": [{"code": …}]}``. With ``whole_flow`` or
+    ``show_stats``, each problem also has a ``"text"``. If ``show_stats`` is true, the key ``"stats"``
+    contains the output of ``outbox_stats --json``, which includes the host names of relays and the
+    classes of errors.
     """
 
     http_method_names = ["get", "head", "options"]
@@ -127,17 +145,21 @@ class HealthView(View):
     """How long a due message may wait before the check fails. The default is
     ``OUTBOX["ALERT_AGE"]``.
     """
-    max_dead: int | None = None
-    """The number of dead messages that is allowed. If it is None, there is no limit."""
+    max_dead: int | None = 0
+    """The number of dead letters that the outbox, and each consumer or queue, may have.
+
+    If it is None, there is no limit.
+    """
     require_relay: bool = True
     """Whether the check fails if no relay is running or a relay has disappeared.
 
     After a clean shutdown, the next relay has ``OUTBOX["ALERT_LAG"]`` to start.
     """
-    whole_flow: bool = False
-    """Whether the check also covers consumers, their queues, and idle connections to brokers.
+    whole_flow: bool | None = None
+    """Which problems fail the check. By default, those that stop or lose work do.
 
-    By default, it fails only for problems with publishing and for unresolved external requests.
+    With True, nearly all warnings do too. With False, only problems with publishing and unresolved
+    external requests do. Both add a description to each problem's code.
     """
     show_stats: bool = False
     """Whether the response includes the statistics. The view does not authenticate requests."""
@@ -159,10 +181,11 @@ class HealthView(View):
             self.whole_flow,
             with_all_stats=self.show_stats,
         )
-        answer: dict[str, Any] = {
-            "status": "failing" if found else "ok",
-            "troubles": [{"code": each.code, "text": public_text(each)} for each in found],
-        }
+        if self.whole_flow is None and not self.show_stats:
+            troubles = [{"code": code} for code in codes_of(found)]
+        else:
+            troubles = [{"code": each.code, "text": public_text(each)} for each in found]
+        answer: dict[str, Any] = {"status": "failing" if found else "ok", "troubles": troubles}
         if self.show_stats:
             answer["stats"] = stats and stats.as_json()
         response = JsonResponse(answer, status=503 if found else 200)

@@ -85,7 +85,7 @@ def _of_outbox(stats: Stats, publishers: Iterable[str]) -> Iterator[Gauge]:
         ("kind", "name"),
         {
             (each.kind, each.name): (stats.taken_at - each.paused_at).total_seconds()
-            for each in stats.pauses
+            for each in reversed(stats.pauses)  # The oldest pause of a target counts.
             if not each.problem
         },
     )

@@ -1,6 +1,6 @@
 """The stored marks of withdrawn work, and the note that an operator's discard leaves.
 
-Processes of earlier releases write and read these values too, so they must not change.
+These values are stored, so they must not change.
 """
 
 from __future__ import annotations

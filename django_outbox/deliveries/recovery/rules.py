@@ -36,8 +36,10 @@ class Verb(StrEnum):
     REQUEUE = auto()
     REPLAY = auto()
     """A replay to all consumers."""
+    REPLAY_ONE = auto()
+    """A replay to one consumer, which the operator has named."""
     RESEND = auto()
-    """A replay to one consumer or webhook endpoint, which the operator has named."""
+    """A replay to a webhook endpoint. No action renews a delivery that this one would not."""
 
 
 class Rule(StrEnum):
@@ -47,7 +49,6 @@ class Rule(StrEnum):
     NO = "-"
     IF_UNTRIED = "untried"
     """Only if the work has never been attempted."""
-    IF_TRIED = "tried"
     WARNS = "warns"
     """Commands warn and include the work. The admin asks."""
     IF_NAMED = "named"
@@ -55,19 +56,20 @@ class Rule(StrEnum):
 
 
 _TABLE: Final = """
-                       cancel   unique  revoke  stop  discard  restore  requeue  replay  resend
-untried                yes      yes     yes     yes   yes      -        yes      -       -
-tried                  -        -       yes     yes   yes      -        yes      -       -
-running                -        -       yes     yes   -        -        -        -       -
-done                   -        -       -       -     -        -        -        yes     yes
-dead                   -        -       yes     -     yes      -        yes      yes     yes
-interrupted            -        -       yes     -     yes      -        warns    yes     yes
-revoked                -        -       -       -     yes      -        named    -       named
-discarded              untried  -       yes     -     -        yes      -        tried   yes
-discarded_interrupted  -        -       yes     -     -        warns    -        yes     yes
-stopped                untried  -       yes     -     -        -        -        -       yes
-expired                -        -       yes     -     -        -        -        -       yes
-withdrawn              untried  -       -       yes   yes      -        -        -       -
+                       cancel   unique  revoke  stop  discard  restore  requeue  replay  replay_one  resend
+untried                yes      yes     yes     yes   yes      -        yes      -       -           -
+tried                  -        -       yes     yes   yes      -        yes      -       -           -
+running                -        -       yes     yes   -        -        -        -       -           -
+done                   -        -       -       -     -        -        -        yes     yes         yes
+dead                   -        -       yes     -     yes      -        yes      yes     yes         yes
+interrupted            -        -       yes     -     yes      -        warns    yes     yes         yes
+revoked                -        -       -       -     yes      -        named    -       named       named
+placeholder            -        -       -       -     yes      -        -        -       -           -
+discarded              untried  -       yes     -     -        yes      -        -       -           yes
+discarded_interrupted  -        -       yes     -     -        warns    -        -       -           yes
+stopped                untried  -       yes     -     -        -        -        -       named       yes
+expired                -        -       yes     -     -        -        -        -       yes         yes
+withdrawn              untried  -       -       yes   yes      -        -        -       -           -
 """
 _VERBS, *_ROWS = (line.split() for line in _TABLE.strip().splitlines())
 RULES: Final = {
@@ -85,10 +87,8 @@ def stages_with(verb: Verb, *rules: Rule) -> list[Stage]:
 def may(verb: Verb, table: Table) -> Q:
     """Return a filter for the rows that the action may change, including those that ``ruled()`` finds."""
     found = ruled(verb, table, Rule.YES, Rule.WARNS, Rule.IF_NAMED)
-    untried = NEVER_ATTEMPTED[table].where
-    for rule, condition in ((Rule.IF_UNTRIED, untried), (Rule.IF_TRIED, ~untried)):
-        if stages_with(verb, rule):
-            found |= ruled(verb, table, rule) & condition
+    if stages_with(verb, Rule.IF_UNTRIED):
+        found |= ruled(verb, table, Rule.IF_UNTRIED) & NEVER_ATTEMPTED[table].where
     return found
 
 
@@ -100,6 +100,6 @@ def ruled(verb: Verb, table: Table, *rules: Rule) -> Q:
 def allows(verb: Verb, work: Work) -> bool:
     """Return whether ``may()`` would find this message or delivery."""
     rule = RULES[stage_of(work), verb]
-    if rule in (Rule.IF_UNTRIED, Rule.IF_TRIED):
-        return NEVER_ATTEMPTED[work.table].holds(work) == (rule is Rule.IF_UNTRIED)
+    if rule is Rule.IF_UNTRIED:
+        return NEVER_ATTEMPTED[work.table].holds(work)
     return rule is not Rule.NO

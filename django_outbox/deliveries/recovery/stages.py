@@ -40,6 +40,8 @@ class Stage(StrEnum):
     """It is a dead call that a crash or a time limit has ended, so it may have had its effect."""
     REVOKED = auto()
     """It is a dead call that the application has revoked."""
+    PLACEHOLDER = auto()
+    """It only keeps the place of a received event that was not stored, so it can never run."""
     DISCARDED = auto()
     """An operator has discarded it."""
     DISCARDED_INTERRUPTED = auto()
@@ -167,11 +169,13 @@ _STAGES: Final[dict[Table, dict[tuple[str, ...], dict[Stage, Fact]]]] = {
         },
         (DeliveryStatus.DONE,): {Stage.DONE: _OTHERWISE},
         (DeliveryStatus.DEAD,): {
+            Stage.PLACEHOLDER: _has("last_cause", Cause.NOT_STORED),
             Stage.REVOKED: _REVOKED,
             Stage.INTERRUPTED: WAS_INTERRUPTED,
             Stage.DEAD: _OTHERWISE,
         },
         (DeliveryStatus.DISCARDED,): {
+            Stage.PLACEHOLDER: _has("last_cause", Cause.NOT_STORED),
             Stage.WITHDRAWN: _any(_CANCELLED, _REVOKED),
             Stage.STOPPED: _has("last_cause", Cause.STOPPED),
             Stage.EXPIRED: _has("last_cause", Cause.EXPIRED),

@@ -19,14 +19,14 @@ from kombu.utils.objects import cached_property
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
-from django_outbox.brokers.celery.state import durable_apps, uses_outbox
-from django_outbox.conf import add_route
+from django_outbox.brokers.celery.state import durable_apps, running_handler, uses_outbox
+from django_outbox.conf import CALL_ROUTE, add_route
 from django_outbox.durable.calls.origin import enter_origin, leave_origin
 from django_outbox.durable.calls.task_classes import OutboxTask, adapt
+from django_outbox.encryption.hooks import call_markers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.startup.installation import check_app_is_installed
 from django_outbox.messages.policies import PublisherConfig
-from django_outbox.messages.routing import CELERY_TASKS, Kind, Route
 
 #: The base classes that Celery itself gives to tasks.
 _STOCK_TASKS = ("celery.app.task:Task", "celery.contrib.django.task:DjangoTask")
@@ -76,19 +76,22 @@ def send_through_outbox(app: Celery) -> None:
     compat.forget_cached_classes(app)
     intercept_sending(app)
     checks.register(_check_app_is_installed, "django_outbox")
-    add_route(
-        Route(f"{CELERY_TASKS}.#", publisher=CELERY_TASKS, kind=Kind.CELERY_TASK),
-        PublisherConfig("django_outbox.durable.calls.publisher.CallPublisher", {"APP": app}),
-    )
+    backend = "django_outbox.durable.calls.publisher.CallPublisher"
+    add_route(CALL_ROUTE, PublisherConfig(backend, {"APP": app}))
 
 
 def intercept_sending(app: Any) -> None:
     """Let this package decide whether each of the app's task calls is stored or sent."""
-    compat.replace_class(app, "amqp", partial(_extended, mixin=_Intercepts))
+    intercept_messages(app)
     compat.for_every_task(app, adapt)
     compat.for_every_backend(app, compat.subscribe_late)
     task_prerun.connect(enter_origin)
     task_postrun.connect(leave_origin)
+
+
+def intercept_messages(app: Any) -> None:
+    """Let this package see the app's task messages, and leave its tasks and its backend as they are."""
+    compat.replace_class(app, "amqp", partial(_extended, mixin=_Intercepts))
 
 
 def _caller(app: Celery) -> tuple[str, int]:
@@ -117,11 +120,11 @@ class _SendsThroughOutbox(_Intercepts):
     sends_through_outbox = True
 
 
-class DurableAMQP(_Intercepts, AMQP):
-    """Celery's ``app.amqp`` class, extended to store the calls of durable tasks."""
+class InterceptingAMQP(_Intercepts, AMQP):
+    """Celery's ``app.amqp`` class, extended to store the calls of handlers and of durable tasks."""
 
 
-class OutboxAMQP(_SendsThroughOutbox, DurableAMQP):
+class OutboxAMQP(_SendsThroughOutbox, InterceptingAMQP):
     """Celery's ``app.amqp`` class, extended to send task messages through the outbox."""
 
 
@@ -129,8 +132,8 @@ def _extended(amqp_cls: Any, mixin: type) -> Any:
     AMQP.send_task_message  # noqa: B018 - without it, every call would silently bypass the mixin
     if issubclass(amqp_cls, mixin):
         return amqp_cls
-    if amqp_cls in (AMQP, DurableAMQP):  # A spawned process must be able to import the class.
-        return DurableAMQP if mixin is _Intercepts else OutboxAMQP
+    if amqp_cls in (AMQP, InterceptingAMQP):  # A spawned process must be able to import the class.
+        return InterceptingAMQP if mixin is _Intercepts else OutboxAMQP
     return type(amqp_cls.__name__, (mixin, amqp_cls), {})
 
 
@@ -138,12 +141,29 @@ def _send_task_message(
     app: Any, send: Any, producer: Any, name: str, message: Any, **options: Any
 ) -> Any:
     __traceback_hide__ = True
+    for mark in call_markers:  # The call may be sent after its caller has ended.
+        mark(name, message.headers)
     route = partial(_store_or_send, app, send, producer, name, message, options)
+    if _is_for_other_broker(app, producer, name):
+        from django_outbox.durable.calls.other_broker import send_to_other_broker
+
+        route = partial(send_to_other_broker, app, send, producer, name, message, options)
+    elif handler := running_handler.get():
+        route = partial(handler.route, route, app, send, producer, name, message, options)
     if apps.models_ready and app in durable_apps:
         from django_outbox.durable.run import sending
 
         return sending(name, message, route)
     return route()
+
+
+def _is_for_other_broker(app: Any, producer: Any, name: str) -> bool:
+    may_be_stored = running_handler.get() or app in durable_apps or uses_outbox(app)
+    if not (may_be_stored and apps.models_ready) or name == WAKE_UP_TASK:
+        return False
+    from django_outbox.durable.calls.other_broker import is_for_other_broker
+
+    return is_for_other_broker(app, name, producer.connection)
 
 
 def _store_or_send(

@@ -36,49 +36,31 @@ class Bypass(StrEnum):
     """The reasons why a task call bypasses the outbox, as they appear in the metric and the log."""
 
     OUTSIDE_TRANSACTION = "outside_transaction"
-    SENT_BY_CELERY = "sent_by_celery"
     EXCLUDED = "excluded"
     RETRY = "retry"
+    OTHER_BROKER = "other_broker"
     NOT_MIGRATED = "not_migrated"
     DATABASE_DOWN = "database_down"
-    UNKNOWN_TASK = "unknown_task"
-    NO_SINGLE_QUEUE = "no_single_queue"
     TOO_LARGE = "too_large"
     UNUSABLE_TRANSACTION = "unusable_transaction"
-    OWN_STRATEGY = "own_strategy"
 
 
 _EXPLANATIONS: Final = {
     Bypass.OUTSIDE_TRANSACTION: (
-        logging.WARNING,
-        (
-            "it was made outside a transaction, for example in an on_commit callback. Set"
-            " OUTBOX['CELERY']['OUTSIDE_TRANSACTION'] to 'enqueue' to store such calls too"
-        ),
+        logging.INFO,
+        "it was made outside a transaction, and OUTBOX['CELERY']['OUTSIDE_TRANSACTION'] is 'send'",
     ),
-    Bypass.SENT_BY_CELERY: (logging.INFO, "beat or the main process of a worker made it"),
     Bypass.EXCLUDED: (logging.INFO, "the task is excluded"),
     Bypass.RETRY: (logging.INFO, "it retries or replaces a running task"),
+    Bypass.OTHER_BROKER: (logging.INFO, "it is for another broker than the app's"),
     Bypass.NOT_MIGRATED: (logging.WARNING, "the migrations of django_outbox are not applied yet"),
     Bypass.DATABASE_DOWN: (logging.WARNING, "the database is unreachable, or cannot write now"),
-    Bypass.UNKNOWN_TASK: (
-        logging.WARNING,
-        (
-            "neither this process nor the database knows a durable task of that name. If it is one of"
-            " this project's tasks, run migrate. Otherwise list it in OUTBOX['CELERY']['EXCLUDE']"
-        ),
-    ),
-    Bypass.NO_SINGLE_QUEUE: (
-        logging.WARNING,
-        (
-            "it is a broadcast, or its exchange and routing key do not lead to exactly one of the app's"
-            " queues. Route it to a queue whose name has at most 100 characters, or list it in"
-            " OUTBOX['CELERY']['EXCLUDE']"
-        ),
-    ),
     Bypass.TOO_LARGE: (
         logging.WARNING,
-        "it is too large for the database. On MySQL and MariaDB, raise max_allowed_packet",
+        (
+            "it is too large for the database. Pass less data, raise max_allowed_packet on MySQL and"
+            " MariaDB, or list the task in OUTBOX['CELERY']['EXCLUDE']"
+        ),
     ),
     Bypass.UNUSABLE_TRANSACTION: (
         logging.WARNING,
@@ -86,10 +68,6 @@ _EXPLANATIONS: Final = {
             "its transaction has failed or is read-only, and no second connection can write beside"
             " it. Call the task after the atomic() block"
         ),
-    ),
-    Bypass.OWN_STRATEGY: (
-        logging.WARNING,
-        ("a task with its own Strategy cannot be durable. List it in OUTBOX['CELERY']['EXCLUDE']"),
     ),
 }
 
@@ -117,9 +95,8 @@ def reason_to_bypass(
     that ``is_durable``.
 
     :raises InvalidKey: The call has a key, but the task is excluded.
-    :raises NotInTransaction: The call would bypass the outbox because no transaction is open, and
-        ``OUTSIDE_TRANSACTION`` is ``"error"``. Calls from a Celery worker, beat or a migration
-        never raise this.
+    :raises NotInTransaction: No transaction is open, and ``OUTSIDE_TRANSACTION`` is ``"error"``.
+        Calls from a Celery worker, beat or a migration never raise this.
     """
     if state.is_resending() and (not is_durable or database_for(outbox_alias()).is_in_transaction):
         return Bypass.RETRY
@@ -129,17 +106,16 @@ def reason_to_bypass(
             raise InvalidKey(fitting_topic(CELERY_TASKS, task), "key", reason)
         return Bypass.EXCLUDED
     database, outside = database_to_write(), outbox_settings().celery.outside_transaction
-    if not (database.is_in_transaction or outside == "enqueue" or has_key):
-        is_in_task = app.current_worker_task is not None
-        is_by_celery = not is_in_task and state.is_worker_or_beat()
+    if not (database.is_in_transaction or has_key):
+        if outside == "send" and not is_durable:
+            return Bypass.OUTSIDE_TRANSACTION
         # A migration cannot always open a transaction, and old migrations are not edited.
-        if outside == "error" and not (is_in_task or is_by_celery or state.is_migrating()):
+        is_by_celery = app.current_worker_task is not None or state.is_worker_or_beat()
+        if outside == "error" and not (is_by_celery or state.is_migrating()):
             require_transaction(fitting_topic(CELERY_TASKS, task))
-        if not is_durable:
-            return Bypass.SENT_BY_CELERY if is_by_celery else Bypass.OUTSIDE_TRANSACTION
     # If the database is down, storing the call fails too, and the caller handles that.
     with suppress(DatabaseError):
-        if lacks_tables(database.alias, is_durable=is_durable):
+        if lacks_tables(database.alias, is_durable=is_durable or not state.uses_outbox(app)):
             return Bypass.NOT_MIGRATED
     return None
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
-from functools import partial
+from functools import cached_property, partial
 from time import monotonic
 from typing import Any, Final
 from uuid import UUID
@@ -17,6 +18,7 @@ from kombu.transport.native_delayed_delivery import (
 )
 
 from django_outbox.brokers.celery.connecting import connected
+from django_outbox.brokers.celery.connection import CeleryConnection
 from django_outbox.brokers.celery.events.publisher import CeleryOptions, TaskPublisher
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.outgoing import (
@@ -26,7 +28,7 @@ from django_outbox.brokers.celery.outgoing import (
     TaskRoute,
     entities_from_text,
 )
-from django_outbox.brokers.rabbitmq.publisher import DEFAULT_CONFIRM_TIMEOUT
+from django_outbox.brokers.rabbitmq.publisher import DEFAULT_CONFIRM_TIMEOUT, RabbitMQOptions
 from django_outbox.causes import Cause
 from django_outbox.conf import Problem, seconds
 from django_outbox.durable.calls.storing import StoredCall, stored_call
@@ -57,7 +59,7 @@ _TIMEOUT: Final = 4
 class CallPublisher(TaskPublisher):
     """The publisher with which the relay sends stored Celery task calls to the broker.
 
-    ``send_through_outbox`` configures it.
+    ``send_through_outbox`` configures it. Without that, ``StandbyPublisher`` creates it when it is needed.
     """
 
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
@@ -144,6 +146,11 @@ class CallPublisher(TaskPublisher):
             headers = {**headers, bucket_of(message.aggregate_id): True}
         return TaskCall(message, address, headers, properties, call.body, call.is_mandatory)
 
+    @cached_property
+    def _rabbitmq_options(self) -> RabbitMQOptions:
+        options = super()._rabbitmq_options
+        return replace(options, connection=CeleryConnection.of(self._app, options.connection))
+
     def _entities(self, call: StoredCall) -> tuple[Entity, ...]:
         """Return the queues and exchanges that Celery would have declared for the call."""
         if call.declare:
@@ -217,9 +224,9 @@ def _address(call: StoredCall, declare: tuple[Entity, ...]) -> TaskRoute:
     """Return the exchange and routing key to which a stored task message must be sent.
 
     The result also holds ``declare``, the queues and exchanges to declare before sending. Celery's
-    routing for delayed delivery is removed, because the message already waited in the outbox.
+    routing for delayed delivery is removed if the message has already waited in the outbox.
     """
-    if call.exchange == _DELAYED_EXCHANGE:
+    if call.exchange == _DELAYED_EXCHANGE and not call.is_delayed_by_broker:
         return TaskRoute(
             CELERY_DELAYED_DELIVERY_EXCHANGE, DELAY_PREFIX.sub("", call.routing_key), declare
         )

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import lru_cache, partial
@@ -28,10 +28,9 @@ from kombu.utils import json
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.outgoing import Entity, encoded, entities_to_text
 from django_outbox.conf import outbox_settings
-from django_outbox.context import current_context, uncommitted_consumer
-from django_outbox.databases import Database, database_for, outbox_alias, set_to
+from django_outbox.context import current_context
+from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.clock import as_utc
-from django_outbox.databases.event_loops import is_async
 from django_outbox.databases.parking import is_parked_time
 from django_outbox.databases.rows import NewMessage
 from django_outbox.durable.calls.bypass import reason_to_bypass, report_bypass
@@ -56,6 +55,7 @@ from django_outbox.messages.routing import (
 )
 from django_outbox.models import OutboxMessage
 from django_outbox.observers import carried_headers
+from django_outbox.parts import should_encrypt
 from django_outbox.producer.draft import stored_aggregate_type, uuid7
 from django_outbox.producer.storing import insert
 from django_outbox.producer.validation import byte_length, headers_of, identifier_of, json_text
@@ -85,9 +85,8 @@ def send_task_message(
         report_bypass(name, reason)
         return send(producer, name, message, **options)
     call = capture(send, producer, name, message, options)
-    fields = _destination(app, call.declared)
-    is_encrypted = outbox_settings().celery.seal
-    new = new_call(call, Kind.CELERY_TASK, fields, keyed, is_encrypted=is_encrypted)
+    is_encrypted = should_encrypt(outbox_settings().celery.seal)
+    new = call_for_broker(app, call, keyed, is_encrypted=is_encrypted)
     if reason := write_call(database_for(outbox_alias()), new):
         report_bypass(name, reason)
         return send(producer, name, message, **options)
@@ -100,7 +99,6 @@ class Captured:
 
     task: str
     details: Mapping[str, Any] = field(repr=False)
-    """The task's metadata. Celery's protocol 1 has it in the body, and protocol 2 in the headers."""
     message: dict[str, Any] = field(repr=False)
     """The fields of a ``StoredCall``, with the body in base64."""
     declared: list[Entity]
@@ -131,11 +129,23 @@ def capture(
         producer.connection, is_mandatory=not isinstance(options.get("queue"), Broadcast)
     )
     events = SimpleNamespace(publish=kept.keep_event)
-    # A call needs no warning if it is stored in the handler's transaction, which async code is not in.
-    with nullcontext() if is_async() else set_to(uncommitted_consumer, ""):
-        send(kept, name, message, **{**options, "retry": False, "event_dispatcher": events})
-    details = message.headers if "id" in message.headers else message.body
-    return Captured(name, details, kept.message, kept.declared)
+    send(kept, name, message, **{**options, "retry": False, "event_dispatcher": events})
+    return Captured(name, details_of(message), kept.message, kept.declared)
+
+
+def details_of(message: Any) -> Mapping[str, Any]:
+    """Return a task message's metadata. Celery's protocol 1 has it in the body, and protocol 2 in the headers."""
+    details: Mapping[str, Any] = message.headers if "id" in message.headers else message.body
+    return details
+
+
+def call_for_broker(
+    app: Any, call: Captured, keyed: KeyedCall | None, *, is_encrypted: bool
+) -> NewCall:
+    """Build the outbox row of a call that a relay sends to the broker as Celery would have."""
+    __traceback_hide__ = True
+    fields = _destination(app, call.declared)
+    return new_call(call, Kind.CELERY_TASK, fields, keyed, is_encrypted=is_encrypted)
 
 
 def _destination(app: Any, declared: Sequence[Entity]) -> dict[str, str | None]:
@@ -379,6 +389,8 @@ class StoredCall:
 
     It is given as its content type, its encoding and its bytes in base64.
     """
+    is_delayed_by_broker: bool = False
+    """Whether the call is sent before its countdown ends, instead of waiting in the outbox."""
 
     def arguments(self) -> dict[str, Any]:
         """Return the ``args`` and ``kwargs``, to show them to an operator.

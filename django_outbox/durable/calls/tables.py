@@ -14,9 +14,9 @@ from django.core import checks
 
 from django_outbox.brokers.celery import state
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.failures import has_keyring
 from django_outbox.durable.calls.side_connection import outside_event_loop
 from django_outbox.encryption.keys.fingerprints import lacks_fingerprint_table
+from django_outbox.parts import has_keyring, should_encrypt
 
 
 def may_precede_migrations() -> bool:
@@ -36,5 +36,5 @@ def lacks_tables(alias: str, *, is_durable: bool) -> bool:
 def _inspect(alias: str, is_durable: bool) -> bool:
     if not state.has_outbox_table(alias):
         return True
-    is_encrypted = outbox_settings().celery.seal or (is_durable and has_keyring())
+    is_encrypted = should_encrypt(outbox_settings().celery.seal) or (is_durable and has_keyring())
     return is_encrypted and lacks_fingerprint_table(alias)

@@ -11,7 +11,7 @@ Celery's first message protocol lacks the header ``retries``.
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import Any, Final
 
 from celery import Task
 from celery.contrib.django.task import DjangoTask
@@ -19,6 +19,8 @@ from django.db import transaction
 
 from django_outbox.brokers.celery.state import is_for_commit, resending, uses_outbox
 from django_outbox.databases import database_for, outbox_alias, set_to
+
+_LOCKING_PACKAGES: Final = ("celery_once", "celery_singleton")
 
 
 class _RetriesDirectly(Task):  # type: ignore[type-arg] # generic in the stubs only
@@ -86,12 +88,12 @@ class OutboxTask(DjangoTask, _RetriesDirectly):  # type: ignore[type-arg] # gene
 
 
 def is_for_outbox(app: Any, task: str) -> bool:
-    """Return whether the task is durable, or belongs to an app that sends its calls through the outbox."""
+    """Return whether ``DURABLE`` covers the task, or its app sends all calls through the outbox."""
     if uses_outbox(app):
         return True
-    from django_outbox.durable.matching import is_durable
+    from django_outbox.durable.matching import is_stored
 
-    return is_durable(app, task)
+    return is_stored(app, task)
 
 
 def _is_stored_now(task: Any) -> bool:
@@ -127,6 +129,11 @@ def acts_when_called(task: Any) -> bool:
         if cls not in DjangoTask.__mro__
         for name in ("delay", "apply_async")
     )
+
+
+def takes_a_lock(task: Any) -> bool:
+    """Return whether the task's class is from a package that takes a lock when the task is called."""
+    return any(cls.__module__.partition(".")[0] in _LOCKING_PACKAGES for cls in type(task).__mro__)
 
 
 def adapt(task: Any) -> None:

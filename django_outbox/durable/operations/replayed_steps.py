@@ -9,7 +9,6 @@ from typing import Any, Final, NamedTuple
 from django.db.models import Q
 
 from django_outbox.databases.rows import chunks
-from django_outbox.deliveries.recovery.rules import Rule, Verb, ruled
 from django_outbox.deliveries.recovery.stages import WAS_INTERRUPTED, Stage, in_stage
 from django_outbox.durable.operations.chords import chord_text
 from django_outbox.durable.operations.reading import read_call
@@ -99,7 +98,7 @@ def risks_of_replay(calls: Messages) -> Iterator[str]:
     for ids in id_chunks(calls):
         own = every_message().filter(id__in=ids).values_list("message_id", flat=True)
         rows = Delivery.objects.using(own.db).filter(message_id__in=list(own))
-        revoked += rows.filter(ruled(Verb.RESEND, Delivery, Rule.IF_NAMED)).count()
+        revoked += rows.filter(in_stage(Delivery, Stage.REVOKED)).count()
         unfinished = rows.exclude(status=DeliveryStatus.DONE)
         interrupted += unfinished.filter(WAS_INTERRUPTED.where).count()
     if revoked:

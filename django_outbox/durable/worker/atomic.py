@@ -11,19 +11,21 @@ from celery.exceptions import Ignore
 from django.db import Error as DatabaseError
 from kombu.exceptions import EncodeError
 
-from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.state import is_worker_or_beat
 from django_outbox.consumers.commit import effect_transaction
 from django_outbox.consumers.early_commits import RefusingEarlyCommit
 from django_outbox.context import uncommitted_consumer
 from django_outbox.databases import Database, compat, set_to
 from django_outbox.databases.connection_cache import watched_connection
+from django_outbox.databases.guarding import Remedies, TransactionGuard
 from django_outbox.durable import rows
 from django_outbox.durable.consumer import CONSUMER
-from django_outbox.durable.run import Run, in_transaction
+from django_outbox.durable.run import Run, ending_with_retry, in_transaction
 from django_outbox.durable.worker.settling import record
 from django_outbox.exceptions import MessageInProgress
 from django_outbox.messages import Message
+
+_REMEDIES = Remedies(without_transaction="remove the task's atomic=True")
 
 
 class TaskTransaction:
@@ -55,10 +57,8 @@ class TaskTransaction:
             early_commit.begin([message])
             savepoint = database.begin_effect()
             self.has_begun = True
-            with set_to(uncommitted_consumer, run.task.name):
-                returned = function()
-            if run.retry is not None:
-                _warn_of_retry(run)
+            with set_to(uncommitted_consumer, run.task.name), TransactionGuard(database, _REMEDIES):
+                returned = ending_with_retry(run.task, function)
             if run.owed:
                 rows.CallRow(database, message.id).keep_returned(encoded_result(run, returned))
                 self.has_value = True
@@ -78,16 +78,6 @@ class TaskTransaction:
             raise
         self.is_committed = True
         return returned
-
-
-def _warn_of_retry(run: Run) -> None:
-    # A rollback would break a task that commits one part of its work in each run.
-    logger.warning(
-        "%s has called self.retry() and then returned, so its changes commit and it also runs again."
-        " To roll them back, let the task end with the exception Retry.",
-        run.task.name,
-        extra={"event": "task_commits_and_retries", "task": run.task.name},
-    )
 
 
 def encoded_result(run: Run, value: Any) -> list[str]:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from time import monotonic, sleep
 from typing import Any, Final
 
@@ -36,6 +37,7 @@ from django_outbox.consumers.policy import (
     wait_for_new_code,
 )
 from django_outbox.consumers.registry import Consumer
+from django_outbox.consumers.replies import checking_replies
 from django_outbox.databases.errors import (
     is_retryable,
     is_transient,
@@ -77,6 +79,7 @@ from django_outbox.exceptions import (
     PartlyCommitted,
     PostponeMessage,
     UnknownTask,
+    UnsafeWrite,
     is_interrupt,
 )
 from django_outbox.foundation.logs import class_name
@@ -295,6 +298,7 @@ class DurableAttempt(Attempt):
         if run.has_earlier_result:
             return run.returned
         run.request["delivery_info"]["redelivered"] = self._runs > 1
+        function = partial(_with_checked_replies, run.task.name, function)
         try:
             return self._transaction.call(run, function) if is_atomic(run.task) else function()
         except Exception as error:
@@ -455,7 +459,9 @@ def _ending_of(run: Run) -> Ending:
     if run.error is None:
         return Ending.RETURNED if run.has_returned else Ending.NOT_BEGUN
     error = failures.cause_of(run.error) if isinstance(run.error, _Again) else run.error
-    if isinstance(error, PartlyCommitted):  # It may have replaced a request for a retry.
+    if isinstance(
+        error, PartlyCommitted | UnsafeWrite
+    ):  # It may have replaced a request for a retry.
         return Ending.RAISED
     if isinstance(error, Ignore | HandlerStopped):
         return Ending.EXCUSED if isinstance(error, Ignore) else Ending.RAISED
@@ -490,3 +496,10 @@ def _may_repeat(task: Any, why: Failed) -> bool:
             acknowledges = task.acks_on_failure_or_timeout
         return bool(task.acks_late and not acknowledges)
     return bool(is_atomic(task) or task.acks_late or getattr(task, "retry_on_worker_lost", False))
+
+
+def _with_checked_replies(task: str, function: Callable[[], Any]) -> Any:
+    """Call the task's function, and refuse a replaced reply before Celery stores a result."""
+    __traceback_hide__ = True
+    with checking_replies(task):
+        return function()

@@ -15,6 +15,7 @@ from django_outbox.consumers.inbox import failure_of
 from django_outbox.consumers.policy import Failed, Failure
 from django_outbox.databases.errors import lost_connection
 from django_outbox.durable.worker.outcomes import Fault
+from django_outbox.encryption.exceptions import JournalError
 from django_outbox.exceptions import HandlerStopped, MalformedMessage, PostponeMessage
 from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.logs.error_details import error_message
@@ -76,7 +77,10 @@ def failure_in_task(error: BaseException, alias: str) -> Failed:
         return failed
     details = error_message(error)
     report = report_of(error)
-    own = Failed(Failure.RAISED, class_name(error), None, details, report=report)
+    reason = class_name(error)
+    if isinstance(error, JournalError):  # Its text says what to do, and has no personal value.
+        reason = f"{reason}: {failed.reason}"
+    own = Failed(Failure.RAISED, reason, None, details, report=report)
     return replace(own, exception=type(error))
 
 

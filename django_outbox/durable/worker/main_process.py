@@ -71,10 +71,8 @@ class DurableMainProcess(MainProcess):
     def receive(
         self, kwargs: Mapping[str, Any], ack: Callable[[], Any], callbacks: Any, priority: int = 0
     ) -> bool:
-        """Also take care of envelopes, markers, and the wake-ups for durable calls."""
+        """Take care of envelopes, markers, and the wake-ups for durable calls."""
         __traceback_hide__ = True
-        if super().receive(kwargs, ack, callbacks, priority):
-            return True
         if kwargs.get("name") != DURABLE_CONSUMER:
             return False
         outbox = OutboxTable(kwargs["database"], kwargs["tenant"])

@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Final
@@ -23,7 +22,6 @@ from django_outbox.consumers.history.table import Batch, Contended, MinuteRows
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import EPOCH, read_clock
 from django_outbox.databases.outboxes import OutboxTable
-from django_outbox.durable.calls.storing import stored_call
 from django_outbox.durable.envelopes import Envelope
 from django_outbox.durable.worker.settling import is_recorded
 from django_outbox.messages.routing import DURABLE_CONSUMER, pattern_regex
@@ -98,28 +96,19 @@ def _remembered_for(topic: str) -> timedelta:
 
 def log_missing(envelope: Envelope, alias: str) -> None:
     """Log that the call does not run, because it is not in this database."""
-    task_id = _task_id_in(envelope)
     logger.error(
         "Task %s[%s] does not run, because its call is not in the database %r. If a failover or a"
         " restore has lost it, call the task again if you still need it. If a project with another"
         " database also uses the queue %r, give each project its own queues.",
         envelope.task,
-        task_id,
+        envelope.task_id,
         alias,
         envelope.queue,
         extra={
             "event": "call_missing",
             "task": envelope.task,
-            "task_id": task_id,
+            "task_id": envelope.task_id,
             "message_id": str(UUID(envelope.id)),
             "queue": envelope.queue,
         },
     )
-
-
-def _task_id_in(envelope: Envelope) -> str:
-    """Return Celery's id for the call. Release 0.7.0 sends it only inside the copy."""
-    __traceback_hide__ = True
-    with suppress(Exception):  # There may be no copy, or no key for it.
-        return envelope.task_id or str(stored_call(envelope.message).headers["id"])
-    return f"message {UUID(envelope.id)}"

@@ -80,10 +80,10 @@ class Ended:
         if isinstance(result, Processed):
             return Ack(result)
         if self.outcome is RunOutcome.FAILED:
-            return GiveUp(result.reason, result.cause.value, result.details)
+            return GiveUp(result.reason, result.cause.value)
         if self.outcome is RunOutcome.WAIT:
             return Postpone(self.delay, result.reason, cause=result.cause.value)
-        return RetryLater(self.delay, result.reason, result.cause.value, result.details)
+        return RetryLater(self.delay, result.reason, result.cause.value)
 
 
 def record(database: Database, message: Message) -> bool:
@@ -164,7 +164,7 @@ def _store_failure(lease: LeasedDelivery, message: Message, ended: Ended, failed
         row.keep_returned(ended.returned)
     for call in ended.calls:
         call.new.write(database)
-    reason = failed.full_reason
+    reason = failed.reason
     cause = failed.cause
     if ended.outcome is RunOutcome.FAILED:
         status = DeliveryStatus.DISCARDED if cause in DISCARDING else DeliveryStatus.DEAD

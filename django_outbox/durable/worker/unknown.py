@@ -179,8 +179,8 @@ class UnknownTasks:
             self._recovery.follow(list(released))
 
     def _may_be_known(self, task: _QueuedTask) -> bool:
-        """Return whether a live worker of the queue has the task, or is too old to report its tasks."""
+        """Return whether a live worker of the queue has the task."""
         return any(
-            each.celery_tasks is None or checksum_of(task.topic) in each.celery_tasks
+            checksum_of(task.topic) in (each.celery_tasks or ())
             for each in readers_of(self._alias, task.queue)
         )

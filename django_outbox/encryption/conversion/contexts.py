@@ -25,6 +25,8 @@ from django_outbox.encryption.rotation import FieldSource, Rewrite, Task
 class FormerContextSource(FieldSource):
     """Counts and converts the values of one column that have one of the ``former`` contexts."""
 
+    renews_tags = False
+
     def __init__(self, field: EncryptedField, former: Sequence[str]) -> None:
         super().__init__(field)
         self._contexts = [field.seal_context, *former]

@@ -23,6 +23,7 @@ from django.db.migrations import operations as ops
 from django.db.migrations.loader import MigrationLoader
 
 from django_outbox.encryption.conversion.alterations import capacity, damage, exposure
+from django_outbox.encryption.conversion.collations import lost_comparison
 from django_outbox.encryption.conversion.lineage import Lineage, in_order, key_of, runs_code
 from django_outbox.encryption.conversion.results import Results, is_migrated
 from django_outbox.encryption.databases import lock_before_altering
@@ -38,7 +39,7 @@ _ATTRIBUTE = "outbox_encryption_guard"
 
 
 class AlterationRefused(CommandError):
-    """Raised by ``migrate`` instead of altering a column whose values would be lost."""
+    """Raised by ``migrate`` instead of altering a column whose values would be lost or missed."""
 
 
 class ValuesUnreadable(CommandError):
@@ -170,6 +171,7 @@ class Guard:
             lock_before_altering(connections[self.using], model._meta.db_table)
         if problem := self._damage(model, old, new):
             raise self._refusal(migration, "The column was not changed.", problem)
+        self._check_comparison(migration, "The column was not changed.", model, old, new)
         if warning := exposure(model, old, new, self.using):
             self.stdout.write(f"\nWarning: {warning}\n")
 
@@ -182,6 +184,18 @@ class Guard:
             ]
             if problem := self._damage(old.model, old, new, dropped):
                 raise self._refusal(each.migration, outcome, problem)
+            self._check_comparison(each.migration, outcome, old.model, old, new)
+
+    def _check_comparison(
+        self, migration: Migration, outcome: str, model: Any, old: Any, new: Any
+    ) -> None:
+        if self.backwards or self.results is None:
+            return
+        if problem := lost_comparison(model, old, new, self.results.lineage, self.using):
+            raise AlterationRefused(
+                f"Applying {migration} would make lookups miss rows in the database"
+                f" {self.using!r}. {outcome}\n{problem}"
+            )
 
     def _changes(
         self, alterations: Iterable[_Alteration], apps: Any

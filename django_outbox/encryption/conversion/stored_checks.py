@@ -29,8 +29,8 @@ def check_stored(databases: Sequence[str] | None = None, **kwargs: Any) -> list[
     """Check on a sample of stored values that each encrypted field can decrypt and find them.
 
     Decryption fails if the field's context (the column name that its values were encrypted for) has
-    changed, for example after a rename. Lookups miss rows if the blind index's normalisers (the
-    rules for which values count as equal) have changed.
+    changed, for example after a rename. Lookups miss rows if the function of a blind index's part
+    has changed without a new version.
 
     This check runs only with ``check --database`` and ``migrate``.
     """
@@ -86,11 +86,6 @@ def _inspect(
     sample = samples.tokens(field, alias)
     contexts.update(samples.contexts_of(field, sample, lineage.contexts, alias).values())
     contexts.discard(samples.DAMAGED)
-    index, first = field.blind_index, lineage.column_of(field).first
-    before = first.indexes.get("default") if first else None
-    # While a migration of the normalisers is pending, all values are checked and not a sample.
-    if index and before and before != (index.label, index.normalisers):
-        return check_tags(field, FieldSource(field).stored(alias), alias, is_pending=True)
     return check_tags(field, sample.values(), alias)
 
 
@@ -196,44 +191,30 @@ def reencrypt_hint(name: str, contexts: Collection[str]) -> str:
 # Tags.
 
 
-def check_tags(
-    field: EncryptedField, stored: Iterable[str], alias: str, *, is_pending: bool = False
-) -> Iterator[CheckMessage]:
-    """Report stored values that a blind index would miss. ``is_pending`` is true before its migration."""
+def check_tags(field: EncryptedField, stored: Iterable[str], alias: str) -> Iterator[CheckMessage]:
+    """Report the tags of removed indexes, and those that a part's function no longer computes."""
     source, indexes = FieldSource(field), field.blind_indexes.values()
     if any(normalisers.unknown(each.normalisers) or list(check_part(each)) for each in indexes):
         return  # Reported by the check of the index.
     # With the name of a column, the command would leave out its history tables.
     hint = "Run: manage.py outbox_reencrypt --index"
     labels = {index.label for index in indexes}
-    unindexed, has_leftovers = set(), False
+    computed = [index for index in indexes if index.part.kind == "function"]
+    has_leftovers = False
     for raw in filter(crypto.is_well_formed, stored):
         tags = crypto.parse(raw).tags
         named = tags.by_label()
         has_leftovers |= not named.keys() <= labels
-        right = source.right_tags(raw, alias) if indexes else []
-        for index in indexes if right else ():
-            if not (index.label in named if index.is_named else tags.tag):
-                unindexed.add(index)
-            # If the tag's key was removed from the keyring, the check of the keys reports that.
-            elif tags.kid in conf.keyring(conf.INDEX).keys and not any(
-                each.by_label()[index.label] == named[index.label]
-                if index.is_named
-                else each.tag == tags.tag
-                for each in right
-            ):
-                rule = "another version of its part" if index.is_named else "other normalisers"
+        right = source.right_tags(raw, alias) if computed else []
+        same_key = [each.by_label() for each in right if each.kid == tags.kid]
+        for index in computed if same_key else ():
+            if index.label in named and named[index.label] != same_key[0][index.label]:
                 text = (
-                    f"{label_of(index)}: the stored values were indexed with {rule} or another key."
-                    " Lookups would miss them, and duplicates would not be detected."
+                    f"{label_of(index)}: the stored values were indexed with another version of its"
+                    " part. Lookups would miss them, and duplicates would not be detected."
                 )
-                # Before a migration, other columns may be missing. Each table gets its own error.
-                yield finding("E032", text, f"{hint} {source.name}" if is_pending else hint, index)
+                yield finding("E032", text, hint, index)
                 return
-    for index in sorted(unindexed):
-        effect = "are slow or refused" if index.is_named else "do not find them"
-        text = f"{label_of(index)}: some values are not indexed yet, so lookups {effect}."
-        yield finding("W031", text, hint, index)
     if has_leftovers:
         text = (
             f"{label_of(field)}: some values still have tags of a removed or changed blind index."

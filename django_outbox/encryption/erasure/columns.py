@@ -11,13 +11,14 @@ from typing import Any, NamedTuple
 from django.apps import apps
 from django.contrib.auth import get_user_model
 from django.db import connections, router, transaction
-from django.db.models import AutoField, F, Model, Q, QuerySet
+from django.db.models import AutoField, CharField, F, Model, Q, QuerySet, TextField
 from django.db.models.lookups import Contains, Exact
 from django.utils.translation import gettext, gettext_noop
 
 from django_outbox.encryption import crypto
 from django_outbox.encryption.blind_index import BlindIndexField
-from django_outbox.encryption.erasure import history, ids, moves
+from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.erasure import history, ids, moves, owners
 from django_outbox.encryption.erasure.fields import subject_named
 from django_outbox.encryption.erasure.keys import RETIRED, database_problem
 from django_outbox.encryption.erasure.places import Erasure, Person
@@ -26,6 +27,7 @@ from django_outbox.encryption.exceptions import (
     ErasureRefused,
     InvalidSubject,
     KeyDestroyed,
+    KeyringError,
     SubjectErased,
     UnknownKey,
 )
@@ -51,7 +53,7 @@ _NAMED = 20
 class _Owner(Enum):
     #: The row has the person's id.
     PERSON = auto()
-    #: The value is encrypted with the person's key, and its row has lost its id.
+    #: The value is encrypted with the person's key, and its row has lost its id or has a placeholder's.
     ORPHAN = auto()
     #: The value is encrypted with the person's key, but its row now has another person's id, or its
     #: field no longer names this kind of subject.
@@ -166,6 +168,31 @@ class Columns:
         return {model._meta.label: list(_rows(model, own, person)) for model, own in rows.items()}
 
 
+def texts_of(person: Person) -> Iterator[str]:
+    """Yield the person's readable values in text fields, including those of history tables."""
+    __traceback_hide__ = True
+    for field in _fields_for(person):
+        if not isinstance(field, CharField | TextField):
+            continue
+        values = _of(_values(field, person), _Owner.PERSON, _Owner.ORPHAN)
+        for part in in_chunks(each.pk for each in values if each.is_readable()):
+            rows = all_rows(field.model, person.using).filter(pk__in=part)
+            for raw in rows.values_list(stored_text(field), flat=True):
+                yield from _text_in(field, column_text(raw or ""), person.using)
+
+
+def _text_in(field: Any, raw: str, using: str) -> list[str]:
+    __traceback_hide__ = True
+    try:
+        if field.is_clear(raw, using):
+            return [str(field.read_plaintext(raw))]
+        return [field.decrypt(raw, keyring(), using).decode(errors="replace")]
+    except KeyringError:
+        raise  # After the erasure, nothing could find the person's mail any more.
+    except EncryptionError:
+        return []
+
+
 def has_own_row(person: Person) -> bool:
     """Return whether the person's id is in a table with one row for each person, such as the users."""
     for field in _fields_for(person):
@@ -183,11 +210,16 @@ def has_id_from_sequence(person: Person) -> bool:
     return any(isinstance(each, AutoField) for each in origins)
 
 
-def has_rows(person: Person) -> bool:
-    """Return whether any row has the person's id."""
+def rows_of(person: Person) -> Iterator[QuerySet[Any]]:
+    """Yield the rows that have the person's id, for each column that can hold it."""
     columns = {subject_column(field) for field in _fields_for(person)}
     columns |= set(map(ids.origin_of, columns))
-    return any(_rows_with_id(each, person).exists() for each in columns)
+    return (_rows_with_id(each, person) for each in columns)
+
+
+def has_rows(person: Person) -> bool:
+    """Return whether any row has the person's id."""
+    return any(rows.exists() for rows in rows_of(person))
 
 
 def lacks_rows(person: Person) -> bool:
@@ -305,6 +337,8 @@ def _owner(
         return _Owner.OTHER
     named = named_subject(field, identifier)
     if key_id in person.key_ids:
+        if named and owners.is_left_to_placeholder(field, person.subject, named, person.using):
+            return _Owner.ORPHAN
         return {person.subject: _Owner.PERSON, None: _Owner.ORPHAN}.get(named, _Owner.OTHER)
     tenant = None if key is None else key.tenant
     is_ours = tenant == person.tenant or not may_be_of_other_tenant(field.model)
@@ -362,7 +396,7 @@ def _refuse_values_of_others(person: Person, found: _Found) -> None:
                     "If the values now describe that person, run outbox_reencrypt first, which"
                     " encrypts each value with the key of the person in its row."
                 )
-                if _has_placeholder(subject_column(field)):
+                if owners.on_delete_of(field):
                     advice = (
                         "If on_delete gave the rows to a placeholder, do NOT re-encrypt them, because"
                         f" the values would survive. Run update({field.name}=Erased()) on the rows"
@@ -385,15 +419,6 @@ def _refuse_values_of_others(person: Person, found: _Found) -> None:
                 place=label_of(field),
                 pk=others[0].pk,
             )
-
-
-def _has_placeholder(column: Any) -> bool:
-    """Return whether deleting a person gives their rows to somebody else."""
-    on_delete = column.remote_field.on_delete if column.is_relation else None
-    # Only the function that SET() returns has deconstruct(). Django 6.1 adds DB_SET_DEFAULT.
-    return hasattr(on_delete, "deconstruct") or getattr(on_delete, "__name__", "").endswith(
-        "SET_DEFAULT"
-    )
 
 
 def _refuse_other_spellings(person: Person, found: _Found, *, had_key: bool) -> None:
@@ -499,8 +524,8 @@ def _moved_away(person: Person) -> dict[str, str]:
         " on_delete gave them to a placeholder, overwrite the values with Erased()."
     )
     later = moves.later_keys(person.key_ids, person.using)
-    owners = {label: _owners(keys, person) for label, keys in later.items()}
-    return {label: text % {"subjects": names} for label, names in owners.items() if names}
+    listed = {label: _owners(keys, person) for label, keys in later.items()}
+    return {label: text % {"subjects": names} for label, names in listed.items() if names}
 
 
 def _owners(keys: list[SubjectKey], person: Person) -> str:

@@ -22,6 +22,7 @@ from django_outbox.encryption.erasure.erasing import clean, destroy, never_reach
 from django_outbox.encryption.erasure.fields import rows_with_keys
 from django_outbox.encryption.erasure.keys import RETIRED, has_keys, keys_alias
 from django_outbox.encryption.erasure.places import Erasure, Person
+from django_outbox.encryption.erasure.restored_keys import erasing
 from django_outbox.encryption.exceptions import DecryptionFailed, ErasureRefused, KeyDestroyed
 from django_outbox.encryption.fields import encrypted_fields
 from django_outbox.encryption.guards.queries import label_of
@@ -153,6 +154,7 @@ def refuse_keys_in_use(keys: QuerySet[SubjectKey]) -> None:
                     )
 
 
+@erasing()
 def erase_person(tenant: str, subject: Subject, *, dry_run: bool, scrub: bool) -> Erasure:
     """Destroy the keys of one result of ``persons_of()``. No tenant may be active.
 
@@ -161,6 +163,8 @@ def erase_person(tenant: str, subject: Subject, *, dry_run: bool, scrub: bool) -
     """
     using, report = keys_alias(), Erasure(subject, dry_run)
     journal.storage()
+    if not dry_run:
+        journal.refuse_unwritable(tenant)
     with transaction.atomic(using=using):
         rows = subject_keys.rows_of(subject.digest(tenant), using, lock=not dry_run)
         living = [row for row in rows if row.wrapped]

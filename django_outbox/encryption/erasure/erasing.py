@@ -17,7 +17,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from django.core.serializers.json import DjangoJSONEncoder
 from django.db import transaction
 from django.utils import timezone
 from django.utils.functional import Promise
@@ -33,6 +32,7 @@ from django_outbox.encryption.erasure import (
     subject_erasing,
 )
 from django_outbox.encryption.erasure import keys as subject_keys
+from django_outbox.encryption.erasure.admin_log import AdminLog
 from django_outbox.encryption.erasure.columns import (
     Columns,
     has_rows,
@@ -41,12 +41,19 @@ from django_outbox.encryption.erasure.columns import (
     subject_fields,
 )
 from django_outbox.encryption.erasure.places import Erasure, PartlySearched, Person, Place
+from django_outbox.encryption.erasure.restored_keys import (
+    erasing,
+    list_again,
+    refuse_lost,
+    refuse_restored,
+)
 from django_outbox.encryption.erasure.uncovered import report_uncovered, uncovered
-from django_outbox.encryption.exceptions import InvalidSubject, JournalError, erasures_made
+from django_outbox.encryption.exceptions import InvalidSubject, JournalError
 from django_outbox.encryption.keys.persons import active_tenant, forget_last_key, key_rows
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
 from django_outbox.encryption.shards import in_shard
 from django_outbox.encryption.subjects import Subject, SubjectLike, topic_subjects
+from django_outbox.foundation.libraries.json_encoder import ExactJSONEncoder
 from django_outbox.foundation.libraries.loggers import lasting_logger
 
 logger = lasting_logger("django_outbox.encryption")
@@ -68,15 +75,16 @@ _NOT_UNDER_THE_KEY: dict[str, str | Promise] = {
 _ALWAYS_UNREACHED: dict[str, str | Promise] = {
     gettext_noop("copies in plaintext"): gettext_lazy(
         "Logs, caches, search indexes, files, and audit tables such as those of"
-        " django-reversion and of the admin keep what was written to them."
+        " django-reversion keep what was written to them."
     ),
 }
 
 
 def _places() -> list[Place]:
-    """Return every store of personal data, beginning with the columns of models."""
+    """Return every store of personal data. The admin's log and mail need the values, so are first."""
     by_name: dict[str, Place] = {"columns": Columns(), **registered_places.by_name()}
-    return list(by_name.values())
+    names = sorted(by_name, key=lambda name: name != "mail")
+    return [AdminLog(), *(by_name[name] for name in names)]
 
 
 def _unreached() -> dict[str, str | Promise]:
@@ -107,6 +115,7 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
     :raises ErasureRefused: If the erasure might destroy somebody else's data, or miss the person's
         rows. Nothing has changed, and the message says how to resolve the doubt.
     :raises EncryptionSettingsError: If ``ERASURE_JOURNAL`` is not set.
+    :raises JournalError: If the journal cannot be written. Nothing has changed.
     """
     person = Subject.of(subject)
     aliases = _databases_for(person)
@@ -159,6 +168,19 @@ def _knows(alias: str, subject: Subject) -> bool:
     return any(row.wrapped_by for row in rows) or has_rows(_person(subject, rows, alias))
 
 
+def is_known(subject: Subject) -> bool:
+    """Return whether the active tenant has a key, a row or any other data of the person."""
+    for alias in _databases_for(subject):
+        with in_shard(alias):
+            if _rows_of(subject, alias):
+                return True
+            # In a table that tenants share, a row with this id may be another tenant's.
+            elsewhere = key_rows(alias).filter(subject=str(subject)).exclude(tenant=active_tenant())
+            if has_rows(_person(subject, [], alias)) and not elsewhere.exists():
+                return True
+    return bool(erase(subject, dry_run=True).erased)
+
+
 def _block_on_commit(subject: Subject, aliases: list[str], erased_in: str) -> None:
     """Make these shards refuse the person's data, once the erasure in ``erased_in`` has committed.
 
@@ -182,11 +204,14 @@ def _block_on_commit(subject: Subject, aliases: list[str], erased_in: str) -> No
     transaction.on_commit(block, using=erased_in, robust=True)
 
 
+@erasing()
 def erase_in_tenant(subject: Subject, *, dry_run: bool, is_repeat: bool) -> Erasure:
     """Erase a person of the active tenant. With ``is_repeat``, they were erased before a restore."""
     using = subject_keys.keys_alias()
     subject_keys.refuse_database(using)
     journal.storage()
+    if not dry_run:
+        journal.refuse_unwritable(active_tenant())
     report = Erasure(subject, dry_run)
     with transaction.atomic(using=using):
         rows = _rows_of(subject, using, lock=not dry_run)
@@ -199,8 +224,6 @@ def erase_in_tenant(subject: Subject, *, dry_run: bool, is_repeat: bool) -> Eras
             plan = Erasure(subject, dry_run=True, had_key=any(row.wrapped for row in rows))
             _clean_if_possible(_person(subject, rows, using), rows, plan)
             is_restored = is_erased and bool(plan.erased)
-            if (made := erasures_made.get()) is not None:  # A receiver may raise SubjectErased.
-                made.append(partial(subject_keys.is_erased, subject))
             # It is sent for an erased person too, because only the receivers know their tables.
             is_repeat = is_repeat or is_erased
             subject_erasing.send(SubjectKey, subject=subject, using=using, is_repeat=is_repeat)
@@ -253,6 +276,7 @@ def begin_anew(subject: SubjectLike) -> bool:
     :param subject: The person, as ``"customer:7"``, ``("customer", 7)`` or a ``Subject``.
     :returns: True if the person got a new key. False if the person is unknown or is not erased, in
         which case nothing changes.
+    :raises JournalError: If a restore has undone the erasure, and it has not been repeated yet.
     """
     person, has_new_key = Subject.of(subject), False
     for alias in subject_keys.searched_databases():
@@ -265,6 +289,11 @@ def _begin_anew(subject: Subject, using: str) -> bool:
     subject_keys.refuse_database(using)
     last = subject_keys.current_rows([subject], using).get(subject)
     if last is None or last.wrapped:
+        # After a restore, returning False would leave them erased once the erasure is repeated.
+        if last is None:
+            refuse_lost([subject])
+        else:
+            refuse_restored(last.id)
         return False
     row = subject_keys.new_row(subject, last.generation + 1)
     with transaction.atomic(using=using):
@@ -303,8 +332,6 @@ def destroy(rows: list[SubjectKey], using: str, *, announce: bool = True) -> Non
     for row in rows:
         row.wrapped, row.erased_at = "", row.erased_at or timezone.now()
         row.save(using=using, update_fields=["wrapped", "wrapped_by", "erased_at"])
-        if (made := erasures_made.get()) is not None:
-            made.append(key_rows(using).filter(pk=row.pk, wrapped="").exists)
     forget_last_key()
     if rows and announce:
         subject = Subject.of(rows[0].subject)
@@ -336,6 +363,7 @@ def _record(rows: list[SubjectKey], database: DatabaseAddress, report: Erasure) 
         )
     else:
         report.is_journalled = True
+    list_again()
 
 
 def _backups(rows: list[SubjectKey]) -> dict[str, str]:
@@ -352,7 +380,7 @@ def _backups(rows: list[SubjectKey]) -> dict[str, str]:
 # Export.
 
 
-class _Encoder(DjangoJSONEncoder):
+class _Encoder(ExactJSONEncoder):
     def default(self, o: Any) -> Any:
         __traceback_hide__ = True
         if isinstance(o, bytes | memoryview):

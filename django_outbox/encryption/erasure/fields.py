@@ -18,13 +18,14 @@ from django.db.models import CharField, Func, Model, QuerySet, Value
 from django.db.models.lookups import In
 from django.utils.translation import gettext as _
 
-from django_outbox.encryption import compat, crypto
+from django_outbox.encryption import compat, crypto, erased
 from django_outbox.encryption.compat import BULK_CREATE_OPTIONS
 from django_outbox.encryption.conf import keyring, writes_plaintext
 from django_outbox.encryption.crypto import SubjectSecret
 from django_outbox.encryption.databases import can_cut_text, concat, text_after
 from django_outbox.encryption.erasure import keys as subject_keys
 from django_outbox.encryption.erasure import owners
+from django_outbox.encryption.erasure.restored_keys import migrate, refuse_restored
 from django_outbox.encryption.exceptions import EncryptionSettingsError, InvalidSubject
 from django_outbox.encryption.guards.queries import label_of, stored_text
 from django_outbox.encryption.keys.persons import KEY_SEPARATOR, active_tenant
@@ -34,6 +35,7 @@ from django_outbox.encryption.subjects import (
     Erased,
     Owned,
     Subject,
+    is_erased_in_message,
     subject_column,
     subject_fields_of,
 )
@@ -71,8 +73,10 @@ def is_empty(value: Any) -> bool:
 class _Write:
     """A cache of per-person keys for one ``save()``, ``bulk_create()`` or ``bulk_update()``."""
 
-    def __init__(self, fields: Sequence[Any], instances: Sequence[Model], *, raw: bool) -> None:
-        self.fields, self.instances, self.raw = fields, instances, raw
+    def __init__(
+        self, fields: Sequence[Any], instances: Sequence[Model], *, raw: bool, upsert: bool = False
+    ) -> None:
+        self.fields, self.instances, self.raw, self.upsert = fields, instances, raw, upsert
         self._secrets: dict[tuple[str, str, Subject], SubjectSecret | None] = {}
 
     def secret(self, subject: Subject, using: str) -> SubjectSecret | None:
@@ -120,12 +124,22 @@ def text_to_store(field: Any, value: Any, owner: Model | None, connection: Any) 
             value = field.from_plaintext(
                 field.decrypt(field.verified_text(value, using), keyring())
             )
+    if is_erased_in_message(value) and owner is not None and subject is not None:
+        # The row then is what it would be if the message had been handled before the erasure.
+        # In another service, the person may not be erased yet.
+        is_harmless = not _may_replace_value(field, owner, using)
+        if is_harmless or _secret_for(field, subject, using) is None:
+            return crypto.ERASED
     if not needs_key(value):
         return field.get_db_prep_value(value, connection)
     # Empty and default values are not personal, and migrations write them without an instance.
     is_impersonal = is_empty(value) or value == field.default
     if subject is None and owner is not None and not (is_impersonal and owner._state.adding):
         subject = owners.former_subject(field, owner, using)
+    elif subject is not None and owner is not None and owners.on_delete_of(field):
+        former = owners.former_subject(field, owner, using)
+        if former and owners.is_left_to_placeholder(field, former, subject, using):
+            subject = former
     if subject is None:
         if is_impersonal or (owner is not None and owners.is_stored(field, owner, value, using)):
             return field.get_db_prep_value(value, connection)
@@ -143,6 +157,18 @@ def text_to_store(field: Any, value: Any, owner: Model | None, connection: Any) 
         return text
     tags = field.tags_for(plaintext, using)
     return crypto.seal_for_subject(plaintext, key, field.seal_context, *tags)
+
+
+def _may_replace_value(field: Any, owner: Model, using: str) -> bool:
+    """Return whether saving the instance may overwrite a value of this field that is not erased."""
+    write = _write.get()
+    if write is None or write.upsert:
+        return True
+    pk = field.model._meta.pk.value_from_object(owner)
+    if pk is None:
+        return False
+    texts = all_rows(field.model, using).filter(pk=pk).values_list(stored_text(field), flat=True)
+    return any(text not in (None, crypto.ERASED) for text in texts)
 
 
 def _why_no_subject(field: Any, owner: Model | None) -> str:
@@ -168,7 +194,10 @@ def _secret_for(field: Any, subject: Subject, using: str) -> SubjectSecret | Non
             " django_outbox.encryption a shared app only.",
             place=label_of(field),
         )
-    return (_write.get() or _Write((), (), raw=False)).secret(subject, using)
+    key = (_write.get() or _Write((), (), raw=False)).secret(subject, using)
+    if key is not None:
+        refuse_restored(key.key_id)
+    return key
 
 
 def _raw_owner(field: Any, value: Any) -> Model | None:
@@ -209,6 +238,11 @@ def install() -> None:
     This runs when a field with the ``subject`` option is created. It also makes forms refuse to
     move a row to an erased person, and makes the admin show erased values.
     """
+    erased.install()
+    compat.when_imported(
+        "django.db.migrations.executor",
+        lambda found: compat.wrap(found.MigrationExecutor, "migrate", migrate),
+    )
     compat.wrap(Model, "save_base", _save_base)
     compat.wrap(Model, "clean_fields", _clean_fields)
     compat.wrap(QuerySet, "bulk_create", _bulk_create)
@@ -238,8 +272,14 @@ def _clean_fields(original: Any, instance: Model, exclude: Any = None) -> None:
     """Also validate the person's id against the encrypted values that a form does not show."""
     __traceback_hide__ = True
     errors: dict[str, Any] = {}
+    # Django would compare a handler's marker with the empty values.
+    skipped = {
+        field.name
+        for field in subject_fields_of(type(instance))
+        if isinstance(vars(instance).get(field.attname), Erased)
+    }
     try:
-        original(instance, exclude)
+        original(instance, skipped.union(exclude or ()))
     except ValidationError as error:
         errors = error.update_error_dict(errors)
     for field in subject_fields_of(type(instance)) if exclude else ():
@@ -272,14 +312,15 @@ def _bulk_create(
         _database_of(queryset),
         dict(zip(BULK_CREATE_OPTIONS, args, strict=False)) | kwargs,
     )
+    upsert = bool(options.get("update_conflicts"))
     owners.adopt_spellings(fields, objs, using)
 
     def write(instances: list[Model]) -> Any:
         __traceback_hide__ = True
-        with set_to(_write, _Write(fields, instances, raw=False)):
+        with set_to(_write, _Write(fields, instances, raw=False, upsert=upsert)):
             return original(queryset, instances, **options)
 
-    if not (options.get("update_conflicts") and options.get("update_fields")):
+    if not (upsert and options.get("update_fields")):
         return write(objs)
     unique = options["unique_fields"] = list(options.get("unique_fields") or ())
     written = options["update_fields"] = list(options["update_fields"])
@@ -311,7 +352,8 @@ def _bulk_update(
         for instance in objs:
             copies.append(copy(instance))
             for field in owned:
-                if needs_key(value := getattr(instance, field.attname)):
+                value = getattr(instance, field.attname)
+                if needs_key(value) or is_erased_in_message(value):
                     vars(copies[-1])[field.attname] = Value(Owned(value, copies[-1]), field)
         with set_to(_write, _Write(owned, objs, raw=False)):
             return original(queryset, copies, fields, *args, **kwargs)

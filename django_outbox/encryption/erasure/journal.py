@@ -48,6 +48,15 @@ _FILE = re.compile(
 )
 
 
+def family_of(key_id: str) -> str:
+    """Return the part of a key's id that it shares with the keys that replace it after a leak.
+
+    A key from ``begin_anew()`` starts another family. The id therefore tells which keys an erasure
+    covers, even if it was recorded before they were created, or in another copy of the database.
+    """
+    return key_id[: crypto.KEY_ID_LENGTH // 2]
+
+
 def storage() -> Storage:
     """Return the journal's storage, or raise ``EncryptionSettingsError`` if it is not set."""
     alias = encryption_settings().erasure_journal
@@ -97,6 +106,18 @@ def record(row: SubjectKey, database: DatabaseAddress) -> None:
         existing = Entry(row.id, row.tenant, database.label, [name])
         if not (found.exists(name) and existing.read(row.subject)):
             found.save(name, ContentFile(json.dumps(entry).encode()))
+
+
+def refuse_unwritable(tenant: str) -> None:
+    """Raise ``JournalError`` unless a file can be written beside the tenant's entries.
+
+    The entry itself must wait for the commit, or an erasure that is rolled back would be repeated.
+    """
+    name = f"{_directory(tenant)}/write-test"
+    with _using_storage(f"write {name}") as found:
+        saved = found.save(name, ContentFile(b"{}"))
+    with suppress(Exception):  # A bucket may forbid deleting, and the file does no harm.
+        found.delete(saved)
 
 
 @dataclass(slots=True)

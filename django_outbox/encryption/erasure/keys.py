@@ -18,6 +18,8 @@ from django.db import connections, router
 from django_outbox.encryption import conf, crypto
 from django_outbox.encryption.crypto import SubjectSecret
 from django_outbox.encryption.databases import fresh_read_clause
+from django_outbox.encryption.erasure.journal import family_of as family_of
+from django_outbox.encryption.erasure.restored_keys import is_in_journal, is_lost, refuse_lost
 from django_outbox.encryption.exceptions import (
     EncryptionSettingsError,
     SubjectErased,
@@ -34,7 +36,7 @@ from django_outbox.encryption.keys.persons import (
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.shards import in_shard, shard_aliases
 from django_outbox.encryption.shards import keys_alias as keys_alias
-from django_outbox.encryption.subjects import Subject
+from django_outbox.encryption.subjects import Subject, has_uuid
 from django_outbox.foundation.orm import tables
 from django_outbox.foundation.orm.databases import uses_sql
 from django_outbox.foundation.orm.inserting import insert_missing
@@ -96,15 +98,6 @@ def new_row(subject: Subject, generation: int = 0) -> SubjectKey:
         digest=subject.digest(tenant),
         generation=generation,
     )
-
-
-def family_of(key_id: str) -> str:
-    """Return the part of a key's id that it shares with the keys that replace it after a leak.
-
-    A key from ``begin_anew()`` starts another family. The id therefore tells which keys an erasure
-    covers, even if it was recorded before they were created, or in another copy of the database.
-    """
-    return key_id[: crypto.KEY_ID_LENGTH // 2]
 
 
 def successor_of(row: SubjectKey) -> SubjectKey:
@@ -175,9 +168,14 @@ def is_erased(subject: Subject | str | tuple[str, Any]) -> bool:
 
     :param subject: The person, as ``"customer:7"``, ``("customer", 7)`` or a ``Subject``.
     :returns: True if no data can be stored for the person.
+    :raises JournalError: If a restore may have freed the id of an erased person for somebody else.
     """
-    found = current_rows([Subject.of(subject)], keys_alias())
-    return any(not row.wrapped for row in found.values())
+    person = Subject.of(subject)
+    if row := current_rows([person], keys_alias()).get(person):
+        return not row.wrapped or is_in_journal(row.id)
+    if not has_uuid(person):
+        refuse_lost([person])
+    return is_lost(person)
 
 
 # Writing.
@@ -195,6 +193,7 @@ def secrets_for_writing(
     refuse_database(using)
     rows = current_rows(subjects, using)
     if missing := [subject for subject in subjects if subject not in rows]:
+        refuse_lost(missing)
         rows |= insert_or_read([with_new_key(new_row(each), using) for each in missing], using)
     return {subject: secret_of(row) if row.wrapped else None for subject, row in rows.items()}
 

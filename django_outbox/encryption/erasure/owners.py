@@ -21,7 +21,7 @@ from django.db.models import Case, CharField, Model, Q, QuerySet, TextField, Whe
 
 from django_outbox.encryption import crypto
 from django_outbox.encryption.databases import ignores_case
-from django_outbox.encryption.erasure.ids import origin_of
+from django_outbox.encryption.erasure.ids import origin_of, spellings
 from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.encryption.keys.persons import active_tenant, key_rows
 from django_outbox.encryption.masking import needs_key
@@ -187,6 +187,45 @@ def former_subject(field: Any, instance: Model, using: str) -> Subject | None:
             if key is not None and (subject := Subject.of(key.subject)).kind == field.subject[0]:
                 return subject
     return None
+
+
+def on_delete_of(field: Any) -> Any:
+    """Return the ``on_delete`` that gives a deleted person's rows to a placeholder, or None."""
+    column = _original_column(field)
+    on_delete = column.remote_field.on_delete if column.is_relation else None
+    # Only the function that SET() returns has deconstruct(). Django 6.1 adds DB_SET_DEFAULT.
+    is_default = getattr(on_delete, "__name__", "").endswith("SET_DEFAULT")
+    return on_delete if is_default or hasattr(on_delete, "deconstruct") else None
+
+
+def _original_column(field: Any) -> Any:
+    return (field.original_model or field.model)._meta.get_field(field.subject[1])
+
+
+def is_left_to_placeholder(field: Any, former: Subject, subject: Subject, using: str) -> bool:
+    """Return whether a row of ``former`` has the id of ``subject`` only because ``former`` was deleted.
+
+    Its values then stay with the deleted person, so that an erasure still reaches them.
+    """
+    on_delete = on_delete_of(field)
+    if on_delete is None or former == subject:
+        return False
+    column = _original_column(field)
+    target = column.target_field
+    having = {f"{target.attname}__in": spellings(column, former)}
+    if all_rows(target.model, using).filter(**having).exists():
+        return False
+    if hasattr(on_delete, "deconstruct"):
+        [placeholder] = on_delete.deconstruct()[1]
+    else:
+        placeholder = column.get_default() if column.has_default() else column.db_default
+    if callable(placeholder):
+        placeholder = placeholder()
+    if isinstance(placeholder, Model):
+        placeholder = getattr(placeholder, target.attname)
+    return (
+        placeholder is not None and Subject(subject.kind, target.to_python(placeholder)) == subject
+    )
 
 
 def is_stored(field: Any, instance: Model, value: Any, using: str) -> bool:

@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Protocol, runtime_checkable
 
 from django_outbox.encryption.subjects import Subject
+
+#: The e-mail addresses that the running erasure has read, by tenant and person. It makes a dry run
+#: before it calls its receivers, which may delete the rows that have them.
+found_addresses: ContextVar[dict[tuple[str, Subject], set[str]]] = ContextVar(
+    "django_outbox_erasure_addresses"
+)
 
 
 @dataclass(frozen=True, slots=True)

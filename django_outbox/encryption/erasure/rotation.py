@@ -13,14 +13,14 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from typing import Any, NamedTuple
 
 from django.db import transaction
 from django.db.models import Count, Exists, F, Model, OuterRef, Q, QuerySet
 
 from django_outbox.encryption import addresses, conf, crypto
-from django_outbox.encryption.erasure import journal, moves
+from django_outbox.encryption.erasure import journal, moves, owners
 from django_outbox.encryption.erasure import keys as subject_keys
 from django_outbox.encryption.erasure.columns import (
     may_be_of_other_tenant,
@@ -28,6 +28,7 @@ from django_outbox.encryption.erasure.columns import (
     subject_fields,
 )
 from django_outbox.encryption.erasure.keys import family_of
+from django_outbox.encryption.erasure.restored_keys import erasing
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.keys import fingerprints
@@ -120,6 +121,7 @@ class SubjectFieldSource(FieldSource):
         newest = subject_keys.newest_rows({key.digest for key in keys.values()}, task.using)
         is_shared, tenant = may_be_of_other_tenant(self.field.model), active_tenant()
         owner = "" if is_shared else tenant
+        is_left = cache(partial(owners.is_left_to_placeholder, self.field, using=task.using))
         for pk, raw, identifier in batch:
             if raw == crypto.ERASED or self._stays_plaintext(raw, task.using):
                 continue
@@ -127,6 +129,8 @@ class SubjectFieldSource(FieldSource):
                 named_subject(self.field, identifier),
                 keys.get(crypto.subject_key_id(raw)),
             )
+            if key and subject and is_left(Subject.of(key.subject), subject):
+                subject = None
             if key is None and subject is not None and not is_shared:
                 yield _Outdated(pk, raw, None, (tenant, subject))
             elif key is None:
@@ -178,6 +182,7 @@ class SubjectFieldSource(FieldSource):
         except EncryptionError:
             return True  # Rewriting the value reports the error.
 
+    @erasing()  # After a restore, outbox_erase --again may ask for values to be moved first.
     def _rewritten(self, value: _Outdated, secrets: dict[Any, Any], task: Task) -> str:
         __traceback_hide__ = True
         field, raw, key = self.field, value.raw, value.key

@@ -31,6 +31,8 @@ from django_outbox.encryption.masking import (
     SavedMask,
     StoredValue,
     Undecryptable,
+    ValueHidden,
+    is_hiding,
 )
 
 _UNREADABLE = object()
@@ -80,6 +82,11 @@ class EncryptedAttribute(DeferredAttribute):
 
     The assignment itself does not raise, because views also assign values just to display them.
     """
+
+    def __get__(self, instance: Model | None, cls: type[Model] | None = None) -> Any:
+        if instance is not None and is_hiding():
+            raise ValueHidden
+        return super().__get__(instance, cls)
 
     def __set__(self, instance: Model, value: Any) -> None:
         __traceback_hide__ = True

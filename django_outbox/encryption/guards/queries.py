@@ -29,13 +29,10 @@ from django.db.models import (
 )
 from django.db.models.expressions import Col, ExpressionWrapper, Ref
 from django.db.models.functions import Cast, Coalesce
-from django.db.models.lookups import Exact, In, IsNull
+from django.db.models.lookups import IsNull
 from django.db.models.sql import Query
 
 from django_outbox.encryption import compat
-
-# Querysets that a release has pickled, for example into a cache, refer to these names.
-ClearExact, ClearIn, EncryptedCol = Exact, In, Col
 
 _cached_field_at = lru_cache(maxsize=4096)(compat.field_at)
 _LONGEST_CACHED_PATH = 255

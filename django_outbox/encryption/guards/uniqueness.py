@@ -4,8 +4,8 @@ A model declares uniqueness on a blind index, but people fill in the encrypted f
 database computes the index only when the row is written. Django therefore skips these constraints.
 A ``UniqueRule`` restates one of them in terms of the encrypted fields.
 
-The unique index itself can miss a duplicate while index keys rotate, and while the column still
-holds plaintext. In those two cases, saving an instance checks the rules first.
+The unique index itself cannot see plaintext. While the column holds some, saving an instance checks
+the rules first.
 
 During a conversion, two rows may already be duplicates. Each can be saved with its value unchanged,
 but once the column writes ciphertext, the first one to be encrypted blocks the other. While the
@@ -15,12 +15,13 @@ encrypted field itself has ``unique=True``, forms refuse both.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
 from django.core.exceptions import NON_FIELD_ERRORS, ValidationError
-from django.db import IntegrityError, router
+from django.db import IntegrityError, router, transaction
 from django.db.models import ExpressionWrapper, F, Model, OrderBy, Q, UniqueConstraint, Value
 from django.db.models.lookups import Exact, IsNull
 from django.forms.models import BaseModelFormSet
@@ -31,14 +32,14 @@ from django.utils.translation import gettext
 from django_outbox.encryption import compat
 from django_outbox.encryption.blind_index import BlindIndexField
 from django_outbox.encryption.conf import (
-    INDEX,
     allows_plaintext,
-    keyring,
     settings_problems,
     writes_plaintext,
 )
+from django_outbox.encryption.guards.queries import label_of, stored_text
 from django_outbox.encryption.masking import SentMask, StoredValue, set_to
 from django_outbox.encryption.subjects import Erased, Owned
+from django_outbox.foundation.orm.tables import all_rows
 
 
 @dataclass(frozen=True)
@@ -76,11 +77,17 @@ class UniqueRule:
         return names
 
     def is_violated(
-        self, instance: Model, values: dict[str, Any], using: str | None = None
+        self,
+        instance: Model,
+        values: dict[str, Any],
+        using: str | None = None,
+        *,
+        is_changed: bool = False,
     ) -> bool:
         """Return whether saving the instance would duplicate another row under this constraint.
 
-        ``values`` holds field values to use instead of the instance's own attributes.
+        ``values`` holds field values to use instead of the instance's own attributes. ``is_changed``
+        says that the row has just been given these values.
         """
         __traceback_hide__ = True
         row = _Row(self.model, instance, values, using)
@@ -108,7 +115,9 @@ class UniqueRule:
         others = rows if pk is None else rows.exclude(pk=pk)
         if not (others.exists() and row.meets(self.condition)):
             return False
-        return pk is None or not self._may_stay_duplicate(row, rows.filter(pk=pk), others)
+        if pk is None or is_changed:
+            return True
+        return not self._may_stay_duplicate(row, rows.filter(pk=pk), others)
 
     def _may_stay_duplicate(self, row: _Row, own: Any, others: Any) -> bool:
         """Return whether the row only keeps its values, and the unique index will accept them.
@@ -257,13 +266,17 @@ def is_duplicate(rule: UniqueRule, instance: Model, values: dict[str, Any]) -> b
 # Saving.
 
 
-def index_may_miss_duplicates(field: Any) -> bool:
-    """Return whether the field must be unique, and equal values could have different tags."""
+def index_may_miss_duplicates(field: Any, *, is_new: bool) -> bool:
+    """Return whether the field must be unique, and its unique index cannot decide about a save.
+
+    Before a new row is encrypted, its equal plaintext values are too, so the index sees them.
+    """
     if not field.blind_indexes:
         return False
-    has_untagged = bool(field.previously) or allows_plaintext(field.seal_context)
-    is_in_transition = has_untagged or len(keyring(INDEX).active) > 1
-    return is_in_transition and bool(rules_with(field))
+    is_renewed = is_new and not compat.is_historical(field.model)
+    keeps_plaintext = writes_plaintext if is_renewed else allows_plaintext
+    is_converting = bool(field.previously) or keeps_plaintext(field.seal_context)
+    return is_converting and bool(rules_with(field))
 
 
 def may_keep_unique_index(field: Any) -> bool:
@@ -279,17 +292,34 @@ def may_keep_unique_index(field: Any) -> bool:
 def refuse_taken(field: Any, owned: Owned, using: str) -> None:
     """Raise ``IntegrityError`` if another row already has this value of a unique field.
 
-    The database's unique index misses such a duplicate while index keys rotate, or while some rows
-    are not encrypted yet. The value stays wrapped, because a traceback may show local variables.
+    The database's unique index misses such a duplicate while some rows are not encrypted yet.
+    The value stays wrapped, because a traceback may show local variables.
     """
     __traceback_hide__ = True
     for rule in rules_with(field):
         if rule.is_violated(owned.instance, {field.name: owned.value}, using):
-            index = next(each for each in rule.indexes if each.source_name == field.name)
-            raise IntegrityError(
-                f"UNIQUE of {field.model._meta.label}.{index.name}: another row has this"
-                " value, under another index key or not encrypted yet."
-            )
+            raise _taken(rule, field)
+
+
+@contextmanager
+def refusing_duplicates(field: Any, rows: Any) -> Iterator[None]:
+    """Undo an UPDATE of these rows that gives one the value of another, and raise ``IntegrityError``."""
+    __traceback_hide__ = True
+    with transaction.atomic(using=rows.db):
+        before = dict(rows.values_list("pk", stored_text(field)))
+        yield
+        updated = all_rows(field.model, rows.db).annotate(outbox_stored=stored_text(field))
+        for instance in updated.in_bulk(before).values():
+            if instance.outbox_stored == before[instance.pk]:
+                continue
+            for rule in rules_with(field):
+                if rule.is_violated(instance, {}, rows.db, is_changed=True):
+                    raise _taken(rule, field)
+
+
+def _taken(rule: UniqueRule, field: Any) -> IntegrityError:
+    index = next(each for each in rule.indexes if each.source_name == field.name)
+    return IntegrityError(f"UNIQUE of {label_of(index)}: another row has this value.")
 
 
 # Django's own validation.
@@ -342,14 +372,17 @@ def _validate(
     """Check the rules, run Django's method ``original``, and raise the errors of both."""
     __traceback_hide__ = True
     errors: dict[str, list[ValidationError]] = {}
+    decided: set[str] = set()
     for rule in rules:
         fields = _validated_fields(rule, instance, exclude)
+        if fields and rule.condition:  # Django would take a condition that is NULL as met.
+            decided.update(index.name for index in rule.indexes)
         if fields and is_duplicate(rule, instance, {}):
             for field in fields:
                 errors.setdefault(field.name, [rule.error(field)])
     try:
         # Django finds some of these duplicates too, and would report them a second time.
-        original(instance, exclude | errors.keys())
+        original(instance, exclude | decided | errors.keys())
     except ValidationError as error:
         error.update_error_dict(errors)
     if errors:

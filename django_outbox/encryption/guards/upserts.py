@@ -2,7 +2,7 @@
 
 The database finds a conflict only in a unique index, and that is on the field's blind index.
 
-While a column is being converted or index keys rotate, that index can miss the row, so an existing
+While a column is written as plaintext, that index can miss the row, so an existing
 value raises ``IntegrityError`` instead of being updated.
 """
 

@@ -24,14 +24,11 @@ from django_outbox.encryption.exceptions import EncryptionError, KeyDestroyed, W
 from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState, blind_tag
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.encryption.scanning.locations import home_of
-from django_outbox.foundation.libraries.loggers import lasting_logger
 from django_outbox.foundation.orm.inserting import insert_missing
 from django_outbox.foundation.orm.schema_errors import is_missing_table
 from django_outbox.foundation.orm.tables import has_table
 from django_outbox.foundation.orm.tenancy import detected
 from django_outbox.foundation.orm.transactions import on_commit
-
-logger = lasting_logger("django_outbox.encryption")
 
 _Use = tuple[str, str | None, str, str, str]
 
@@ -58,15 +55,12 @@ _absent: dict[_Use, float] = {}
 _ABSENT_FOR = 60.0
 #: The databases in which the running ``migrate`` creates the table of fingerprints.
 _being_created: set[str] = set()
-#: The ids of the disabled index keys that this process has warned about.
-_warned: set[str] = set()
 
 
 def _forget() -> None:
     _verified.clear()
     _commit_hooks.clear()
     _absent.clear()
-    _warned.clear()
 
 
 conf.on_change.append(_forget)
@@ -102,22 +96,7 @@ def verify_for_searching(ring: Keyring, using: str) -> tuple[Key, ...]:
         use = _use(ring, key, using)
         if _verified.get(use, 0.0) <= now and _absent.get(use, 0.0) <= now:
             _verify(ring, key, using, record=False)
-    _warn_of_disabled_keys(ring)
     return ring.active
-
-
-def _warn_of_disabled_keys(ring: Keyring) -> None:
-    # A value under a disabled key raises an error when it is read, but a tag under one only fails to match.
-    for key in ring:
-        if key.state is KeyState.DISABLED and key.kid not in _warned:
-            _warned.add(key.kid)
-            logger.warning(
-                "The index key %r is disabled, so lookups and checks for duplicates miss any row that still"
-                " has its tags. If outbox_keys status reports such rows, make the key retired, and run"
-                " outbox_reencrypt --index. Otherwise destroy the key.",
-                key.kid,
-                extra={"event": "index_key_disabled", "keyring": ring.name},
-            )
 
 
 def known_fingerprints(using: str) -> dict[tuple[str, str], KeyFingerprint]:

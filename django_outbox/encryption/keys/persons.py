@@ -20,7 +20,7 @@ from django.db import Error as DatabaseError
 from django.db import connections
 from django.db.models import QuerySet
 
-from django_outbox.encryption import conf, crypto
+from django_outbox.encryption import conf, crypto, hooks
 from django_outbox.encryption.crypto import SubjectSecret
 from django_outbox.encryption.exceptions import (
     DecryptionFailed,
@@ -44,6 +44,9 @@ LOAD_NEWEST_DUMP = (
 )
 #: The number of values in one ``IN`` list. SQLite may allow only 999 parameters.
 _CHUNK = 900
+
+#: Whether an erasure is running. It and its receivers must read what a restore has brought back.
+is_erasing = ContextVar("django_outbox_is_erasing", default=False)
 
 
 def key_rows(using: str | None = None) -> QuerySet[SubjectKey]:
@@ -85,6 +88,14 @@ conf.on_change.append(forget_last_key)
 
 
 def unwrap(wrapped: str) -> SubjectSecret:
+    """Decrypt a person's key in order to read a value, unless a restore has brought the key back."""
+    __traceback_hide__ = True
+    for refuse in hooks.key_guards if wrapped else ():
+        refuse(wrapped[: crypto.KEY_ID_LENGTH])
+    return _unwrap(wrapped)
+
+
+def _unwrap(wrapped: str) -> SubjectSecret:
     """Decrypt a person's key from ``wrapped``, the text that a ``SubjectKey`` row stores.
 
     Raise ``SubjectErased`` if the text is empty. The key's id is read from the text, not from the
@@ -116,7 +127,7 @@ def secret_of(row: SubjectKey) -> SubjectSecret:
     __traceback_hide__ = True
     if row.wrapped and not row.wrapped.startswith(f"{row.id}:{row.digest}"):
         raise DecryptionFailed("the person's key was copied from another row.", kid=row.id)
-    return unwrap(row.wrapped)
+    return _unwrap(row.wrapped)
 
 
 def secret_by_id(key_id: str, using: str | None = None) -> SubjectSecret:

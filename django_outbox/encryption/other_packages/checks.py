@@ -20,6 +20,7 @@ from django_outbox.encryption.fields import EncryptedField, encrypted_fields
 from django_outbox.encryption.guards.queries import encrypted_field_at, label_of
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.other_packages.event_tables import is_filled_by_trigger
+from django_outbox.encryption.subjects import topic_subjects
 
 _GUIDE = "See docs/howto/other-packages.md."
 
@@ -54,9 +55,10 @@ class _Package(NamedTuple):
 
 
 def _check_copies(package: _Package) -> Iterator[CheckMessage]:
+    has_subjects = bool(topic_subjects) or any(each.subject for each in encrypted_fields())
     for model in apps.get_models():
         meta = model._meta
-        is_keys = issubclass(model, SubjectKey)
+        is_keys = has_subjects and issubclass(model, SubjectKey)
         secrets = [
             each
             for each in meta.concrete_fields
@@ -78,7 +80,7 @@ def _check_copies(package: _Package) -> Iterator[CheckMessage]:
         is_ours = model.__module__.startswith("django_outbox.")
         advice = (package.exclusion if is_ours else package.advice).format(label=meta.label)
         hint = f"{advice} Then delete the copies that are already stored. {_GUIDE}"
-        yield finding("W107" if is_ours else "W106", text, hint, model)
+        yield finding("E107" if is_ours else "E106", text, hint, model)
 
 
 def _copied_by_auditlog(model: type[Model], fields: list[Any]) -> list[Any]:
@@ -179,7 +181,7 @@ def _check_actor_email() -> Iterator[CheckMessage]:
                     f"Replace {path} with a subclass whose get_extra_data() sets actor_email to"
                     f" None. {_GUIDE}"
                 )
-                yield finding("W108", text, hint, field)
+                yield finding("E108", text, hint, field)
 
 
 def _check_logins() -> Iterator[CheckMessage]:
@@ -189,7 +191,7 @@ def _check_logins() -> Iterator[CheckMessage]:
     field = encrypted_field_at(user, user.USERNAME_FIELD)
     if field and options.WATCH_AUTH_EVENTS:
         text = f"django-easy-audit stores {label_of(field)} in plaintext for each login."
-        yield finding("W108", text, "Set DJANGO_EASY_AUDIT_WATCH_AUTH_EVENTS = False.", field)
+        yield finding("E108", text, "Set DJANGO_EASY_AUDIT_WATCH_AUTH_EVENTS = False.", field)
 
 
 # django-pghistory.
@@ -206,4 +208,4 @@ def _check_append_only() -> Iterator[CheckMessage]:
                 "Pass append_only=False to pghistory.track(), or exclude the encrypted fields and"
                 " their blind indexes."
             )
-            yield finding("W109", text, hint, model)
+            yield finding("E109", text, hint, model)

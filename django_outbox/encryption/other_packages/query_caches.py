@@ -40,7 +40,7 @@ def _check_cacheops() -> Iterator[CheckMessage]:
                 f"{advice} Call nocache() on queries of other models that load these fields, for"
                 f" example with select_related(). {_THEN}"
             )
-            yield finding("W110", text, hint, model)
+            yield finding("E110", text, hint, model)
 
 
 def _check_cachalot() -> Iterator[CheckMessage]:
@@ -57,4 +57,4 @@ def _check_cachalot() -> Iterator[CheckMessage]:
                 " A copy that stays in the cache or in its snapshots can decrypt an erased person's"
                 " values."
             )
-            yield finding("W111", text, f"{advice} {_THEN}", model)
+            yield finding("E111", text, f"{advice} {_THEN}", model)

@@ -164,6 +164,8 @@ STORED_CALLS: Final = Feature(
     {
         "amqp.basic_message:Message": "PROPERTIES",
         "amqp.serialization": "dumps",
+        "amqp.transport:SSLTransport": "_wrap_socket",
+        "celery._state": "_get_active_apps",
         "celery.app.amqp:AMQP": "send_task_message",
         "celery.app.base:Celery": "_tasks amqp_cls control_cls task_cls",
         "kombu.messaging:Producer": "__connection__",
@@ -242,7 +244,7 @@ DJANGO: Final = (
         {
             _CONNECTION: (
                 "in_atomic_block savepoint_ids atomic_blocks autocommit closed_in_transaction"
-                " needs_rollback run_on_commit commit_on_exit"
+                " needs_rollback rollback_exc run_on_commit commit_on_exit"
             ),
             "django.db.models.sql.compiler:SQLCompiler": "as_sql compile",
             "django.db.models.sql.query:Query": "get_compiler where",
@@ -349,11 +351,11 @@ ENCRYPTION: Final = (
     PLAINTEXT_CHECKS,
     UNIQUE_INDEXES,
     Feature(
-        "a request to sort by an encrypted field is not ignored",
+        "a request to sort by an encrypted field causes a server error",
         {
-            "django.contrib.admin.views.main:ChangeList": "get_ordering_field",
+            "django.contrib.admin.views.main:ChangeList": "get_ordering get_ordering_field",
             "django_filters.filters:OrderingFilter": "filter",
-            "rest_framework.filters:OrderingFilter": "get_valid_fields",
+            "rest_framework.filters:OrderingFilter": "get_ordering get_template_context",
         },
     ),
     Feature(
@@ -380,6 +382,8 @@ ENCRYPTION: Final = (
         "encrypted fields cannot be used safely",
         {
             _CONNECTION: "execute_wrappers",
+            "django.contrib.admin.models:LogEntryManager": "log_actions",
+            "django.contrib.admin.options:ModelAdmin": "construct_change_message",
             "django.db.migrations.autodetector:MigrationAutodetector": (
                 "_generate_removed_field _sort_migrations renamed_models"
             ),

@@ -1,8 +1,9 @@
-"""Describe an exception for logs, ``last_error``, task results and command output.
+"""Describe an exception for logs, task results and command output.
 
 The message of an exception can contain personal data, so it is included only if ``shows_details()``.
 Only ``full_traceback()`` always includes it, for callers that encrypt the text.
-Nothing that this module returns may be put into the headers of a broker's message.
+Nothing that this module returns may be put into the headers of a broker's message, or into
+``last_error``, which staff can read and search without the permission to reveal personal data.
 """
 
 from __future__ import annotations
@@ -73,6 +74,11 @@ def error_traceback(error: BaseException) -> str:
     if shows_details():
         with suppress(Exception):  # The exception's notes may be broken.
             return "\n".join(_chained_lines(error, set()))
+    return bare_traceback(error)
+
+
+def bare_traceback(error: BaseException) -> str:
+    """Return the exception's class and code locations as text, without any message."""
     return "\n".join(_own_lines(error, class_name(error)))
 
 

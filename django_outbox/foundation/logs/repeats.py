@@ -53,7 +53,7 @@ _FIELDS = (
 #: This event is summarised even below the warning level, because it follows every failure.
 _FREQUENT: Final = "delivery_retried"
 #: These events are never summarised, because each is the only record of work that must be repeated.
-_ONLY_RECORDS: Final = {"call_missing", "handler_commits_early"}
+_ONLY_RECORDS: Final = {"call_missing"}
 #: Maps each event that ends an outage to the event that starts it.
 _ENDS: Final = {
     "breaker_closed": "breaker_opened",

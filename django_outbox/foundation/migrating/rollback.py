@@ -107,7 +107,6 @@ def _refusal(losses: dict[str, str], alias: str, step: Migration, first: Migrati
         [
             f"Reversing these migrations would destroy data in the database {alias!r}. {done}",
             *(f"  {name}: {description}" for name, description in losses.items()),
-            "To return to an older release, you can keep the tables and deploy only the older code.",
             f"To destroy this data on purpose, run the command again with {ALLOW}={','.join(losses)}",
         ]
     )

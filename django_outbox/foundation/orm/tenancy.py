@@ -24,7 +24,7 @@ from django.utils.module_loading import import_string
 class UnknownTenant(LookupError):
     """There is no tenant of this name. Nothing was run."""
 
-    # Task results store this path, and workers of earlier releases can import it too.
+    # Task results store this path.
     __module__ = "django_outbox.tenants"
 
     def __init__(self, name: str) -> None:

@@ -56,6 +56,7 @@ from django_outbox.management.process import (
 )
 from django_outbox.messages.routing import DURABLE_TASKS
 from django_outbox.observers import untraced
+from django_outbox.operations.deploying import refuse_to_start
 from django_outbox.publishers.registry import receiver_for
 from django_outbox.relay.creating import create_relay
 from django_outbox.relay.health import LivenessFile
@@ -235,6 +236,7 @@ class Command(ProcessCommand):
         workers.owns_process, outboxes = True, Outboxes(aliases)
         for alias in aliases:
             database_for(alias).notice_lost_server()
+        refuse_to_start(aliases)
         with untraced(), reporting_waits(stop), recording_history(aliases), ExitStack() as stack:
             relays: Mapping[str, Relay] = {}
             others: list[Runner] = []

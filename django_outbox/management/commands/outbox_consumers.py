@@ -7,10 +7,19 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.ownership import adopt, owner_of, refuse_other_owner
 from django_outbox.databases import outbox_alias
-from django_outbox.deliveries.destinations import older_relays, store_consumers, unstored_patterns
+from django_outbox.databases.outboxes import all_outboxes, outbox_in
+from django_outbox.deliveries.destinations import (
+    routed_consumers,
+    store_consumers,
+    stored_consumers,
+    unstored_patterns,
+)
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.foundation.logs.names import shown_name
+from django_outbox.foundation.orm.tables import has_table
 from django_outbox.management.arguments import (
     ProgressLine,
     add_database_argument,
@@ -18,25 +27,27 @@ from django_outbox.management.arguments import (
     not_empty,
     topic_pattern,
 )
-from django_outbox.management.outboxes import in_each_outbox
+from django_outbox.management.outboxes import in_each_outbox, refuse_shared
 from django_outbox.management.output import OutboxCommand, lines
-from django_outbox.models import DestinationKind
+from django_outbox.models import Delivery, DestinationKind, Owner
 from django_outbox.operations import merging, sequences
 from django_outbox.operations.audit import audited
 from django_outbox.operations.dead_letters.deliveries import queue_of
 from django_outbox.operations.missing_events import dismiss
 from django_outbox.operations.pauses import active_pauses
 from django_outbox.operations.pauses.targets import why_ignored
-from django_outbox.operations.renamed_consumers import rename_warnings
 from django_outbox.operations.stored_consumers import (
     Stored,
+    add,
     check_pattern_removal,
     check_removal,
+    compared,
     kept_text,
     remove,
     remove_patterns,
     stored_destinations,
 )
+from django_outbox.tenants import current_tenant
 
 #: The options that need one of some other options.
 _NEEDS = {
@@ -69,6 +80,13 @@ class Command(OutboxCommand):
             help="Store the consumers and patterns that the code declares, as migrate does.",
         )
         what.add_argument(
+            "--add",
+            type=not_empty,
+            metavar="NAME",
+            help="Store this consumer's topics, although the code has taken some of them from another"
+            " consumer. Both then get each event.",
+        )
+        what.add_argument(
             "--remove",
             type=not_empty,
             metavar="NAME",
@@ -79,8 +97,8 @@ class Command(OutboxCommand):
             "--merge",
             type=not_empty,
             metavar="NAME",
-            help="After a rename: give the deliveries and the inbox of this consumer, which the code no"
-            " longer declares, to another one, and remove it.",
+            help="Give another consumer the deliveries and the inbox of this one, for the topics that"
+            " have moved there in the code. After a rename, that is all of them, and this name is removed.",
         )
         what.add_argument(
             "--merge-source",
@@ -100,6 +118,12 @@ class Command(OutboxCommand):
             type=not_empty,
             metavar="QUEUE",
             help="End the report that events are missing in this queue, after you have replayed them.",
+        )
+        what.add_argument(
+            "--adopt-tables",
+            action="store_true",
+            help="Make this project the owner of tables that belong to another SOURCE, after you have"
+            " changed SOURCE or copied a database.",
         )
         parser.add_argument(
             "--into",
@@ -138,13 +162,41 @@ class Command(OutboxCommand):
         )
         add_database_argument(parser)
 
-    @in_each_outbox
     @errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
+        if not options["store"]:
+            refuse_shared(Delivery)
         for name, needed in _NEEDS.items():
             if options[name] and not any(options[each] for each in needed):
                 flags = " or ".join(map(_flag, needed))
                 raise CommandError(f"{_flag(name)} can only be used with {flags}.")
+        if options["adopt_tables"]:
+            self._adopt(options["database"])
+        else:
+            self._handle_outbox(**options)
+
+    def _adopt(self, alias: str | None) -> None:
+        is_one = alias or current_tenant() is not None
+        source = outbox_settings().source
+        for outbox in [outbox_in(alias or outbox_alias())] if is_one else all_outboxes():
+            place = outbox.database + (f" (tenant {outbox.tenant})" if outbox.tenant else "")
+            with outbox.served():
+                if not has_table(Owner, outbox.database):
+                    self.stdout.write(
+                        f"Run migrate for {place} first, and then repeat this command."
+                    )
+                    continue
+                former = owner_of(outbox.database)
+                if former in (None, source):
+                    self.stdout.write(f"The tables in {place} belong to no other project.")
+                    continue
+                with audited("consumers.adopt_tables", f"{former} to {source}"):
+                    adopt(outbox.database)
+            self.stdout.write(f"The tables in {place} now belong to {source}, and not to {former}.")
+
+    @in_each_outbox
+    @errors_in_words()
+    def _handle_outbox(self, **options: Any) -> None:
         if options["reset_sequences"]:
             self._reset(options["reset_sequences"].strip(), options)
             return
@@ -157,16 +209,44 @@ class Command(OutboxCommand):
             dismissed = dismiss(options["dismiss_missing"].strip(), alias)
             self.stdout.write(lines(dismissed or ["Nothing is reported missing in that queue."]))
             return
+        if any(options[each] for each in ("store", "add", "remove", "merge")):
+            refuse_other_owner(alias)
+        if options["add"]:
+            self._add(options["add"].strip(), alias)
         if options["store"]:
             with audited("consumers.store", "all declared consumers"):
                 store_consumers(using=alias)
         if options["remove"]:
             self._remove(_named(options["remove"].strip(), alias), options)
         elif options["merge"]:
-            source, target = (_named(options[each].strip(), alias) for each in ("merge", "into"))
-            self._merge(source, target, is_dry_run=options["dry_run"])
+            source = _named(options["merge"].strip(), alias)
+            name = options["into"].strip().removeprefix(f"{DestinationKind.CONSUMER}:")
+            if part := merging.part_for(source, name):
+                self._merge_part(source, name, part, is_dry_run=options["dry_run"])
+            elif stored_consumers(alias).filter(name=name).exists():
+                self._merge(source, _named(name, alias), is_dry_run=options["dry_run"])
+            else:
+                self._rename(source, name, is_dry_run=options["dry_run"])
         else:
             self._list(alias)
+
+    def _add(self, name: str, alias: str) -> None:
+        declared = {each.name: each for each in routed_consumers()}
+        if name not in declared:
+            known = ", ".join(declared) or "none"
+            raise CommandError(f"No consumer {name!r} gets deliveries. Those that do: {known}.")
+        with audited("consumers.store", name):
+            add(declared[name], alias)
+
+    def _rename(self, source: Stored, name: str, *, is_dry_run: bool) -> None:
+        merging.check_rename(source, name)
+        names = f"{source.destination.name} to {name}"
+        if is_dry_run:
+            self.stdout.write(f"Would rename {names}.")
+            return
+        with audited("consumers.merge", names):
+            merging.rename(source, name)
+        self.stdout.write(f"Renamed {names}.")
 
     def _merge(self, source: Stored, target: Stored, *, is_dry_run: bool) -> None:
         merging.check_merge(source, target)
@@ -178,6 +258,21 @@ class Command(OutboxCommand):
             return
         with audited("consumers.merge", names) as entry:
             entry.count = merging.merge(source, target)
+        self.stdout.write(f"Merged {names}.")
+
+    def _merge_part(
+        self, source: Stored, name: str, part: merging.Part, *, is_dry_run: bool
+    ) -> None:
+        merging.check_part(source, name, part)
+        for target in stored_consumers(source.deliveries.db).filter(name=name):
+            for message_id in merging.handled_by_both(source, compared(target), part):
+                self.stdout.write(f"Handled under both names: {message_id}")
+        names = f"topics of {source.destination.name} into {name}"
+        if is_dry_run:
+            self.stdout.write(f"Would merge {names}.")
+            return
+        with audited("consumers.merge", names) as entry:
+            entry.count = merging.merge_part(source, name, part)
         self.stdout.write(f"Merged {names}.")
 
     def _merge_source(self, former: str, current: str, *, is_dry_run: bool) -> None:
@@ -234,10 +329,6 @@ class Command(OutboxCommand):
                 f"Not stored yet: {' '.join(missing)} of {shown_name(name)!r}. Run migrate, or this command"
                 " with --store."
             )
-        for line in rename_warnings(alias):
-            self.stdout.write(line)
-        if older := older_relays(alias):
-            self.stdout.write(f"Relays that are too old for deliveries: {', '.join(older)}.")
 
     def _remove(self, stored: Stored, options: dict[str, Any]) -> None:
         name, patterns = queue_of(stored.destination), options["pattern"]

@@ -17,6 +17,7 @@ from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.foundation.logs import message_count_text
 from django_outbox.foundation.logs.names import shown_name
+from django_outbox.foundation.orm.tenancy import confined_tenant
 from django_outbox.management import dead_letters as listing
 from django_outbox.management.actions import ActionCommand, Part, refuse_problems
 from django_outbox.management.arguments import (
@@ -32,6 +33,7 @@ from django_outbox.management.output import lines
 from django_outbox.models import AuditEntry, Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.dead_letters.actions import FoundLetters, dead_letters, shortfall
+from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
 from django_outbox.operations.dead_letters.mover import move_queue, problem_of
 from django_outbox.operations.dead_letters.queues import (
     IN_TABLE,
@@ -67,6 +69,8 @@ class Command(ActionCommand):
         " deliver messages again, or --discard to discard them."
     )
     subject = "dead_letters"
+
+    _with_brokers: bool
 
     def add_selection(self, parser: ArgumentParser) -> None:
         parser.add_argument(
@@ -133,6 +137,11 @@ class Command(ActionCommand):
             " forgotten handling them. Their effects may be repeated.",
         )
 
+    def handle(self, *args: Any, **options: Any) -> None:
+        # This is decided now, because --database can activate the tenant of that database.
+        self._with_brokers = confined_tenant() is None
+        super().handle(*args, **options)
+
     def run(self) -> None:
         options = self.options
         selection = _selection(options)
@@ -149,7 +158,15 @@ class Command(ActionCommand):
         is_for_deliveries = bool(
             selection.aggregate_type or selection.aggregate_id or selection.location
         )
-        stores = AllDeadLetters(needs_database=is_named or is_for_deliveries)
+        stores = AllDeadLetters(
+            needs_database=is_named or is_for_deliveries or not self._with_brokers,
+            with_brokers=self._with_brokers,
+        )
+        if not self._with_brokers and broker_queues():
+            self.stderr.write(
+                "The dead letters that are still on a broker are left out, because its queues serve"
+                " all tenants. To include them, run this command while no tenant is active."
+            )
         if not is_main and not (names := stores.in_tables(names)):
             self.say(["No such dead letters are stored here."])
             return
@@ -166,7 +183,14 @@ class Command(ActionCommand):
             raise CommandError("The settings have no queue. Name one with --queue.")
         self.action = DISCARD if options["decision"] is Decision.DISCARD else REQUEUE
         show_or_change = self._change if options["decision"] else self._show
-        if not show_or_change(stores, queues, selection):
+        has_matched = show_or_change(stores, queues, selection)
+        blocked = []
+        if selection.aggregate_type or selection.aggregate_id:
+            unnamed = replace(selection, aggregate_type="", aggregate_id="")
+            dead = stores.deliveries.everywhere(unnamed, queues)
+            blocked = list(listing.placeholder_lines(dead, selection))
+            self.say(blocked)
+        if not (has_matched or blocked):
             places = ", ".join(map(shown_name, queues))
             self.say([f"No dead letters in {places} ({selection.describe()})."])
             self.say(_why_none(selection, has_deliveries=bool(of_deliveries)))
@@ -239,17 +263,21 @@ class Command(ActionCommand):
                 problems.append(str(error))
                 continue
             has_matched |= bool(found.letters) or found.is_cut
-            self.say(self._lines(found, selection, is_delivery=queue in of_deliveries))
+            self.say(self._lines(found, selection, stores.deliveries))
             problems.append(shortfall(queue, found.visit))
         if any(problems):
             raise CommandError(lines(filter(None, problems)))
         return has_matched
 
     def _lines(
-        self, found: FoundLetters, selection: Selection, *, is_delivery: bool
+        self, found: FoundLetters, selection: Selection, deliveries: DeadDeliveries
     ) -> Iterator[str]:
         ids = [each.id for each in found.letters]
-        aggregates = listing.aggregates_of(ids) if is_delivery and ids else {}
+        is_delivery = found.queue in deliveries.destinations
+        aggregates = {}
+        if is_delivery and ids:
+            dead = deliveries.matching(found.queue, Selection(message_ids=tuple(ids)))
+            aggregates = listing.with_waiting(listing.aggregates_of(ids), dead)
         if selection.message_ids:
             for letter in found.letters:
                 facts = [f"  about     {aggregates[letter.id]}"] if letter.id in aggregates else []

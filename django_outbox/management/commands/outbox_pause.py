@@ -13,7 +13,7 @@ from django_outbox.foundation.logs.times import duration, moment_or_age, with_zo
 from django_outbox.management.pausing import PauseCommand
 from django_outbox.models import PauseKind
 from django_outbox.operations.audit import Actor
-from django_outbox.operations.pauses import pause
+from django_outbox.operations.pauses import pause, pauses_of, still_paused_text
 from django_outbox.operations.pauses.status import pause_warnings
 from django_outbox.operations.pauses.targets import held_topics
 
@@ -71,5 +71,7 @@ class Command(PauseCommand):
         stored = pause(**target, by=by, reason=options["reason"], until=until)
         end = with_zone(stored.ends_at) if stored.ends_at else "it is resumed"
         self.stdout.write(f"Paused the {with_kind(stored.kind, stored.name)} until {end}.")
+        if others := [each for each in pauses_of(stored.kind, stored.name) if each != stored]:
+            self.stdout.write(still_paused_text(others))
         for warning in pause_warnings(stored):
             self.stderr.write(f"Warning: {warning}")

@@ -48,6 +48,7 @@ from django_outbox.messages.routing import (
     fitting_topic,
 )
 from django_outbox.observers import untraced
+from django_outbox.operations.deploying import refuse_to_start
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.publishers.registry import close_publishers, publisher_for
 from django_outbox.relay.creating import create_relay
@@ -177,6 +178,7 @@ class Command(ProcessCommand):
         options: Mapping[str, Any],
         stop: StopFlag,
     ) -> None:
+        refuse_to_start(outboxes.aliases)
         if workers:
             workers.owns_process = True
             workers.store_consumers()

@@ -11,8 +11,6 @@ from django.core.management.base import CommandError
 
 from django_outbox.conf import has_durable_inbox, has_durable_setting, outbox_settings
 from django_outbox.consumers.registry import consumer_named, is_registered
-from django_outbox.databases.clock import as_utc
-from django_outbox.foundation.logs import message_count_text
 from django_outbox.foundation.logs.names import shown_name
 from django_outbox.management.actions import ActionCommand, Part
 from django_outbox.management.arguments import (
@@ -25,11 +23,6 @@ from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.audit import described
 from django_outbox.operations.messages.changes import REPLAY
 from django_outbox.operations.messages.forgotten import Include
-from django_outbox.operations.messages.published_later import (
-    ONLY_TO,
-    published_later,
-    replays_since,
-)
 from django_outbox.operations.messages.replay_to_consumer import (
     FORGET_BY_HAND,
     forced_consumer,
@@ -63,7 +56,7 @@ class Command(ActionCommand):
     _receiver: Receiver | None
 
     def add_selection(self, parser: ArgumentParser) -> None:
-        add_filters(parser, REPLAY.statuses)
+        add_filters(parser, REPLAY.statuses, "Enqueued or sent")
         parser.add_argument(
             "--consumer",
             metavar="NAME",
@@ -81,13 +74,24 @@ class Command(ActionCommand):
             "--include-forgotten",
             action="store_true",
             help="Also send the messages that are so old that an inbox may have forgotten handling"
-            " them. Their effects may be repeated.",
+            " them, or that were sent under a former SOURCE. Their effects may be repeated.",
+        )
+        parser.add_argument(
+            "--out-of-order",
+            action="store_true",
+            help="Also send an event if its consumer or queue has already had a later one of its aggregate.",
         )
         parser.add_argument(
             "--force",
             action="store_true",
             help="With --consumer: run the handler again for messages that it has already handled."
-            " Its effects are repeated.",
+            " Its effects are repeated, except for requests of once_outside().",
+        )
+        parser.add_argument(
+            "--repeat-requests",
+            action="store_true",
+            help="With --force: make the successful requests of once_outside() again, with new"
+            " idempotency keys.",
         )
         parser.add_argument(
             "--queue",
@@ -104,27 +108,27 @@ class Command(ActionCommand):
 
     def run(self) -> None:
         receiver = self._receiver
-        selection = selection_from(self.options, REPLAY.statuses)
-        consent = Consent.implied_by(selection)
+        selection = replace(selection_from(self.options, REPLAY.statuses), with_sent=True)
+        consent = replace(Consent.implied_by(selection), out_of_order=self.options["out_of_order"])
         if self.options["include_forgotten"] or self.options["force"]:
             consent = replace(consent, forgotten=Include.ALL)
         elif self.options["new_consumer"]:
             consent = replace(consent, forgotten=Include.UNSEEN)
         logged = described(selection)
         if receiver:
-            logged += ONLY_TO + shown_name(receiver.name)
+            logged += f", only to {shown_name(receiver.name)}"
         if self.options["force"]:
             logged += ", forced"
+        if self.options["repeat_requests"]:
+            logged += ", repeating requests"
         if self.options["include_forgotten"]:
             logged += ", including forgotten ones"
+        if consent.out_of_order:
+            logged += ", out of order"
         selected, warnings = select_replay(
             selection, consent, receiver, self.progress.looked_through
         )
         self.say(warnings)
-        if not self.options["force"]:  # An earlier start would repeat further effects.
-            self.say(_earlier_start(selection))
-            self.say(_earlier_replays(selection, receiver))
-        self.list_discards(selected.reasons())
         part = Part(selected, f"({selection.describe()})")
         if not self.carry_out([part], selection.message_ids, logged):
             self.say([f"Nothing to replay: no message matches ({selection.describe()})."])
@@ -155,41 +159,22 @@ class Command(ActionCommand):
             yield f"If another service sent the event, replay it there without --force. {FORGET_BY_HAND}"
 
 
-def _earlier_start(selection: Selection) -> Iterator[str]:
-    """Yield a warning if ``--since`` leaves out events that were published after it."""
-    if later := published_later(selection):
-        yield (
-            f"WARNING: --since leaves out {message_count_text(later.number)} enqueued before that time but"
-            " published after it, for example after a delay. To repair a loss, use --since"
-            f" {later.enqueued_since:%Y-%m-%dT%H:%M:%SZ} instead."
-        )
-
-
-def _earlier_replays(selection: Selection, receiver: Receiver | None) -> Iterator[str]:
-    """Yield a warning if another service has had replays since the start, which its restore would undo."""
-    if selection.since is None:
-        return
-    replays = replays_since(selection.since, receiver.name if receiver else "")
-    if replays:
-        yield (
-            "WARNING: The following replays ran after that start, and may have sent older events. If their"
-            " receiver has lost data since, repeat them too. Leave out any value that is shown as '…'."
-        )
-    for entry in replays:
-        yield f"  {as_utc(entry.started_at):%Y-%m-%dT%H:%M:%SZ}: {entry.selection}"
-
-
 def _receiver_in(options: dict[str, Any]) -> Receiver | None:
     """Return the one consumer that the options name, or raise an error if they do not fit together."""
     if len({options["consumer"], options["new_consumer"]} - {"", None}) > 1:
         raise CommandError("--consumer and --new-consumer name different consumers. Give one.")
+    if options["repeat_requests"] and not options["force"]:
+        raise CommandError("--repeat-requests can only be used with --consumer NAME --force.")
     name = options["new_consumer"] or options["consumer"]
     queue = options["queue"]
     if name:
         if options["force"]:
             forced_consumer(name, queue)
-        is_chosen = bool(options["new_consumer"] and (options["topic"] or options["message_ids"]))
-        return Receiver(name, queue, options["force"], is_chosen)
+        is_new = bool(options["new_consumer"])
+        is_chosen = is_new and bool(options["topic"] or options["message_ids"])
+        return Receiver(
+            name, queue, options["force"], is_chosen, is_new, options["repeat_requests"]
+        )
     if queue in outbox_settings().celery.plain_queues:
         raise CommandError(plain_queue_advice([queue]))
     if queue:

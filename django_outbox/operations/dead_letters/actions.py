@@ -16,7 +16,9 @@ from django.db import Error as DatabaseError
 from django.db.models import Count, Max, QuerySet
 
 from django_outbox.brokers.celery.events.format import from_task_message, is_task_message
+from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import as_utc
+from django_outbox.deliveries import placeholders
 from django_outbox.deliveries.recovery.rules import RULES, Rule, Verb
 from django_outbox.deliveries.recovery.stages import Stage
 from django_outbox.event_types.sealing import hide_arguments, masked_payload
@@ -239,6 +241,8 @@ class BrokerQueues:
         inboxes, skipped = self._inboxes(queue), Counter[Memory]()
         unsent = unsent_of(selection, include) if decision is Decision.REQUEUE else []
         restores = decision is Decision.DISCARD
+        handled: list[placeholders.Letter] = []
+        of_reader: list[placeholders.Letter] = []
 
         def decide(letter: DeadLetter) -> Decision:
             nonlocal seen, restores
@@ -248,6 +252,7 @@ class BrokerQueues:
                 return Decision.KEEP
             if unsent and (memory := inboxes.recall([letter])[0]) in unsent:
                 skipped[memory] += 1
+                handled.extend(inboxes.of_reader([letter] if memory is Memory.HANDLED else []))
                 return Decision.DISCARD if memory is Memory.HANDLED else Decision.KEEP
             if restores:
                 try:
@@ -255,6 +260,7 @@ class BrokerQueues:
                 except Exception:  # A broker's dead letters can be discarded without a database.
                     restores = False
             decided.append((letter.id, queue))
+            of_reader.extend(inboxes.of_reader([letter]))
             if not selection.message_ids:
                 return decision
             logger.info(
@@ -284,6 +290,10 @@ class BrokerQueues:
         finally:
             with suppress(DatabaseError):  # A broker works without the database.
                 note_changes(change, decided if change else ())
+                if handled:
+                    placeholders.release(outbox_alias(), handled)
+                if change == "discard" and of_reader:
+                    placeholders.discard(outbox_alias(), of_reader, reason)
         visit.forgotten = skipped[Memory.FORGOTTEN]
         if decision is Decision.REQUEUE:
             visit.handled, visit.discarded = visit.discarded, 0

@@ -7,7 +7,7 @@ letter when they succeed, because that would cost every message a query.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
@@ -30,6 +30,7 @@ from django_outbox.consumers.inbox import (
     remember,
 )
 from django_outbox.consumers.registry import Consumer, consumers_for, is_registered
+from django_outbox.deliveries.placeholders import Letter
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.messages import Message
@@ -117,6 +118,17 @@ class Inboxes:
                 if (message.id, consumer.name) in forced:
                     remember(consumer, [message])
 
+    def of_reader(self, letters: Iterable[DeadLetter]) -> list[Letter]:
+        """Return those of the dead letters whose queue the durable inbox reads, with their consumers."""
+        stored = outbox_settings().celery.stored_queues
+        found = []
+        for each in letters:
+            if each.queue in stored:
+                consumer = self._tasks[each.task].name if each.task in self._tasks else each.task
+                is_clash = each.cause == Cause.ID_CLASH
+                found.append(Letter(each.id, each.topic, each.queue, consumer, is_clash))
+        return found
+
     def likely_consumers(self, row: _Failure) -> tuple[Consumer, ...]:
         """Return the consumers that a requeue would probably reach, without reading the content."""
         # Only the content names the task for certain, but letter_of() repeats it in one of these.
@@ -178,6 +190,8 @@ class Inboxes:
         return recall(None, messages, self._now, is_kept=is_kept)
 
     def _combined(self, letter: DeadLetter, message: Message, answers: set[Memory]) -> Memory:
+        if self._is_stored and letter.cause == Cause.ID_CLASH:  # They have handled the other event.
+            answers = answers - {Memory.HANDLED}
         if answers != {Memory.HANDLED}:
             return Memory.FORGOTTEN if Memory.FORGOTTEN in answers else Memory.UNHANDLED
         with suppress(DatabaseError):
@@ -191,7 +205,7 @@ class Inboxes:
         of_tasks = {each.name for each in self._tasks.values()}
         if not all(map(is_registered, failed - of_tasks - {NO_CONSUMER})):
             return False  # Another deployment has more consumers.
-        if self._listed:
+        if self._listed or self._is_stored:
             return True
         # The queue may be another service's, while our consumers have got the message in another way.
         is_ours = message.source == outbox_settings().source

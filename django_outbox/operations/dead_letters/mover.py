@@ -25,7 +25,6 @@ from django.db.models import F
 from django_outbox.brokers.celery.events.format import from_task_message
 from django_outbox.causes import CAUSE_LENGTH, Cause
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.failures import has_keyring
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.databases.connecting import own_connection
@@ -57,6 +56,7 @@ from django_outbox.operations.dead_letters.queues import (
 )
 from django_outbox.operations.dead_letters.table import end_handled
 from django_outbox.operations.inbox_retention import is_old, returnable_letters
+from django_outbox.parts import has_keyring
 from django_outbox.publishers.registry import all_brokers
 from django_outbox.runtime.threads import start_thread
 from django_outbox.tenants import TENANT_HEADER, tenant_of

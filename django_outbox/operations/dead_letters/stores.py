@@ -9,6 +9,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
+from django_outbox.models import Destination, DestinationKind
 from django_outbox.operations.dead_letters.actions import (
     REACH,
     BrokerQueues,
@@ -25,6 +26,14 @@ def _has_rows_left() -> bool:
     """Return whether the table still has dead letters from before ``DEAD_LETTERS_IN`` was changed."""
     with suppress(Exception):  # The database may be down, or the project may have none.
         return has_dead_letters(outbox_alias())
+    return False
+
+
+def _has_forwarded() -> bool:
+    """Return whether a publisher has had deliveries, as it does for a while after its route has changed."""
+    destinations = Destination.objects.using(outbox_alias())
+    with suppress(Exception):  # As above.
+        return destinations.filter(kind=DestinationKind.PUBLISHER).exists()
     return False
 
 
@@ -51,7 +60,7 @@ class AllDeadLetters:
         self.deliveries = DeadDeliveries(outbox_alias(), {})
         self.table: DeadLetterTable | None = None
         # Durable tasks may have left dead letters, even if the setting is gone.
-        if delivers or needs_database or outbox_settings().celery.app:
+        if delivers or needs_database or outbox_settings().celery.app or _has_forwarded():
             self.deliveries = DeadDeliveries.stored_in(outbox_alias())
             self._tables.append(self.deliveries)
         if needs_database or uses_table() or _has_rows_left():

@@ -21,6 +21,7 @@ from django.db.models import Count, Max, Min, Q, QuerySet
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, read_clock
+from django_outbox.deliveries import placeholders
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
 from django_outbox.foundation.orm.tables import has_table
@@ -203,7 +204,7 @@ class DeadLetterTable:
                 if decision is Decision.REQUEUE:
                     send = send or stack.enter_context(self._returning(queue))
                     answers = self._recall(queue, inboxes, list(step) if unsent else [])
-                    visit.handled += self._end(answers[Memory.HANDLED])
+                    visit.handled += self._end(queue, answers[Memory.HANDLED])
                     if Memory.FORGOTTEN in unsent:
                         visit.forgotten += len(answers[Memory.FORGOTTEN])
                         step = step.exclude(id__in=answers[Memory.FORGOTTEN])
@@ -214,6 +215,7 @@ class DeadLetterTable:
                         replays = step.filter(message_id__in=forced)
                         inboxes.restore_successes([self._with_body(queue, it) for it in replays])
                     note_changes("discard", [(each, queue) for each in named])
+                    self._discard_placeholders(queue, step, reason)
                     visit.discarded += self._mark(step, DeadLetterStatus.DISCARDED)
                 progress(visit.seen)
         log_change(queue, visit, reason)
@@ -301,7 +303,7 @@ class DeadLetterTable:
         for row in candidates.among(likely):
             by_queue[queue_of[row.id]].append(row)
         for queue, own in by_queue.items():
-            self._end(self._recall(queue, inboxes[queue], self._whole(own))[Memory.HANDLED])
+            self._end(queue, self._recall(queue, inboxes[queue], self._whole(own))[Memory.HANDLED])
 
     def _in_queues(self, queues: Sequence[str], selection: Selection) -> QuerySet[StoredDeadLetter]:
         found = StoredDeadLetter.objects.using(self.alias).none()
@@ -336,8 +338,30 @@ class DeadLetterTable:
         """Load those of the rows that are still dead with their content."""
         return list(self._dead([row.id for row in rows])) if rows else []
 
-    def _end(self, ids: list[int]) -> int:
-        return self._mark(self._dead(ids), DeadLetterStatus.HANDLED) if ids else 0
+    def _end(self, queue: str, ids: list[int]) -> int:
+        if not ids:
+            return 0
+        if letters := self._of_reader(queue, self._dead(ids)):
+            placeholders.release(self.alias, letters)
+        return self._mark(self._dead(ids), DeadLetterStatus.HANDLED)
+
+    def _discard_placeholders(
+        self, queue: str, step: QuerySet[StoredDeadLetter], reason: str
+    ) -> None:
+        """Discard the placeholders of these rows, unless another dead letter has the same event."""
+        if letters := self._of_reader(queue, step):
+            twins = self.matching(queue, Selection(message_ids=tuple(it.id for it in letters)))
+            others = twins.exclude(id__in=list(step.values_list("id", flat=True)))
+            kept = set(self._of_reader(queue, others))
+            placeholders.discard(self.alias, [it for it in letters if it not in kept], reason)
+
+    def _of_reader(self, queue: str, rows: QuerySet[StoredDeadLetter]) -> list[placeholders.Letter]:
+        __traceback_hide__ = True
+        stored = outbox_settings().celery.stored_queues
+        if not stored:
+            return []
+        letters = (self._with_body(queue, row) for row in rows.filter(original_queue__in=stored))
+        return self._inboxes(queue).of_reader(letters)
 
     def _recall(
         self, queue: str, inboxes: Inboxes, rows: Sequence[StoredDeadLetter]

@@ -53,7 +53,7 @@ class Diagnosis:
     summary: str
     """One or two sentences that describe the problem.
 
-    The health view is public, so they must not name a host, a message or an error.
+    The health view can show them, so they must not name a host, a message or an error.
     """
     advice: str = ""
     button: Button | None = None
@@ -73,6 +73,8 @@ class Diagnosis:
     """The Celery queues whose workers are missing or slow."""
     dead_letter_queue: str = field(default="", kw_only=True)
     """The broker's queue whose dead letters come from this problem, or an empty string."""
+    is_recent: bool = field(default=False, kw_only=True)
+    """Whether the work has waited for new code so briefly that a deployment may still be under way."""
     since: str = field(default="", kw_only=True)
     """A short sentence that says how long a process has been missing. People see it after the summary."""
     cause: Diagnosis | None = field(default=None, kw_only=True)

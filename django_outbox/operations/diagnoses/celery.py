@@ -179,10 +179,7 @@ def why_no_relay(stats: Stats) -> tuple[str, str]:
         return _("No Celery worker is running the relay."), advice_without_worker(stats)
     if cause := cause_if_busy(stats):
         return cause, _advice_if_busy(readers)
-    advice = _(
-        "Look for errors in the workers' logs, and restart them. Only workers of version 0.6 and earlier"
-        " need celery beat for this. No messages are lost."
-    )
+    advice = _("Look for errors in the workers' logs, and restart them. No messages are lost.")
     return _("Celery's workers are not searching for due work."), advice
 
 

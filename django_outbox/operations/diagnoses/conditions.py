@@ -11,10 +11,9 @@ from django_outbox.operations.diagnoses import (
     deliveries,
     outages,
     pauses,
-    projects,
     publishing,
     receiving,
-    renames,
+    routes,
     vacuum,
 )
 from django_outbox.operations.diagnoses.base import Condition, Diagnosis, Level, Limits
@@ -26,9 +25,7 @@ from django_outbox.operations.monitoring.stats import Stats
 
 #: Diagnoses of the same level appear in this order: outages, then their symptoms, then what they left behind.
 CONDITIONS: tuple[Condition, ...] = (
-    renames.consumer_renamed,
     publishing.no_relay,
-    publishing.relay_too_old,
     pauses.pause_ignored,
     publishing.broker_down,
     publishing.broker_unreachable,
@@ -47,6 +44,7 @@ CONDITIONS: tuple[Condition, ...] = (
     deliveries.handler_hangs,
     deliveries.consumer_blocked,
     publishing.too_old,
+    routes.relay_outdated,
     consuming.unknown_to_workers,
     receiving.events_unhandled,
     consuming.consumer_behind,
@@ -63,7 +61,6 @@ CONDITIONS: tuple[Condition, ...] = (
     consuming.forwarding_fails,
     deliveries.retrying,
     publishing.blocked,
-    projects.database_shared,
     vacuum.vacuum_blocked,
     vacuum.not_pruned,
     receiving.events_left_over,

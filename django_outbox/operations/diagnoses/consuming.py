@@ -21,13 +21,18 @@ from django_outbox.operations.diagnoses import celery, deliveries
 from django_outbox.operations.diagnoses.absence import Absence, fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.limits import waits_only_for_limits
-from django_outbox.operations.diagnoses.publishing import KEY_CAUSES, is_routed, last_seen
+from django_outbox.operations.diagnoses.publishing import (
+    KEY_CAUSES,
+    is_routed,
+    last_seen,
+    with_waiting_events,
+)
 from django_outbox.operations.diagnoses.routes import former_publisher
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import CONSUMER, PUBLISHER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.received import is_in_code
 from django_outbox.operations.monitoring.stats import Stats
-from django_outbox.operations.monitoring.tallies import TASK, Cohort, Tallies, tasks_of
+from django_outbox.operations.monitoring.tallies import TASK, WAITING, Cohort, Tallies, tasks_of
 
 #: A consumer is failing after this many failed attempts, if they are consecutive or a large enough share.
 _FAILURES: Final = 3
@@ -74,7 +79,7 @@ def _replay_advice(queue: str) -> str:
         "If it has lost or missed messages, replay them in the service that publishes them: manage.py"
         " outbox_replay --consumer NAME --queue %s --since TIME. NAME is the consumer or task that reads"
         " the queue, or the queue itself if SEND_TO has a list for it. TIME must be before the oldest of"
-        " them was enqueued, including any that was scheduled, retrying or dead. Choose an early time,"
+        " them was sent. Choose an early time,"
         " because consumers skip the messages that they have already handled."
     )
     return advice % queue
@@ -124,7 +129,7 @@ def subscription_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         summary = _("'%(name)s' is not subscribed to %(topics)s, so it misses those messages.")
         advice = _(
             "Run manage.py migrate, or start a worker with the new code. Then replay the messages that it"
-            " has missed: manage.py outbox_replay --consumer %s --since TIME."
+            " has missed: manage.py outbox_replay --consumer %s --since TIME --out-of-order."
         )
         advice %= row.name
         if row.kind == QUEUE:
@@ -152,7 +157,6 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     It is an error once messages have waited, and a warning if a process was killed or cannot
     connect. A process that was stopped or has not started yet is no problem until then.
     """
-    renamed = {name for each in stats.renames for name in (each.old, each.new)}
     for row in _with_backlog(stats):
         if row.attached != 0 or row.kind == PUBLISHER or row.is_missing:
             continue
@@ -198,11 +202,6 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 " messages are lost."
             )
             advice %= row.name
-        elif row.name in renamed:
-            advice = _(
-                "It was probably renamed, so starting a worker could repeat events. Follow the advice of"
-                " manage.py outbox_consumers first."
-            )
         elif row.is_durable and celery.wakes_workers():
             advice = celery.advice_without_worker(stats, row.name)
         elif row.transport == "database" and not is_in_code(row.name):
@@ -394,7 +393,18 @@ def unknown_to_workers(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             )
             summary %= {"name": row.name, "number": count}
             advice %= {"name": row.name}
-            yield _problem("unknown_to_workers", Level.WARNING, row, summary, advice, "postponed")
+            problem = _problem(
+                "unknown_to_workers", Level.WARNING, row, summary, advice, "postponed"
+            )
+            yield replace(problem, is_recent=_unknown_for(stats, row) <= limits.age)
+
+
+def _unknown_for(stats: Stats, row: FlowRow) -> timedelta:
+    """Return how long the row's oldest delivery has waited for a worker that knows it."""
+    tallies = stats.tallies.get((row.kind, row.name))
+    cohorts = tallies.cohorts if tallies else ()
+    unknown = (each for each in cohorts if each.is_unknown and each.state in WAITING)
+    return max((each.since_first_attempt for each in unknown), default=timedelta(0))
 
 
 def forwarding_fails(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -554,7 +564,7 @@ def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             words |= {"name": worst.name, "own": worst["dead"].count}
         dead = [each for each in (worst.cohorts if worst else ()) if each.state is State.DEAD]
         latest = min(dead, key=lambda each: (each.cause != cause, each.age), default=None)
-        yield Diagnosis(
+        problem = Diagnosis(
             "dead_letters",
             Level.WARNING if tallies and _expires(tallies) else Level.ERROR,
             name,
@@ -565,6 +575,7 @@ def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             affected_tasks=tuple(each.name for each in tasks),
             **(deliveries.naming(tallies, latest) if tallies and latest else {}),
         )
+        yield with_waiting_events(problem, stats, queue)
 
 
 def _expires(tallies: Tallies) -> bool:

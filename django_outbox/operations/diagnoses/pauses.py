@@ -56,19 +56,6 @@ def pause_ignored(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             yield Diagnosis(
                 "pause_ignored", Level.WARNING, seen.name, summary, seen.problem, _button()
             )
-    older = [each.name for each in stats.relays_alive if "pauses" not in each.features]
-    if older and any(each.topics for each in stats.pauses):
-        yield Diagnosis(
-            "pause_ignored",
-            Level.WARNING,
-            "",
-            _("A relay runs an older version and ignores the pauses."),
-            _(
-                "Stop or upgrade it. Until then, it publishes paused messages, possibly out of order."
-            ),
-            Button(_("View the relays"), "django_outbox.relayprocess"),
-            ", ".join(older),
-        )
     for row in stats.flow:
         pause = stats.pause_of(row.kind, row.name) if row.kind == QUEUE else None
         if pause and not pause.problem and _is_consumed_anyway(stats, row.name, pause):
@@ -78,7 +65,7 @@ def pause_ignored(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 def ignored_on_queue(queue: str) -> Diagnosis:
     """Return the warning that a process goes on consuming a paused queue."""
     summary = _("A process that ignores pauses is consuming the queue '%s'.")
-    advice = _("It is an older version, a Celery worker or another service. Stop or upgrade it.")
+    advice = _("It is a Celery worker or another service. Stop it.")
     if queue in outbox_settings().celery.receive_from:
         summary = _("A pause does not stop the new events from the queue '%s'.")
         advice = _(
@@ -94,7 +81,7 @@ def _is_consumed_anyway(stats: Stats, queue: str, pause: PauseSeen) -> bool:
     if any(each.transport == "celery" for each in reports):
         return True
     row = next(each for each in stats.flow if (each.kind, each.name) == (QUEUE, queue))
-    # Only RabbitMQ counts a queue's consumers itself. Older versions send no heartbeat.
+    # Only RabbitMQ counts a queue's consumers itself. Other services send no heartbeat.
     if not (row.transport == "rabbitmq" and row.backlog is not None and row.attached):
         return False
     is_settled = stats.taken_at - pause.paused_at > _GRACE

@@ -12,9 +12,8 @@ from django.utils.module_loading import import_string
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_outbox.causes import STALL_CAUSES, Cause
+from django_outbox.causes import STALL_CAUSES, UNROUTABLE_CAUSES, Cause
 from django_outbox.conf import outbox_settings
-from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.foundation.logs.times import in_words, with_zone
 from django_outbox.messages.routing import MAIL
 from django_outbox.operations.advice import advice_for
@@ -24,6 +23,7 @@ from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Li
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.backlog import broker_name
+from django_outbox.operations.monitoring.blocking import total_waiting
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import PUBLISHER
 from django_outbox.operations.monitoring.stats import RelaySeen, Stats
@@ -35,10 +35,10 @@ BROKER_OUTAGES = ("broker_down", "broker_unreachable")
 #: The causes with which a message can wait for a day although somebody needs it. A topic that nobody
 #: reads is not among them, because that is often intended.
 _WAITING_CAUSES = (*STALL_CAUSES, Cause.NO_DESTINATION, Cause.ACCESS_REFUSED)
-#: The causes which mean that nothing receives a topic.
-UNROUTABLE_CAUSES = (Cause.UNHANDLED, Cause.RETURNED, Cause.NO_ROUTE)
 #: The maximum number of topics that a summary names.
 _TOPICS_NAMED = 3
+#: The maximum number of dead letters whose waiting events the details list.
+_LETTERS_NAMED = 5
 
 
 def no_relay(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -100,34 +100,6 @@ def relay_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     details = " ".join(last_seen(each.name, with_zone(each.seen_at)) for each in missing)
     yield Diagnosis(
         "relay_missing", Level.WARNING, "", summary % len(missing), advice, _relays(), details
-    )
-
-
-def relay_too_old(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report the running relays whose version of this library cannot create deliveries.
-
-    Nothing is reported if the project's settings do not use deliveries.
-    """
-    older = [each.name for each in stats.relays_alive if "deliveries" not in each.features]
-    if not (older and uses_deliveries(outbox_settings())):
-        return
-    summary = ngettext(
-        "%d running relay is too old to create deliveries.",
-        "%d running relays are too old to create deliveries.",
-        len(older),
-    )
-    advice = _(
-        "Upgrade or stop the older relays. They publish by their own settings, so a consumer or publisher"
-        " that only the new settings name misses those messages."
-    )
-    yield Diagnosis(
-        "relay_too_old",
-        Level.WARNING,
-        "",
-        summary % len(older),
-        advice,
-        _relays(),
-        ", ".join(older),
     )
 
 
@@ -248,7 +220,30 @@ def dead(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             advice = advice_in_outbox(causes.pop())
         button = _of_state(MessageState.DEAD, _("Requeue or discard"))
         problem = Diagnosis("dead", Level.ERROR, "", summary % count, advice, button)
+        problem = with_waiting_events(problem, stats, "")
         yield _with_unroutable_topics(problem, stats, MessageState.DEAD)
+
+
+def with_waiting_events(problem: Diagnosis, stats: Stats, queue: str) -> Diagnosis:
+    """Add how many events wait for the dead letters of this ``BlockingLetter.queue``, and for each of them."""
+    letters = [each for each in stats.blocking_letters if each.queue == queue]
+    if not letters:
+        return problem
+    total = total_waiting(letters)
+    summary = ngettext("%s later event is waiting.", "%s later events are waiting.", total)
+    counts = ", ".join(
+        _("%(number)s for %(id)s (%(topic)s)")
+        % {"number": f"{each.waiting:,}", "id": each.message_id, "topic": each.topic}
+        for each in letters[:_LETTERS_NAMED]
+    )
+    if len(letters) > _LETTERS_NAMED:
+        counts = _("%s, and others") % counts
+    details = _("Waiting events: %s.") % counts
+    return replace(
+        problem,
+        summary=f"{problem.summary} {summary % f'{total:,}'}",
+        details=f"{problem.details} {details}".lstrip(),
+    )
 
 
 def calls_unresolved(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -328,7 +323,8 @@ def _stalled(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     groups = [
         each
         for each in stats.failures
-        if each.state is MessageState.RETRYING and each.cause in _WAITING_CAUSES
+        if each.state is MessageState.RETRYING
+        and (each.cause in _WAITING_CAUSES or _misses_its_queue(each.cause, each.topic))
     ]
     group = min(groups, key=attrgetter("oldest"), default=None)
     if group is None or (age := stats.taken_at - group.oldest) <= limits.age:
@@ -339,6 +335,13 @@ def _stalled(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     button = Button(_("View these messages"), selection=selection)
     advice = advice_for(group.cause)
     yield Diagnosis("too_old", Level.ERROR, "", summary, advice, button, group.text)
+
+
+def _misses_its_queue(cause: str, topic: str) -> bool:
+    """Return whether the broker has returned a topic for which ``SEND_TO`` names a queue."""
+    settings = outbox_settings()
+    queues = settings.celery.send_to
+    return cause == Cause.RETURNED and any(settings.routes.leads_to(topic, it) for it in queues)
 
 
 def retrying(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -362,11 +365,12 @@ def _with_unroutable_topics(problem: Diagnosis, stats: Stats, state: MessageStat
         Cause.UNHANDLED: _("No consumer handles %s."),
         Cause.RETURNED: _("No queue is bound to %s."),
         Cause.NO_ROUTE: _("No route matches %s."),
+        Cause.WAITS_FOR_EARLIER: _("Events of %s wait for earlier ones of their aggregates."),
     }
     groups = [each for each in stats.failures if each.state is state and each.cause in sentences]
     if not groups:
         return problem
-    cause = groups[0].cause
+    cause = min(groups, key=lambda each: each.cause == Cause.WAITS_FOR_EARLIER).cause
     topics = list(dict.fromkeys(f"'{each.topic}'" for each in groups if each.cause == cause))
     named = ", ".join(topics[:_TOPICS_NAMED])
     if len(topics) > _TOPICS_NAMED:

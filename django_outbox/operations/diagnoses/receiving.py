@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from datetime import timedelta
 from typing import Final
 
@@ -265,9 +266,10 @@ def events_unhandled(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         if topics:
             summary += " " + _named(topics)
         details = "; ".join(map(_described, topics)) if len(topics) > 1 else ""
-        yield Diagnosis(
+        problem = Diagnosis(
             "events_unhandled", Level.WARNING, each.name, summary, advice, button, details
         )
+        yield replace(problem, is_recent=(waiting.oldest or timedelta(0)) <= limits.age)
 
 
 def advice_for_unhandled(topics: Sequence[str]) -> str:
@@ -327,7 +329,7 @@ def events_left_over(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         )
         advice = _(
             "The workers still handle them, unless they are paused. Resume their pauses, and requeue or"
-            " discard the dead ones. Go back to version 0.8.0 only when none is left."
+            " discard the dead ones."
         )
         button = Button(_("View the consumers"), view="consumers")
         yield Diagnosis("events_left_over", Level.INFO, "", summary % count, advice, button)

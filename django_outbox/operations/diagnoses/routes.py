@@ -6,22 +6,40 @@ others wait in the outbox. Each symptom keeps its own diagnosis for alerts.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from typing import Final
 
 from django.utils.translation import gettext as _
 
+from django_outbox.causes import UNROUTABLE_CAUSES, Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.foundation.logs.times import in_words
-from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level
-from django_outbox.operations.diagnoses.publishing import UNROUTABLE_CAUSES, is_routed
+from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
+from django_outbox.operations.diagnoses.publishing import is_routed
 from django_outbox.operations.monitoring.flow import PUBLISHER
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import WAITING
 
 #: The problems of a publisher whose deliveries wait.
 _OF_WAITING: Final = ("consumer_behind", "too_old", "retrying")
+
+
+def relay_outdated(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report the events that wait for a relay with the current routes. That is normal during a deployment."""
+    summary = _(
+        "Events wait for a relay whose settings send them to '%(name)s'. Their number is %(count)s,"
+        " and the first has waited for %(time)s."
+    )
+    advice = _(
+        "Restart the relays and workers with the current settings. They then send these events."
+    )
+    for name, (count, waited) in stats.unsent_events.items():
+        level = Level.INFO
+        if waited > limits.age:
+            level = Level.ERROR
+        words = {"name": name, "count": count, "time": in_words(waited)}
+        yield Diagnosis("relay_outdated", level, name, summary % words, advice)
 
 
 def former_publisher(code: str, level: Level, name: str, waited: timedelta) -> Diagnosis:
@@ -75,7 +93,7 @@ def _of_unroutable_topics(diagnoses: Sequence[Diagnosis], stats: Stats) -> dict[
     """Map the blocked messages of the outbox to its failed ones, if nothing receives any of those."""
     of_outbox = [each for each in diagnoses if not each.subject]
     failed = [each for each in of_outbox if each.code in ("dead", "retrying")]
-    causes = {each.cause for each in stats.failures}
+    causes = {each.cause for each in stats.failures} - {Cause.WAITS_FOR_EARLIER}
     if not (failed and causes and causes.issubset(UNROUTABLE_CAUSES)):
         return {}
     codes = ["blocked"]

@@ -135,7 +135,7 @@ def _needs_celery(diagnosis: Diagnosis, stats: Stats) -> bool:
         return _are_workers_the_relay(stats)
     if diagnosis.code in OF_WORKERS:
         is_woken = celery.wakes_workers() and diagnosis.consumer
-        return bool(diagnosis.queues or is_woken) and _needs_only_a_worker(diagnosis, stats)
+        return bool(diagnosis.queues or is_woken) and _needs_only_a_worker(diagnosis)
     return diagnosis.code in _ALSO_BY_CELERY and celery.wakes_workers()
 
 
@@ -162,7 +162,7 @@ def _of_missing_workers(
     diagnoses: Sequence[Diagnosis], stats: Stats, outage: Diagnosis | None
 ) -> dict[int, Diagnosis]:
     codes = ("no_consumer", *(_ALSO_BY_CELERY if celery.wakes_workers() else ()))
-    found = [each for each in diagnoses if each.code in codes and _needs_only_a_worker(each, stats)]
+    found = [each for each in diagnoses if each.code in codes and _needs_only_a_worker(each)]
     states = {each.state for each in stats.consumers}
     if has_workers := _has_workers(stats):
         found = [each for each in found if each.queues]
@@ -210,11 +210,10 @@ def _of_missing_workers(
     return dict.fromkeys(map(id, found), cause)
 
 
-def _needs_only_a_worker(diagnosis: Diagnosis, stats: Stats) -> bool:
-    """Return False for a renamed or removed consumer, whose own advice must stay visible."""
+def _needs_only_a_worker(diagnosis: Diagnosis) -> bool:
+    """Return False for a removed consumer, whose own advice must stay visible."""
     name = diagnosis.consumer
-    is_renamed = any(name in (each.old, each.new) for each in stats.renames)
-    return name in ("", *TASK_CONSUMERS) or (is_in_code(name) and not is_renamed)
+    return name in ("", *TASK_CONSUMERS) or is_in_code(name)
 
 
 def _advice(found: Sequence[Diagnosis], queues: Sequence[str], stats: Stats) -> str:

@@ -44,10 +44,11 @@ from django_outbox.operations.messages.forgotten import (
     skipped_by_requeue,
 )
 from django_outbox.operations.messages.received_replays import replay_received
-from django_outbox.operations.messages.replay_order import deliver_ahead, passed_anywhere
+from django_outbox.operations.messages.replay_order import deliver_ahead, deliver_owed, skip_passed
 from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.messages.task_names import is_call
+from django_outbox.producer.erased_mail import clear_ended, is_marked
 
 #: The number of rows changed per transaction. It is small because relays wait for each transaction.
 CHUNK = 1_000
@@ -87,7 +88,7 @@ class Changed:
     problems: tuple[str, ...] = ()
     """Why some dead letters could not be read or changed."""
     passed: int = 0
-    """The number of messages that a replay runs after later events of their aggregate."""
+    """The number of messages that a replay skipped because later events of their aggregate have run."""
 
     def __add__(self, other: Changed) -> Changed:
         return Changed(*map(add, astuple(self), astuple(other)))
@@ -106,7 +107,8 @@ class Changed:
     @property
     def skipped(self) -> int:
         """The number of messages that were selected and had the right state, but were not changed."""
-        return self.in_flight + self.running + self.forgotten + self.discarded + self.refused
+        unsent = self.forgotten + self.discarded + self.passed
+        return self.in_flight + self.running + self.refused + unsent
 
 
 #: A callback that is called inside each chunk's transaction. If it raises an exception, the chunk is undone.
@@ -143,7 +145,13 @@ def _discard(rows: OutboxMessageQuerySet, reason: str) -> int:
     starts now.
     """
     note_changes(DISCARD.name, _about_to_change(DISCARD, rows))
-    return lifecycle.discard(rows.filter(DISCARD.takes), note_for(reason))
+    mails = []
+    if outbox_settings().routes.of_kind(Kind.MAIL).routes:
+        mails = list(rows.filter(is_marked(), kind=Kind.MAIL).values_list("pk", flat=True))
+    count = lifecycle.discard(rows.filter(DISCARD.takes), note_for(reason))
+    if mails:
+        clear_ended(OutboxMessage.objects.using(rows.db).filter(pk__in=mails))
+    return count
 
 
 def _restore(rows: OutboxMessageQuerySet, reason: str) -> int:
@@ -205,13 +213,6 @@ def _replay(rows: OutboxMessageQuerySet, reason: str) -> int:
     return renewed + len(captured) + pending
 
 
-def _skipped_by_replay(rows: OutboxMessageQuerySet, include: Include) -> Skipped:
-    skipped = skipped_among(rows, include)
-    if has_deliveries(rows.db):
-        skipped.passed = passed_anywhere(rows, skipped)
-    return skipped
-
-
 def id_chunks(messages: QuerySet[Any] | MessageSearch, size: int = CHUNK) -> Iterator[list[int]]:
     """Yield the primary keys of messages or deliveries in ascending order, at most ``size`` at a time.
 
@@ -268,6 +269,15 @@ class Action:
             kinds.append(Kind.MAIL)
         return self.takes & Q(kind__in=kinds)
 
+    def skipped_among(
+        self, rows: OutboxMessageQuerySet, include: Include, *, out_of_order: bool
+    ) -> Skipped:
+        """Find the messages of one chunk that the action does not send. See ``apply()`` for the options."""
+        skipped = self.skips(rows, include)
+        if self.verb is Verb.REPLAY and not out_of_order and has_deliveries(rows.db):
+            skip_passed(rows, skipped)
+        return skipped
+
     def apply(
         self,
         messages: Messages,
@@ -277,6 +287,7 @@ class Action:
         progress: Progress | None = None,
         record: Record | None = None,
         include: Include = Include.NONE,
+        out_of_order: bool = False,
     ) -> Changed:
         """Requeue, discard or replay the messages, with one transaction per chunk, and return the counts.
 
@@ -284,7 +295,8 @@ class Action:
         its transaction, and ``progress`` after it with the number of messages inspected so far.
         Locks are held only briefly, and an interruption does not undo completed chunks. If the
         database aborts a transaction, the chunk is retried. ``include`` says which old messages
-        are sent although an inbox may have forgotten them.
+        are sent although an inbox may have forgotten them. With ``out_of_order``, a replay also
+        sends the events that later ones of their aggregate have passed.
         """
         total = Changed()
         seen = 0
@@ -305,9 +317,11 @@ class Action:
 
         for ids in id_chunks(messages, chunk):
             rows = every_message().filter(id__in=ids)
-            skipped = self.skips(rows.filter(self.takes), include)
+            skipped = self.skipped_among(
+                rows.filter(self.takes), include, out_of_order=out_of_order
+            )
             total += database.retrying(partial(change, ids, skipped))
-            skipped.deliver_owed(database.alias)
+            deliver_owed(skipped, database.alias)
             seen += len(ids)
             if progress is not None:
                 progress(seen)
@@ -356,5 +370,5 @@ REPLAY = Action(
     may(Verb.REPLAY, OutboxMessage) & Q(status=Status.PUBLISHED) & ~Q(kind=Kind.DURABLE_TASK),
     (Status.PUBLISHED,),
     reruns_tasks=True,
-    skips=_skipped_by_replay,
+    skips=skipped_among,
 )

@@ -5,6 +5,8 @@ replay skips it, and only renews the deliveries for which that is safe.
 
 A failed delivery to a publisher does not prove that another service lacks the message, because a replay
 may have brought it there.
+
+An event whose identity has changed with ``SOURCE`` counts as forgotten, because no inbox would recognise it.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from django.utils.translation import gettext, ngettext
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import remembered
+from django_outbox.consumers.ownership import adopted_at
 from django_outbox.consumers.registry import Consumer, consumer_named, consumers_for, is_registered
 from django_outbox.databases.bounded import has_none
 from django_outbox.databases.clock import DatabaseNow, as_utc, read_clock
@@ -33,7 +36,6 @@ from django_outbox.deliveries.destinations import (
 )
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.recovery.rules import Verb, may
-from django_outbox.deliveries.replay import deliver_again
 from django_outbox.messages import Message
 from django_outbox.messages.received import ReceivedMessage, as_stored
 from django_outbox.messages.routing import TASK_CONSUMER, Kind, subscribes
@@ -47,7 +49,7 @@ from django_outbox.models import (
     Status,
 )
 from django_outbox.operations.inbox_retention import Memory, is_in_cache, recall, unseen_retention
-from django_outbox.operations.messages.loading import in_parts
+from django_outbox.operations.messages.discarded_letters import discarded_letters
 from django_outbox.operations.messages.received_replays import destinations_of_received
 from django_outbox.operations.receivers import (
     bypasses_deliveries,
@@ -80,40 +82,35 @@ class Skipped:
     """The ids of the messages that an action must not publish again."""
 
     forgotten: set[UUID] = field(default_factory=set)
-    """Old messages that a consumer may have handled, although no inbox is known to record them."""
+    """Messages that a consumer may have handled, although no inbox is known to record them."""
     discarded: set[UUID] = field(default_factory=set)
     """Messages that would reach a consumer for which they were discarded, or are discarded for all."""
     owed: dict[int, list[UUID]] = field(default_factory=lambda: defaultdict(list))
-    """Those that each destination has failed on, or that were published before it was added."""
+    """Those that each destination gets all the same, because it cannot repeat or reorder an effect."""
     unhandled: set[UUID] = field(default_factory=set)
     """Received events that no consumer would get. They need no skipping, and are not in ``ids``."""
     passed: set[UUID] = field(default_factory=set)
-    """Messages that a replay does send, although a consumer has run a later event of their aggregate."""
+    """Messages that a consumer would run after a later event of their aggregate."""
 
     @property
     def ids(self) -> set[UUID]:
         """All skipped messages."""
-        return self.forgotten | self.discarded
+        return self.forgotten | self.discarded | self.passed
 
     @property
     def partly(self) -> int:
         """The number of skipped messages that some destinations get all the same."""
         return len({each for ids in self.owed.values() for each in ids})
 
-    def deliver_owed(self, using: str) -> None:
-        """Replay the messages to those destinations, for which no effect can be repeated."""
-        for destination_id, ids in self.owed.items():
-            for messages in in_parts(OutboxMessage.objects.using(using).filter(message_id__in=ids)):
-                deliver_again(messages, destination_id, using)
-
 
 def forgotten_text(number: int) -> str:
-    """Return the number of messages that an action skips because of their age, with the reason."""
+    """Return the number of messages that an action skips as forgotten, with the reason."""
     text = ngettext(
-        "%d message older than OUTBOX['RETENTION']['processed'], or nearly so. An inbox may"
-        " have forgotten handling it, so its effect could be repeated.",
-        "%d messages older than OUTBOX['RETENTION']['processed'], or nearly so. An inbox may"
-        " have forgotten handling them, so their effects could be repeated.",
+        "%d message older than OUTBOX['RETENTION']['processed'], or nearly so, or sent under a"
+        " former SOURCE. An inbox may have forgotten handling it, so its effect could be repeated.",
+        "%d messages older than OUTBOX['RETENTION']['processed'], or nearly so, or sent under a"
+        " former SOURCE. An inbox may have forgotten handling them, so their effects could be"
+        " repeated.",
         number,
     )
     return text % number
@@ -123,20 +120,24 @@ def discarded_text(number: int) -> str:
     """Return the number of messages that a replay skips because of a discard, and what to do about it."""
     text = ngettext(
         "%d message that must not reach a consumer, because it was discarded, stopped or expired"
-        " there. To send it to one consumer all the same, use outbox_replay --consumer NAME.",
+        " there.",
         "%d messages that must not reach a consumer, because they were discarded, stopped or expired"
-        " there. To send them to one consumer all the same, use outbox_replay --consumer NAME.",
+        " there.",
         number,
     )
-    return text % number
+    advice = gettext(
+        "To undo a discard, use outbox_requeue --status discarded. For a broker's dead letter, or"
+        " work that was stopped or has expired, use outbox_replay --consumer NAME --id ID."
+    )
+    return f"{text % number} {advice}"
 
 
 def partly_text(number: int) -> str:
     """Return the number of skipped messages that still go to some of their consumers."""
-    text = gettext(
-        "Skipped messages that still go to the consumers which failed on them or were added later: %d."
+    return (
+        gettext("Skipped messages that still go to the receivers that can safely get them: %d.")
+        % number
     )
-    return text % number
 
 
 def is_ageing() -> Q:
@@ -165,11 +166,17 @@ def skipped_among(rows: OutboxMessageQuerySet, include: Include = Include.NONE) 
     received = destinations_of_received(
         [each for each, kind in kinds.items() if kind == Kind.RECEIVED], rows.db
     )
+    letters = letters_among(rows)
     found = Skipped(
-        discarded=discarded_among(rows) | _discarded_for_all(rows, list(kinds), received),
+        discarded={
+            *discarded_among(rows),
+            *_discarded_for_all(rows, list(kinds), received),
+            *letters,
+        },
         unhandled={each for each, destinations in received.items() if not destinations},
     )
-    old = _is_old() if include is not Include.ALL else Q(pk__in=[])
+    renamed = _renamed_among(rows)
+    old = _is_old() | Q(message_id__in=renamed) if include is not Include.ALL else Q(pk__in=[])
     history = _History(rows.published().filter(old | Q(message_id__in=found.discarded)))
     receivers, outward = cache(history.receivers_of), cache(outward_publishers)
     unproven = defaultdict[Consumer | None, list[Message]](list)
@@ -195,10 +202,12 @@ def skipped_among(rows: OutboxMessageQuerySet, include: Include = Include.NONE) 
                     unproven[consumer].append(message)
             elif consumer is None and message.id in found.discarded:
                 continue  # This broker would take it to the consumer for which it was discarded.
+            elif name in letters.get(message.id, ()):
+                continue
             elif stored and history.is_owed(stored, message):
                 owed.append((stored.pk, message.id))
     for consumer, messages in unproven.items():
-        found.forgotten |= _forgotten(consumer, messages, rows.db) - found.discarded
+        found.forgotten |= _forgotten(consumer, messages, renamed, rows.db) - found.discarded
     skipped = found.ids
     for destination_id, message_id in owed:
         if message_id in skipped:
@@ -208,10 +217,11 @@ def skipped_among(rows: OutboxMessageQuerySet, include: Include = Include.NONE) 
 
 def forgotten_among(rows: OutboxMessageQuerySet, consumer: Consumer | None) -> set[UUID]:
     """Return the ids of the messages that one consumer may have forgotten. None is one of another service."""
-    history = _History(rows.published().filter(_is_old()))
+    renamed = _renamed_among(rows)
+    history = _History(rows.published().filter(_is_old() | Q(message_id__in=renamed)))
     stored = history.stored.get((DestinationKind.CONSUMER, consumer.name)) if consumer else None
     unproven = [each for each in history.messages if history.may_have_handled(stored, each)]
-    return _forgotten(consumer, unproven, rows.db)
+    return _forgotten(consumer, unproven, renamed, rows.db)
 
 
 def skipped_by_requeue(rows: OutboxMessageQuerySet, include: Include = Include.NONE) -> Skipped:
@@ -251,7 +261,20 @@ def _is_old() -> Q:
     return Q(pk__in=[]) if age is None else Q(created_at__lt=DatabaseNow() - age)
 
 
-def _forgotten(consumer: Consumer | None, messages: list[Message], using: str) -> set[UUID]:
+def _renamed_among(rows: OutboxMessageQuerySet) -> set[UUID]:
+    """Return the ids of the messages that were published under a former ``SOURCE``, with another identity."""
+    if (moment := adopted_at(rows.db)) is None:
+        return set()
+    earlier = rows.published().filter(published_at__lte=moment).exclude(kind=Kind.RECEIVED)
+    return {each.id for each, _ in without_bodies(earlier) if each.identified().id != each.id}
+
+
+def _forgotten(
+    consumer: Consumer | None, messages: list[Message], renamed: set[UUID], using: str
+) -> set[UUID]:
+    unknown = renamed.intersection(each.id for each in messages)
+    if consumer and unknown:  # It may have handled some of them since the change.
+        unknown -= remembered(consumer, [each for each in messages if each.id in unknown])
     # The outbox keeps neither an entry in a cache nor an inbox row with an id that was derived from
     # one of its own. Such a record may be gone when the message arrives, so it counts no more than that of another service.
     if consumer and is_in_cache(consumer):
@@ -260,7 +283,7 @@ def _forgotten(consumer: Consumer | None, messages: list[Message], using: str) -
     for each in messages:
         is_kept = isinstance(each, ReceivedMessage) or each.identified().id == each.id
         by_inbox[consumer if is_kept else None].append(each)
-    return {
+    return unknown | {
         message.id
         for inbox, own in by_inbox.items()
         for message, memory in zip(own, recall(inbox, own, now), strict=True)
@@ -304,6 +327,12 @@ def discarded_among(rows: OutboxMessageQuerySet, names: Collection[str] | None =
         messages = [each for each, _ in without_bodies(rows.filter(message_id__in=its))]
         found |= its - remembered(consumer_or_default(name), messages)
     return found
+
+
+def letters_among(rows: OutboxMessageQuerySet) -> dict[UUID, set[str]]:
+    """Return the result of ``discarded_letters()`` for one chunk of the outbox."""
+    own = without_bodies(rows.published().exclude(kind=Kind.RECEIVED))
+    return discarded_letters((message for message, _ in own), rows.db)
 
 
 def _discarded_for_all(

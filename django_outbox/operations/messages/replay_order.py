@@ -1,18 +1,20 @@
-"""Keep a replay in order with the later events of its aggregates, and find those that have already run.
+"""Keep a replay in order with the later events of its aggregates, and skip what those have passed.
 
 An event is later if its row in the outbox has a higher id. That is also the order in which a replay sends.
 """
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import cache
 from uuid import UUID
 
 from django.db.models import Case, Max, OuterRef, Q, QuerySet, Subquery, When
 from django.utils.translation import ngettext
 
+from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import remembered
 from django_outbox.databases.bounded import has_none
 from django_outbox.databases.rows import chunks
@@ -24,15 +26,18 @@ from django_outbox.deliveries.recovery.stages import IS_CALL
 from django_outbox.deliveries.replay import deliver_again
 from django_outbox.deliveries.store import of_message
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.foundation.orm.tables import has_table
 from django_outbox.messages import Message
 from django_outbox.messages.routing import Kind
 from django_outbox.models import (
+    AuditedMessage,
     Delivery,
     Destination,
     DestinationKind,
     OutboxMessage,
     OutboxMessageQuerySet,
 )
+from django_outbox.operations.audit_trail import RESENT
 from django_outbox.operations.messages.forgotten import (
     Skipped,
     consumer_or_default,
@@ -41,6 +46,7 @@ from django_outbox.operations.messages.forgotten import (
 )
 from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.received_replays import destinations_of_received
+from django_outbox.operations.receivers import publishers_of
 
 #: PostgreSQL has one index for the aggregates of each of these two groups.
 _IS_PENDING = Q(status="pending", attempts=0) | Q(status="pending", attempts__gt=0)
@@ -73,6 +79,27 @@ def deliver_ahead(rows: OutboxMessageQuerySet) -> None:
         if behind:
             # This includes earlier chunks, which this one would otherwise pass.
             _deliver_missing(pending.exclude(replayed_at=None), behind, destination_id)
+
+
+def deliver_owed(skipped: Skipped, using: str) -> None:
+    """Give the skipped messages of a replay to all consumers to the destinations in ``skipped.owed``.
+
+    The replayed events of the same aggregates that wait for a relay go with them, which keeps the order.
+    """
+    messages = OutboxMessage.objects.using(using)
+    for destination_id, ids in sorted(skipped.owed.items()):
+        owed = messages.filter(message_id__in=ids)
+        aggregates = set(map(_aggregate_of, _ordered_events(owed).values()))
+        replayed = messages.exclude(aggregate_id="").exclude(replayed_at=None)
+        replayed = replayed.filter(_IS_PENDING, aggregate_id__in={id_ for _type, id_ in aggregates})
+        events = _ordered_events(replayed)
+        events = {pk: it for pk, it in events.items() if _aggregate_of(it) in aggregates}
+        places = _by_consumer(events, using) | _by_publisher(events, using)
+        for pks in chunks(
+            sorted({*places.get(destination_id, ()), *owed.values_list("id", flat=True)})
+        ):
+            for part in in_parts(messages.filter(id__in=pks)):
+                deliver_again(part, destination_id, using, verb=Verb.REPLAY)
 
 
 def _deliver_missing(
@@ -115,11 +142,21 @@ def _by_consumer(own: Mapping[int, Message], using: str) -> dict[int, dict[int, 
     return found
 
 
+def _by_publisher(own: Mapping[int, Message], using: str) -> dict[int, dict[int, Message]]:
+    """Group the project's own events by the ids of the publishers that get deliveries of them."""
+    stored = Destination.objects.using(using).filter(kind=DestinationKind.PUBLISHER)
+    aliases = cache(publishers_of)
+    return {
+        each.pk: {pk: it for pk, it in own.items() if each.name in aliases(it.topic)}
+        for each in stored
+    }
+
+
 # What has already run. Deliveries that have been pruned are not seen.
 
 
 def passed_text(number: int) -> str:
-    """Return the warning about messages that a requeue or a replay runs out of order."""
+    """Return the warning about messages that a requeue runs out of order."""
     text = ngettext(
         "Later events of the same aggregate have already passed %(number)s of these messages,"
         " so it will be handled out of order.",
@@ -128,6 +165,18 @@ def passed_text(number: int) -> str:
         number,
     )
     return text % {"number": f"{number:,}"}
+
+
+def out_of_order_text(number: int) -> str:
+    """Return the number of messages that a replay skips to keep the order, with the reason."""
+    text = ngettext(
+        "%d message that would run out of order, because a consumer or queue has already had a later"
+        " event of its aggregate.",
+        "%d messages that would run out of order, because a consumer or queue has already had later"
+        " events of their aggregates.",
+        number,
+    )
+    return text % number
 
 
 def count_passed(deliveries: QuerySet[Delivery]) -> int:
@@ -154,33 +203,79 @@ def passed_among(
     verb: Verb,
     forced: OutboxMessageQuerySet | None = None,
 ) -> set[UUID]:
-    """Return the ids of the events in a chunk that a replay runs after a later one of their aggregate.
+    """Return the ids of the events in a chunk that a replay would run after a later one of their aggregate.
 
     ``forced`` has all messages of a forced replay. If the latest event runs again too, the order is right.
     """
-    events = _ordered_events(rows)
-    ids = [message.id for message in events.values()]
-    own = Delivery.objects.using(rows.db).filter(destination=consumer, message_id__in=ids)
-    skipped = set(own.exclude(may(verb, Delivery)).values_list("message_id", flat=True))
-    if forced is None:
-        skipped |= remembered(consumer_or_default(consumer.name), list(events.values()))
-    events = {pk: message for pk, message in events.items() if message.id not in skipped}
+    if consumer_or_default(consumer.name).drop_stale:  # It drops the earlier event by itself.
+        rows = rows.filter(sequence=None)
+    events = _run_again(rows, consumer, verb, is_forced=forced is not None)
     if not events:
         return set()
     aggregates = {message.aggregate_id for message in events.values()}
     last = _last_run(consumer.pk, aggregates, min(events), rows.db)
+    again = set(events)  # Without force, this needs an inbox that has lost the event.
     if forced is not None:
         running = Delivery.objects.running().filter(
             destination=consumer, message_id=OuterRef("message_id")
         )
         renewed = forced.filter(has_none(running), id__in=last.values())
-        again = set(renewed.values_list("id", flat=True))
-        last = {key: pk for key, pk in last.items() if pk not in again}
+        again.update(renewed.values_list("id", flat=True))
+    last = {key: pk for key, pk in last.items() if pk not in again}
     return {it.id for pk, it in events.items() if pk < last.get(ordering_key_of(it), 0)}
 
 
-def passed_anywhere(rows: OutboxMessageQuerySet, skipped: Skipped) -> set[UUID]:
-    """Return the result of ``passed_among()`` for a replay to all consumers."""
+def passed_at_publisher(
+    rows: OutboxMessageQuerySet,
+    publisher: Destination,
+    takes: Callable[[str], bool] = lambda topic: True,
+    *,
+    is_new: bool = False,
+) -> set[UUID]:
+    """Return the ids of the events in a chunk that a publisher has never sent, although it has sent a later one.
+
+    Only later events with a topic that the receiver ``takes`` count. An event that was sent before is
+    never passed, because the broker may have lost it. A route with one publisher leaves no delivery, so an event
+    that does not record its publishers counts as sent, unless the operator says that the receiver ``is_new``.
+    """
+    same = {"message_id": OuterRef("message_id")}
+    rows = rows.filter(has_none(Delivery.objects.filter(destination=publisher, **same)))
+    if has_table(AuditedMessage, rows.db):
+        tasks = outbox_settings().publishers[publisher.name].options.get("TASKS")
+        names = [publisher.name, *(tasks.values() if isinstance(tasks, Mapping) else ())]
+        resent = AuditedMessage.objects.filter(change=RESENT, place__in=names, **same)
+        rows = rows.filter(has_none(resent))
+    unsent = [
+        pk
+        for pk, routed_to in rows.values_list("id", "routed_to")
+        if (publisher.name not in json.loads(routed_to) if routed_to else is_new)
+    ]
+    events = _ordered_events(rows.filter(id__in=unsent))
+    if not events:
+        return set()
+    aggregates = {message.aggregate_id for message in events.values()}
+    last = _last_run(publisher.pk, aggregates, min(events), rows.db, takes)
+    return {it.id for pk, it in events.items() if pk < last.get(ordering_key_of(it), 0)}
+
+
+def _run_again(
+    rows: OutboxMessageQuerySet, consumer: Destination, verb: Verb, *, is_forced: bool = False
+) -> dict[int, Message]:
+    """Return the ordered events for which a replay would call the consumer's handler, by primary key."""
+    events = _ordered_events(rows)
+    ids = [message.id for message in events.values()]
+    own = Delivery.objects.using(rows.db).filter(destination=consumer, message_id__in=ids)
+    skipped = set(own.exclude(may(verb, Delivery)).values_list("message_id", flat=True))
+    if not is_forced:
+        skipped |= remembered(consumer_or_default(consumer.name), list(events.values()))
+    return {pk: message for pk, message in events.items() if message.id not in skipped}
+
+
+def skip_passed(rows: OutboxMessageQuerySet, skipped: Skipped) -> None:
+    """Add the events to ``skipped`` that a replay to all consumers would run out of order at one of them.
+
+    The same goes for a publisher that has never sent them. Their other consumers and publishers still get them.
+    """
     using = rows.db
     ids = defaultdict[int, set[UUID]](set)
     sent = rows.published().exclude(message_id__in=skipped.ids)
@@ -194,15 +289,38 @@ def passed_anywhere(rows: OutboxMessageQuerySet, skipped: Skipped) -> set[UUID]:
             ids[destination.pk].add(message_id)
     for destination_id, owed in skipped.owed.items():
         ids[destination_id].update(owed)
-    passed: set[UUID] = set()
-    for consumer in stored_consumers(using).filter(pk__in=list(ids)):
-        its = OutboxMessage.objects.using(using).filter(message_id__in=ids[consumer.pk])
-        passed |= passed_among(its, consumer, Verb.REPLAY)
-    return passed
+    messages = OutboxMessage.objects.using(using)
+    consumers = list(stored_consumers(using).filter(pk__in=list(ids)))
+    passed_at = {
+        each.pk: passed_among(messages.filter(message_id__in=ids[each.pk]), each, Verb.REPLAY)
+        for each in consumers
+    }
+    by_publisher = {pk: events for pk, events in _by_publisher(own, using).items() if events}
+    for each in Destination.objects.using(using).filter(pk__in=list(by_publisher)):
+        its_rows = messages.filter(id__in=list(by_publisher[each.pk]))
+        passed_at[each.pk] = passed_at_publisher(its_rows, each)
+    skipped.passed = {each for its in passed_at.values() for each in its}
+    if not skipped.passed:
+        return
+    for destination_id, events in by_publisher.items():
+        in_order = skipped.passed - passed_at[destination_id]
+        skipped.owed[destination_id] += [it.id for it in events.values() if it.id in in_order]
+    for each in consumers:
+        in_order = (ids[each.pk] & skipped.passed) - passed_at[each.pk]
+        needed = _run_again(messages.filter(message_id__in=in_order), each, Verb.REPLAY)
+        others = [it for it in skipped.owed[each.pk] if it not in skipped.passed]
+        skipped.owed[each.pk] = [*others, *(message.id for message in needed.values())]
+    # Each message is counted for one reason.
+    skipped.forgotten -= skipped.passed
+    skipped.discarded -= skipped.passed
 
 
 def _last_run(
-    destination_id: int, aggregates: Collection[str], after: int, using: str
+    destination_id: int,
+    aggregates: Collection[str],
+    after: int,
+    using: str,
+    takes: Callable[[str], bool] = lambda topic: True,
 ) -> dict[int | None, int]:
     """Return, by ordering key, the primary key of the last message that has succeeded or is running there.
 
@@ -213,6 +331,9 @@ def _last_run(
     # The exclusions are the condition of the partial index.
     settled = OutboxMessage.objects.using(using).exclude(status="pending").exclude(aggregate_id="")
     later = settled.filter(aggregate_id__in=aggregates, id__gt=after).order_by()
-    last = dict(later.annotate(key=key).values_list("key").annotate(Max("id")))
-    last.pop(None, None)
+    by_topic = later.annotate(key=key).values_list("key", "topic").annotate(Max("id"))
+    last: dict[int | None, int] = {}
+    for ordering_key, topic, pk in by_topic:
+        if ordering_key is not None and takes(topic):
+            last[ordering_key] = max(pk, last.get(ordering_key, 0))
     return last

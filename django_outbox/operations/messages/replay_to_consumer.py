@@ -35,7 +35,7 @@ from django_outbox.deliveries.destinations import (
     store_consumers,
     stored_consumers,
 )
-from django_outbox.deliveries.recovery.rules import Rule, Verb, ruled
+from django_outbox.deliveries.recovery.rules import Rule, Verb, may, ruled
 from django_outbox.deliveries.recovery.stages import HAS_REVOKE, Stage, in_stage
 from django_outbox.deliveries.replay import deliver_again
 from django_outbox.deliveries.vendors import store_for
@@ -51,20 +51,23 @@ from django_outbox.messages.routing import (
     task_for,
 )
 from django_outbox.models import Delivery, DestinationKind, OutboxMessageQuerySet
-from django_outbox.operations.audit_trail import FORCED, note_changes
+from django_outbox.models import Destination as StoredDestination
+from django_outbox.operations.audit_trail import FORCED, RESENT, note_changes
 from django_outbox.operations.messages.changes import CHUNK, Messages, Progress, id_chunks
 from django_outbox.operations.messages.deliveries import recall_successes
+from django_outbox.operations.messages.external_requests import set_repeats_due
 from django_outbox.operations.messages.forgotten import (
     Include,
     Skipped,
     consumer_or_default,
     discarded_among,
     forgotten_among,
+    letters_among,
 )
 from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.outcomes import has_delivery
 from django_outbox.operations.messages.received_replays import had_by
-from django_outbox.operations.messages.replay_order import passed_among
+from django_outbox.operations.messages.replay_order import passed_among, passed_at_publisher
 from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.operations.receivers import (
@@ -81,7 +84,8 @@ from django_outbox.publishers.registry import configured_brokers, publisher_for
 #: What to do instead of ``--force``, if one command cannot reach both the inbox and the event.
 FORGET_BY_HAND: Final = (
     "A consumer skips the events that it has already handled. To make it handle one again, first"
-    " delete its ProcessedMessage row for that event, in the consumer's database."
+    " delete its ProcessedMessage row for that event, in the consumer's database. A successful request of"
+    " once_outside() is not made again."
 )
 
 
@@ -256,9 +260,9 @@ def replayable_to(name: str, *, is_named: bool) -> Q:
     """
     if name not in TASK_CONSUMERS or not has_deliveries(outbox_alias()):
         return Q()
-    refused = ruled(Verb.RESEND, Delivery, Rule.NO)
+    refused = ruled(Verb.REPLAY_ONE, Delivery, Rule.NO)
     if not is_named:
-        refused |= ruled(Verb.RESEND, Delivery, Rule.IF_NAMED)
+        refused |= ruled(Verb.REPLAY_ONE, Delivery, Rule.IF_NAMED)
     if name == TASK_CONSUMER:  # The stored result of a Django task keeps it expired.
         refused |= in_stage(Delivery, Stage.EXPIRED)
     # Once its delivery is pruned, nothing shows that a call was requeued after its revoke.
@@ -356,9 +360,9 @@ class Sent:
     forgotten: int = 0
     """The number of old messages skipped because the consumer's inbox may have forgotten them."""
     discarded: int = 0
-    """The number of messages skipped because they were discarded for another consumer of the queue."""
+    """The number of messages skipped because they were discarded for the consumer, or for another one of its queue."""
     passed: int = 0
-    """The number of sent messages that the consumer handles after later ones of their aggregate."""
+    """The number of messages skipped because the consumer has run later events of their aggregate."""
 
 
 def replay_to_consumer(
@@ -367,9 +371,12 @@ def replay_to_consumer(
     *,
     queue: str = "",
     force: bool = False,
+    repeat_requests: bool = False,
     include: Include = Include.NONE,
     is_named: bool = False,
     is_chosen: bool = False,
+    is_new: bool = False,
+    out_of_order: bool = False,
     chunk: int = CHUNK,
     progress: Progress | None = None,
 ) -> Sent:
@@ -383,9 +390,12 @@ def replay_to_consumer(
     the messages that they have already processed.
 
     With ``force``, the messages are first removed from the consumer's inbox, so that its handler runs again.
-    Without it, old messages are skipped if the inbox may have forgotten them, unless ``include`` covers them.
+    It then repeats its requests of ``once_outside()`` only with ``repeat_requests``.
+    Without ``force``, old messages are skipped if the inbox may have forgotten them, unless ``include`` covers them.
     Revoked calls are skipped, except for dead ones if the operator has named them (``is_named``).
+    Events that the consumer would run after a later one of their aggregate need ``out_of_order``.
     With ``is_chosen``, a task without topics also gets the received events that it has not had.
+    ``is_new`` says that the consumer has had none of the messages, where the outbox does not show that.
 
     :raises NoQueueOfConsumer: If the consumer's queue cannot be determined.
     :raises UnknownConsumer: If ``force`` is set and this project does not declare the consumer.
@@ -402,7 +412,9 @@ def replay_to_consumer(
             rows = rows.filter(replayable_to(name, is_named=is_named))
             # A reversed migration has dropped the source of such an event.
             rows = rows.exclude(kind=Kind.RECEIVED, event_id=None)
-            unsent = skipped_for(name, queue, rows, Include.ALL if force else include)
+            unsent = skipped_for(
+                name, queue, rows, Include.ALL if force else include, is_named=is_named
+            )
             skipped = unsent.ids
             for found in in_parts(rows):
                 topics = {it.id: it.topic for it in found if isinstance(it, ReceivedMessage)}
@@ -410,10 +422,19 @@ def replay_to_consumer(
                 taken = [it for it in found if it.id not in topics and destination.takes(it.topic)]
                 taken += [it for it in found if it.id in received]
                 wanted = [message for message in taken if message.id not in skipped]
-                passed += len(passed_at(name, queue, [message.id for message in wanted], rerun))
+                if not out_of_order:
+                    wanted_ids = [message.id for message in wanted]
+                    late = passed_at(name, queue, wanted_ids, rerun, is_new=is_new)
+                    wanted = [message for message in wanted if message.id not in late]
+                    passed += len(late)
                 if forced is not None:
+                    set_repeats_due(forced, wanted, is_due=repeat_requests)
                     _forget(forced, wanted)
                 own = [message for message in wanted if message.id not in received]
+                if (
+                    Kind.RECEIVED not in kinds
+                ):  # A broker can lose them, and no row shows this replay.
+                    note_changes(RESENT, [(message.id, name) for message in own])
                 _send(destination, own, sent)
                 sent += len(own)
                 if stored := [message for message in wanted if message.id in received]:
@@ -428,17 +449,29 @@ def replay_to_consumer(
 
 
 def passed_at(
-    name: str, queue: str, ids: Collection[UUID], forced: OutboxMessageQuerySet | None
+    name: str,
+    queue: str,
+    ids: Collection[UUID],
+    forced: OutboxMessageQuerySet | None,
+    *,
+    is_new: bool,
 ) -> set[UUID]:
-    """Return the ids of those messages that a replay to the consumer ``name`` runs out of order.
+    """Return the ids of those messages that a replay to the consumer ``name`` would run out of order.
 
-    Nothing is known about a consumer behind a broker.
+    Behind a broker, that is known only for a Celery queue or task whose publisher has deliveries.
     """
-    if Kind.RECEIVED not in kinds_for(name, queue) or not has_deliveries(outbox_alias()):
+    if not has_deliveries(using := outbox_alias()):
         return set()
-    stored = stored_consumers().filter(name=name).first()
     rows = every_message().filter(message_id__in=ids)
-    return passed_among(rows, stored, Verb.RESEND, forced) if stored else set()
+    if Kind.RECEIVED in kinds_for(name, queue):
+        stored = stored_consumers().filter(name=name).first()
+        return passed_among(rows, stored, Verb.REPLAY_ONE, forced) if stored else set()
+    publishers = StoredDestination.objects.using(using).filter(kind=DestinationKind.PUBLISHER)
+    alias = publisher_to(name, queue)
+    if not (alias and (publisher := publishers.filter(name=alias).first())):
+        return set()
+    with destination_of(name, queue) as destination:
+        return passed_at_publisher(rows, publisher, destination.takes, is_new=is_new)
 
 
 def _forget(consumer: Consumer, messages: Sequence[Message]) -> None:
@@ -455,18 +488,52 @@ def _forget(consumer: Consumer, messages: Sequence[Message]) -> None:
     forget(consumer, messages)
 
 
-def skipped_for(name: str, queue: str, rows: OutboxMessageQuerySet, include: Include) -> Skipped:
-    """Find the messages in one chunk of the outbox that a replay to the consumer ``name`` skips."""
-    found = Skipped()
+def skipped_for(
+    name: str, queue: str, rows: OutboxMessageQuerySet, include: Include, *, is_named: bool
+) -> Skipped:
+    """Find the messages in one chunk of the outbox that a replay to the consumer ``name`` skips.
+
+    No restore reaches a consumer behind a broker. So if the operator has named the messages
+    (``is_named``), the replay takes the place of the restore there.
+    """
     is_on_broker = Kind.RECEIVED not in kinds_for(name, queue)
-    if is_on_broker and not (_is_plain_queue(name, queue) or _publisher_of_task(name, queue)):
-        found.discarded = discarded_among(rows, sharing_a_queue(name, queue))
+    found = Skipped(discarded=_discarded_for(name, queue, rows, is_named=is_named))
     try:
         consumer: Consumer | None = forced_consumer(name, queue)
     except UnknownConsumer:  # On a broker, its inbox belongs to another service.
         consumer = None if is_on_broker else consumer_or_default(name)
     if include is Include.NONE or (consumer and include is Include.UNSEEN):
         found.forgotten = forgotten_among(rows, consumer) - found.discarded
+    return found
+
+
+def _discarded_for(
+    name: str, queue: str, rows: OutboxMessageQuerySet, *, is_named: bool
+) -> set[UUID]:
+    """Return the ids of the messages for which a replay to the consumer ``name`` would undo a discard."""
+    found: set[UUID] = set()
+    names = {name, queue}
+    is_own = Q(destination__kind=DestinationKind.CONSUMER, destination__name=name)
+    is_publisher = Q(destination__kind=DestinationKind.PUBLISHER)
+    if Kind.RECEIVED in kinds_for(name, queue):
+        places = is_own | Q(destination__kind=DestinationKind.UNHANDLED)
+    elif alias := publisher_to(name, queue):
+        places = is_publisher & Q(destination__name=alias)
+        names.add(outbox_settings().publishers[alias].options.get("QUEUE", ""))
+    else:
+        places = is_publisher & Q(destination__name__in=[it.alias for it in configured_brokers()])
+        others = sharing_a_queue(name, queue)
+        names |= others
+        found |= discarded_among(rows, others if is_named else {name, *others})
+    if not is_named:
+        found |= {key for key, kept in letters_among(rows).items() if kept & names}
+    if has_deliveries(rows.db):
+        ids = list(rows.values_list("message_id", flat=True))
+        own = Delivery.objects.using(rows.db).filter(places, message_id__in=ids)
+        stays = may(Verb.RESTORE, Delivery)
+        if not is_named:
+            stays |= in_stage(Delivery, Stage.STOPPED)
+        found.update(own.filter(stays).values_list("message_id", flat=True))
     return found
 
 

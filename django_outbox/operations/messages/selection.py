@@ -29,6 +29,7 @@ from django_outbox.operations.messages.outcomes import (
     worst_first,
 )
 from django_outbox.operations.messages.search import IndexRows, Match, MessageSearch, rows_of_time
+from django_outbox.operations.messages.sent_since import enqueued_or_sent
 from django_outbox.operations.messages.states import WAITS_FOR_OUTAGE, MessageState
 from django_outbox.operations.messages.task_names import (
     calls_task,
@@ -78,7 +79,7 @@ class Selection:
     topics: tuple[str, ...] = ()
     """Topic patterns in the same syntax as in routes. A message must match at least one."""
     tasks: tuple[str, ...] = ()
-    """The names of tasks whose work matches in addition to ``topics``, whereas ``task`` narrows them.
+    """The names of tasks whose work matches. A selection has either these or ``topics``.
 
     The work of a consumer task is its deliveries and its dead letters.
     """
@@ -92,6 +93,8 @@ class Selection:
     """Match messages that were enqueued at or after this time."""
     until: datetime | None = None
     """Match messages that were enqueued before this time."""
+    with_sent: bool = False
+    """Whether ``since`` and ``until`` also match the messages that were sent in that period."""
     aggregate_type: str = ""
     aggregate_id: str = ""
     message_ids: tuple[UUID, ...] = ()
@@ -236,7 +239,9 @@ class Selection:
             return found
 
         found = run(self)
-        can_narrow = (self.since or self.until) and not (self.after or self.before)
+        can_narrow = (self.since or self.until) and not (
+            self.after or self.before or self.with_sent
+        )
         if found.matches or found.looked_to is None or not can_narrow:
             return found
         after, before = rows_of_time(among.db, self.since, self.until)
@@ -317,9 +322,8 @@ class Selection:
         if self.statuses:
             yield "statuses", _("status"), _(" or ").join(sorted(self.statuses))
         if self.tasks:
-            topics = (f"{_('topic')} {each}" for each in self.topics)
-            yield "tasks", _("task"), _(" or ").join((*self.tasks, *topics))
-        elif self.topics:
+            yield "tasks", _("task"), _(" or ").join(self.tasks)
+        if self.topics:
             yield "topic", _("topic"), _(" or ").join(self.topics)
         if self.aggregate_type or self.aggregate_id:
             name = filter(None, (self.aggregate_type, self.aggregate_id))
@@ -331,7 +335,11 @@ class Selection:
         if self.error:
             yield "error", _("error containing"), repr(self.error)
         if self.since is not None:
-            yield "since", _("since"), with_zone(self.since)
+            yield (
+                "since",
+                _("enqueued or sent since") if self.with_sent else _("since"),
+                with_zone(self.since),
+            )
         if self.until is not None:
             yield "until", _("until"), with_zone(self.until)
         if self.message_ids:
@@ -427,7 +435,11 @@ class Selection:
 
     def _conditions(self) -> Iterator[Q]:
         """Yield a condition for each filter. Raise ``ValueError`` if a topic pattern is invalid."""
-        yield replace(self, error="").common_filter(outbox_alias(), time="created_at")
+        common = replace(self, error="")
+        if self.with_sent and self.since is not None:
+            yield enqueued_or_sent(self.since, self.until)
+            common = replace(common, since=None, until=None)
+        yield common.common_filter(outbox_alias(), time="created_at")
         if self.error:
             has_error = self.has_error()
             if self.with_delivery_errors:

@@ -11,7 +11,7 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import pgettext_lazy
 
-from django_outbox.causes import OUTAGE_CAUSES
+from django_outbox.causes import OUTAGE_CAUSES, UNROUTABLE_CAUSES
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.features import uses_sql
@@ -161,8 +161,8 @@ def waiting_behind(message: OutboxMessage, messages: OutboxMessageQuerySet) -> f
 def blocked_by(message: OutboxMessage, messages: OutboxMessageQuerySet) -> OutboxMessage | None:
     """Return the message among ``messages`` that ``message`` has to wait for, or None.
 
-    That is a message of the same aggregate which is in flight or retrying, or which is dead if its
-    route makes dead messages block.
+    That is a message of the same aggregate which is in flight or retrying, or which is dead, unless its
+    route has ``on_dead="pass"``.
     """
     if not message.aggregate_id or message.status != Status.PENDING:
         return None
@@ -174,7 +174,9 @@ def blocked_by(message: OutboxMessage, messages: OutboxMessageQuerySet) -> Outbo
     if not blocking_topics.is_nothing:
         # This query uses the index of settled messages by aggregate.
         found = others.dead().exclude(aggregate_id="").order_by("aggregate_id", "id")
-        dead = next((each for each in found.iterator(100) if each.topic in blocking_topics), None)
+        found = found.filter(~Q(last_cause__in=UNROUTABLE_CAUSES) | Q(topic=message.topic))
+        topics = found.order_by().values_list("topic", flat=True).distinct()
+        dead = found.filter(topic__in=[each for each in topics if each in blocking_topics]).first()
     # Use the order of the index of attempted messages. Ordered by id alone, MySQL scans the primary
     # key.
     tried = (

@@ -27,6 +27,7 @@ from django_outbox.databases.parking import is_parked_time
 from django_outbox.deliveries.destinations import delivering_publishers, has_deliveries
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
+from django_outbox.deliveries.own_events import declared_routes
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.orm.tables import has_table
 from django_outbox.messages import Message
@@ -43,6 +44,7 @@ from django_outbox.models import (
     StoredDeadLetter,
     StoredFailure,
     TaskRun,
+    UnsentEvent,
 )
 from django_outbox.models.paused import Paused, read_pauses
 from django_outbox.operations.dead_letters.table import DeadLetterTable
@@ -72,6 +74,7 @@ _ENDED_IN_HANDLER: Final = (
     Cause.HANDLER_REJECTED,
     Cause.TIMED_OUT,
     Cause.PARTLY_COMMITTED,
+    Cause.ERASED,
 )
 
 
@@ -277,15 +280,19 @@ def _publishers(
     """Yield the message's state at each publisher of its route.
 
     ``known`` has the states that were read from the message's deliveries, by (kind, name). The
-    current route is used, because the row does not store which publishers it had.
+    current route is used, because the relay's route may have differed from the one that the row stores.
     """
     settings = outbox_settings()
-    route = settings.routes.route_for(row.topic)
+    route = declared_routes().route_for(row.topic)
     if route is None or row.kind != route.kind or row.kind in (Kind.DEBEZIUM, Kind.DURABLE_TASK):
         return
     direct = delivering_publishers(settings) if route.is_fanned_out else route.publishers
+    unsent = UnsentEvent.objects.using(row._state.db).filter(message_id=row.message_id)
+    waiting = set(unsent.values_list("publisher", flat=True)) if row.routed_to else set()
     for name in route.publishers:
-        if ("publisher", name) in known:
+        if name in waiting:
+            yield Receiver("publisher", name, Progress.WAITING)
+        elif ("publisher", name) in known:
             yield known["publisher", name]
         elif name in direct or row.status != Status.PUBLISHED:
             yield _like_row("publisher", name, row)

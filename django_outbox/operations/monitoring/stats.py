@@ -48,6 +48,7 @@ from django_outbox.operations.messages.states import (
     blocking_the_oldest,
     waiting_for_outage,
 )
+from django_outbox.operations.monitoring.blocking import BlockingLetter
 from django_outbox.operations.monitoring.figures import (
     COUNTED,
     Count,
@@ -56,7 +57,6 @@ from django_outbox.operations.monitoring.figures import (
     missing_processes,
 )
 from django_outbox.operations.monitoring.flow import ConsumerSeen, FlowRow, consumer_processes
-from django_outbox.operations.monitoring.renames import Rename
 from django_outbox.operations.monitoring.tallies import Tallies, Unrouted
 from django_outbox.operations.monitoring.task_queues import TaskQueue, task_queues
 from django_outbox.operations.pauses.targets import why_ignored
@@ -331,9 +331,6 @@ class RelaySeen(ProcessSeen):
     """The time when each open circuit breaker opened, by the relay's clock."""
     probes: Mapping[str, str] = field(default_factory=dict)
     """Maps each publisher whose broker the relay has checked to the problem, or to "" if it answered."""
-    features: tuple[str, ...] = ()
-    """The features that the relay reports and that older releases lack, such as ``"deliveries"``.
-    """
 
     @property
     def state(self) -> str:
@@ -521,6 +518,10 @@ class Stats:
     """How long ago each queue that was recently deleted has been created again."""
     missing_events: Mapping[str, Sequence[Loss]] = field(default_factory=dict, kw_only=True)
     """For each stored queue, the events that senders have put into it, and that have never arrived."""
+    blocking_letters: tuple[BlockingLetter, ...] = field(default=(), kw_only=True)
+    """The dead letters for which later events wait."""
+    unsent_events: Mapping[str, tuple[Count, timedelta]] = field(default_factory=dict, kw_only=True)
+    """For each publisher, the events that relays with other settings have left out, and the longest wait."""
     reported: tuple[Tallies, ...] = field(default=(), kw_only=True)
     """The running and unfinished messages of each consumer and task on a broker, from the heartbeats."""
     limited: tuple[LimitSeen, ...] = field(default=(), kw_only=True)
@@ -529,16 +530,12 @@ class Stats:
     """The consumers and tasks that wait for a service."""
     has_held: bool = field(default=False, kw_only=True)
     """Whether a relay has postponed a message for an outage, and the message has no attempt."""
-    renames: tuple[Rename, ...] = field(default=(), kw_only=True)
-    """The stored consumers that were probably renamed."""
     connector: str | None = field(default=None, kw_only=True)
     """The Debezium connector's ``ConnectorState``, or None if no route uses Debezium."""
     refusing_mailers: Mapping[str, str] = field(default_factory=dict, kw_only=True)
     """The last error of each mailer whose server has refused every mail for a long time, by its topic."""
     vacuum_holders: tuple[VacuumHolder, ...] = field(default=(), kw_only=True)
     """What has kept PostgreSQL from removing old row versions for a long time, the oldest first."""
-    other_projects: tuple[str, ...] = field(default=(), kw_only=True)
-    """The ``SOURCE`` of each other project that has recently used this outbox's tables."""
     missing_calls: Mapping[str, int] = field(default_factory=dict, kw_only=True)
     """For each durable task, how many calls of the last day reached a worker but were not in the database."""
     unpruned_for: timedelta | None = field(default=None, kw_only=True)
@@ -842,7 +839,6 @@ def relays_seen(alias: str) -> tuple[RelaySeen, ...]:
                 if "since" in breaker
             },
             each.probes or {},
-            tuple((each.features or "").split()),
         )
         for each in known
     )

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import replace
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import ActivityReport
-from django_outbox.consumers.projects import other_projects
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.databases.vacuum import vacuum_holders
@@ -17,6 +15,7 @@ from django_outbox.models import OutboxMessage, PauseKind
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.missing_events import missing_events
 from django_outbox.operations.monitoring.backlog import BrokerReadings, delivery_rows, read_brokers
+from django_outbox.operations.monitoring.blocking import blocking_letters
 from django_outbox.operations.monitoring.extensions import extensions, readings
 from django_outbox.operations.monitoring.flow import (
     CONSUMER,
@@ -38,7 +37,6 @@ from django_outbox.operations.monitoring.received import (
     unhandled_topics,
 )
 from django_outbox.operations.monitoring.recreated_queues import recreated_queues
-from django_outbox.operations.monitoring.renames import likely_renames
 from django_outbox.operations.monitoring.reported import reported_tallies
 from django_outbox.operations.monitoring.retention import unpruned_for
 from django_outbox.operations.monitoring.stats import (
@@ -51,7 +49,7 @@ from django_outbox.operations.monitoring.stats import (
 from django_outbox.operations.monitoring.subscriptions import with_subscriptions
 from django_outbox.operations.monitoring.tallies import count_deliveries
 from django_outbox.operations.monitoring.waiting_calls import with_calls_in_outbox
-from django_outbox.operations.monitoring.waiting_events import unrouted_events
+from django_outbox.operations.monitoring.waiting_events import unrouted_events, unsent_events
 from django_outbox.operations.receivers import broker_queues
 
 
@@ -70,12 +68,14 @@ def collect_status(
     """
     alias = database or outbox_alias()
     stats = collect_stats(database=alias, with_estimates=with_estimates)
+    stats = _with_destinations(stats, alias, with_brokers=with_brokers)
     return replace(
-        _with_destinations(stats, alias, with_brokers=with_brokers),
+        stats,
+        blocking_letters=blocking_letters(alias, stats.counts, stats.tallies.values()),
         unpruned_for=unpruned_for(alias, stats.taken_at),
         vacuum_holders=tuple(vacuum_holders(alias, outbox_settings().alert_age)),
-        other_projects=other_projects(alias),
         missing_events=missing_events(alias),
+        unsent_events=unsent_events(stats, alias),
     )
 
 
@@ -103,9 +103,6 @@ def _with_destinations(stats: Stats, alias: str, *, with_brokers: bool) -> Stats
         unrouted=unrouted_events(stats, alias),
         pauses=tuple(map(_with_queues, stats.pauses)),
     )
-    with suppress(ImproperlyConfiguredOutbox):  # The system checks report it.
-        names = [name for kind, name in stats.tallies if kind == CONSUMER]
-        stats = replace(stats, renames=likely_renames(alias, names))
     for read, is_in_use in readings.items():
         if is_in_use():
             stats = read(stats, alias)

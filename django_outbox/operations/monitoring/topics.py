@@ -14,8 +14,9 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TypeVar
 
-from django_outbox.conf import DATABASE_PUBLISHER, LOCAL_PUBLISHER, OutboxSettings, outbox_settings
+from django_outbox.conf import DATABASE_PUBLISHER, OutboxSettings, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers
+from django_outbox.deliveries.own_events import declared_routes
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.messages.routing import (
     DOCUMENT_PREFIXES,
@@ -25,9 +26,9 @@ from django_outbox.messages.routing import (
     matches,
     overlap,
 )
-from django_outbox.operations.receivers import is_received
+from django_outbox.operations.receivers import is_local, is_received
 from django_outbox.publishers.broker import Bindings, Broker
-from django_outbox.publishers.registry import all_brokers, broker_of
+from django_outbox.publishers.registry import all_brokers, broker_of, is_forgetful, is_own_transport
 from django_outbox.transports.queues import ConsumedQueue, binding_matches
 
 _Target = TypeVar("_Target")
@@ -164,7 +165,10 @@ def _of_consumer(
     queues: Sequence[ConsumedQueue],
 ) -> Iterator[DeadEnd]:
     bound = [
-        pattern for queue in queues if queue.readers((consumer,)) for pattern in queue.patterns
+        pattern
+        for queue in queues
+        if queue.readers((consumer,))
+        for pattern in queue.patterns or ["#"]  # The bindings may be made outside the settings.
     ]
     for pattern in consumer.patterns:
         if pattern.startswith((*DOCUMENT_PREFIXES, f"{DURABLE_TASKS}.")):
@@ -193,12 +197,14 @@ def _parts_for_tasks(pattern: str, settings: OutboxSettings) -> Iterator[str]:
 
 def _is_published_to(consumer: Consumer, pattern: str, settings: OutboxSettings) -> bool:
     """Return whether a publisher passes a topic of the pattern to the consumer, without a binding."""
-    routes = [(each.pattern, each) for each in settings.routes.routes if each.kind in EVENT_KINDS]
+    routes = [(each.pattern, each) for each in declared_routes().routes if each.kind in EVENT_KINDS]
     for route in _first_matches(pattern, routes):
         for alias in route.publishers:
             publisher = settings.publishers[alias]
-            if publisher.backend in (LOCAL_PUBLISHER, DATABASE_PUBLISHER):
+            if publisher.backend == DATABASE_PUBLISHER or is_local(alias):
                 return True
+            if is_own_transport(alias) or is_forgetful(alias):
+                return True  # The settings do not say what it reaches in production.
             tasks = publisher.options.get("TASKS")
             if consumer.is_celery_task and isinstance(tasks, Mapping):
                 # The check of the publishers reports a key that is not a pattern.
@@ -228,7 +234,8 @@ def _unreached(consumer: Consumer, pattern: str) -> DeadEnd:
         problem = "none of its queues is bound to that topic"
         hint = (
             "Add the consumer to the CONSUMERS of a queue in OUTBOX['TOPOLOGY'] or in a"
-            " Kafka publisher's settings, then run outbox_topology."
+            " Kafka publisher's settings, then run outbox_topology. If your own code passes it the"
+            " events, or this service does not run it, silence this check."
         )
     text = f"The consumer {consumer.name!r} handles {pattern!r}, but {problem}."
     return DeadEnd(Gap.QUEUE_OF_CONSUMER, text, hint)

@@ -10,12 +10,15 @@ from collections import defaultdict
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from django.db import connections
+from django.db import DatabaseError, connections
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_moment
+from django_outbox.databases.errors import is_unmigrated
 from django_outbox.deliveries.destinations import database_publishers
 from django_outbox.deliveries.lifecycle import State
+from django_outbox.deliveries.own_events import routes_for
+from django_outbox.deliveries.unsent import waiting_events
 from django_outbox.messages.routing import TASK_CONSUMERS, TopicSelection, subscribes
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.messages.states import MessageState
@@ -25,6 +28,23 @@ from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import Cohort, Tallies, Unrouted, stored_patterns
 from django_outbox.operations.monitoring.waits import due_in_outbox
+
+
+def unsent_events(stats: Stats, alias: str) -> dict[str, tuple[Count, timedelta]]:
+    """Return, by publisher, how many events wait for a relay with these settings, and the longest wait."""
+    try:
+        waiting = waiting_events(alias)
+    except DatabaseError as error:
+        if not is_unmigrated(error):
+            raise
+        return {}
+    found = {}
+    for publisher, rows in waiting.items():
+        if times := list(rows.values_list("created_at", flat=True)[:COUNTED]):
+            waited = stats.taken_at - as_moment(min(times), connections[alias])
+            count = Count(len(times), is_estimate=len(times) == COUNTED)
+            found[publisher] = (count, max(waited, timedelta(0)))
+    return found
 
 
 def unrouted_events(stats: Stats, alias: str) -> tuple[Unrouted, ...]:
@@ -39,7 +59,8 @@ def unrouted_events(stats: Stats, alias: str) -> tuple[Unrouted, ...]:
         times[topic].append(since)
     consumers = [each for each in stored_patterns(alias) if each.kind == CONSUMER]
     stored = [each for each in consumers if each.name not in TASK_CONSUMERS]
-    delivered = settings.routes.topics_of(database_publishers())
+    routes = routes_for(settings, {each.name: each.patterns for each in stored})
+    delivered = routes.topics_of(database_publishers())
     paused = TopicSelection.only(topic for each in stats.pauses for topic in each.topics)
 
     def consumers_of(topic: str) -> frozenset[str]:

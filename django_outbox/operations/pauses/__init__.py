@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
+from shlex import quote
 from typing import Final
 
 from django.db import connections
@@ -15,7 +17,8 @@ from django_outbox.foundation.logs.names import with_kind
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.foundation.logs.text import storable_text
 from django_outbox.foundation.logs.times import with_zone
-from django_outbox.models import Pause, PauseKind, PauseQuerySet, RelayProcess
+from django_outbox.foundation.orm.tenancy import confined_tenant
+from django_outbox.models import Pause, PauseKind
 from django_outbox.models.paused import delete_pauses
 from django_outbox.operations.audit import Actor, audited
 
@@ -40,7 +43,8 @@ def pause(
 ) -> Pause:
     """Pause a topic, a consumer or a queue. Running processes obey within a few seconds of the commit.
 
-    Pausing something that is already paused replaces the earlier pause, including its end.
+    Each operator has a pause of their own, and the target is paused until all of them have ended.
+    Pausing it again with the same ``by`` replaces your earlier pause, including its end.
 
     :param topic: A topic or a topic pattern, whose messages are no longer published.
     :param consumer: The name of a consumer, whose handler is no longer called.
@@ -58,7 +62,8 @@ def pause(
     kind, name = _target(topic=topic, consumer=consumer, queue=queue)
     actor, reason = _actor(by), _text("reason", reason)
     alias = outbox_alias()
-    ends_at = _end(until, alias)
+    until_utc = _end(until, alias)
+    ends_at = until_utc and as_parameter(until_utc, connections[alias])
     topics = " ".join(held_topics(kind, name, alias))
     database, pauses = database_for(alias), Pause.objects.using(alias)
 
@@ -66,7 +71,8 @@ def pause(
         with database.atomic():
             # The row is never changed in place, because relays recognise a changed pause by its new id.
             # The old row comes first, because relays also lock the rows in the order of their ids.
-            _end_pauses(pauses.filter(kind=kind, name=name))
+            earlier = pauses_of(kind, name)
+            _end_pauses([each for each in earlier if _replaces(each, actor, reason)])
             new = pauses.create(
                 kind=kind,
                 name=name,
@@ -87,12 +93,6 @@ def pause(
         f" until {with_zone(stored.ends_at)}" if stored.ends_at else "",
         extra={"event": "paused", "target": str(stored)},
     )
-    if older := older_relays(stored):
-        logger.warning(
-            "These relays run an older version and ignore the pause: %s.",
-            ", ".join(older),
-            extra={"event": "pause_ignored", "target": str(stored)},
-        )
     return stored
 
 
@@ -103,25 +103,55 @@ def resume(
     queue: str | None = None,
     by: str | Actor,
     reason: str = "",
+    paused_by: str | Collection[str] = (),
 ) -> bool:
-    """End the pause of a topic, a consumer or a queue. The waiting messages follow in their original order.
+    """End your pause of a topic, a consumer or a queue. The waiting messages follow in their original order.
+
+    The pauses of other operators stay in force, unless you name them in ``paused_by``.
 
     :param topic: The topic or pattern, exactly as it was paused.
     :param consumer: The name of the consumer.
     :param queue: The name of the queue.
     :param by: Who is resuming, such as a user name.
     :param reason: Why. Do not include personal data.
-    :returns: True if a pause was ended, or False if there was no such pause.
+    :param paused_by: The other operators whose pauses end too, as ``active_pauses()`` shows them.
+    :returns: True if a pause was ended, or False if the target was not paused.
     :raises TypeError: If not exactly one of ``topic``, ``consumer`` and ``queue`` is given.
-    :raises PauseRefused: If an argument is invalid.
+    :raises PauseRefused: If an argument is invalid, or if only other operators have paused the target.
     """
     kind, name = _target(topic=topic, consumer=consumer, queue=queue)
-    actor, reason = _actor(by), reason and _text("reason", reason)
+    actor = _actor(by)
+    others = [paused_by] if isinstance(paused_by, str) else paused_by
+    names = {_text("paused_by", each) for each in others}
+    active = pauses_of(kind, name)
+    own = [each for each in active if each.paused_by == actor.name]
+    if is_shared := actor == Actor.of_command() and len({each.reason for each in own}) > 1:
+        own = [each for each in own if each.reason == " ".join(reason.split())]
+    chosen = [each for each in active if each in own or each.paused_by in names]
+    if active and not chosen:
+        advice = "To end another operator's pause, add"
+        if is_shared:
+            advice = "To end only your own pause, repeat its --reason. To end others too, add"
+        raise PauseRefused(
+            "other_operator",
+            f"{still_paused_text(active)} {advice} --paused-by {quote(active[0].paused_by)} to the"
+            " command, or pass paused_by to resume().",
+        )
+    return _resume(kind, name, chosen, actor, reason)
+
+
+def end_pause(shown: Pause, *, by: Actor, reason: str = "") -> bool:
+    """End exactly the pause that an operator has been shown. Return False if it has ended already."""
+    return _resume(PauseKind(shown.kind), shown.name, [shown], _actor(by), reason)
+
+
+def _resume(kind: PauseKind, name: str, chosen: Sequence[Pause], actor: Actor, reason: str) -> bool:
+    reason = reason and _text("reason", reason)
     database = database_for(outbox_alias())
 
     def write() -> int:
         with database.atomic():
-            return _end_pauses(Pause.objects.using(database.alias).filter(kind=kind, name=name))
+            return _end_pauses(chosen)
 
     with audited("resume", f"{kind.value} {name}", by=actor, reason=reason) as entry:
         entry.count = ended = database.retrying(write)
@@ -136,6 +166,21 @@ def resume(
     return True
 
 
+def pauses_of(kind: str, name: str) -> list[Pause]:
+    """Return the active pauses of one topic, consumer or queue."""
+    return [each for each in active_pauses() if (each.kind, each.name) == (kind, name)]
+
+
+def still_paused_text(pauses: Sequence[Pause]) -> str:
+    """Return who keeps a target paused, for how long and why."""
+    texts = []
+    for each in pauses:
+        end = with_zone(each.ends_at) if each.ends_at else "it is resumed"
+        target = with_kind(each.kind, each.name)
+        texts.append(f"The {target} stays paused by {each.paused_by} until {end} ({each.reason}).")
+    return " ".join(texts)
+
+
 def active_pauses() -> list[Pause]:
     """Return the pauses that are in force, oldest first.
 
@@ -143,16 +188,6 @@ def active_pauses() -> list[Pause]:
     """
     pauses = Pause.objects.using(outbox_alias()).active().order_by("id")
     return [_with_aware_times(each) for each in pauses]
-
-
-def older_relays(stored: Pause) -> list[str]:
-    """Return the names of the running relays that ignore this pause because their release is too
-    old.
-    """
-    if not stored.topics:
-        return []
-    relays = RelayProcess.objects.using(stored._state.db).without("pauses")
-    return list(relays.order_by("name").values_list("name", flat=True))
 
 
 def _with_aware_times(stored: Pause) -> Pause:
@@ -166,14 +201,22 @@ def _with_aware_times(stored: Pause) -> Pause:
     return stored
 
 
-def _end_pauses(pauses: PauseQuerySet) -> int:
-    """End these pauses now, and return how many of them were active.
+def _replaces(earlier: Pause, actor: Actor, reason: str) -> bool:
+    """Return whether a new pause of the same target takes the place of an earlier one."""
+    # Several people may run commands under one account, and then only the reason tells them apart.
+    is_account = actor == Actor.of_command()
+    return earlier.paused_by == actor.name and (not is_account or reason == earlier.reason)
+
+
+def _end_pauses(chosen: Sequence[Pause]) -> int:
+    """End these pauses now, and return how many of them were still active.
 
     The row of a pause that applies to topics is kept until a relay has made its messages due again.
     Other ended pauses are deleted.
     """
-    ended = pauses.active().update(ends_at=DatabaseNow())
-    over = Pause.objects.using(pauses.db).filter(topics="", ends_at__lte=DatabaseNow())
+    pauses = Pause.objects.using(outbox_alias())
+    ended = sum(pauses.active().filter(pk=each.pk).update(ends_at=DatabaseNow()) for each in chosen)
+    over = pauses.filter(topics="", ends_at__lte=DatabaseNow())
     delete_pauses(pauses.db, over.values_list("id", flat=True))
     return ended
 
@@ -186,6 +229,12 @@ def _target(**given: str | None) -> tuple[PauseKind, str]:
     if not name or len(name) > NAME_LENGTH or not name.isprintable():
         raise PauseRefused(
             "invalid", f"The {kind} must have 1 to {NAME_LENGTH} printable characters."
+        )
+    if (tenant := confined_tenant(Pause)) is not None:
+        raise PauseRefused(
+            "tenant",
+            f"A pause applies to all tenants that share the outbox, and not only to {tenant!r}. Pause"
+            " and resume while no tenant is active.",
         )
     return PauseKind(kind), name
 
@@ -219,4 +268,4 @@ def _end(until: datetime | timedelta | None, alias: str) -> datetime | None:
             "The end of a pause must be in the future, and within ten years. Leave it out to pause"
             " until somebody resumes.",
         )
-    return as_parameter(now + length, connections[alias])
+    return now + length

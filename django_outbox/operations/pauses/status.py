@@ -17,7 +17,6 @@ from django_outbox.operations.messages.task_names import declared_durable_tasks,
 from django_outbox.operations.monitoring.extensions import extensions
 from django_outbox.operations.monitoring.flow import consumer_processes
 from django_outbox.operations.monitoring.status import collect_status
-from django_outbox.operations.pauses import older_relays
 from django_outbox.operations.pauses.targets import still_arriving
 
 #: How many messages are read to find out which topics are in use.
@@ -66,11 +65,6 @@ def _unmatched(stored: Pause) -> list[str]:
 
 
 def _ignored(stored: Pause) -> list[str]:
-    if older := older_relays(stored):
-        text = _(
-            "These relays run an older version and ignore the pause: %s. Stop or upgrade them."
-        )
-        return [text % ", ".join(older)]
     if stored.topics:
         return []
     found = diagnose(collect_status(database=stored._state.db))

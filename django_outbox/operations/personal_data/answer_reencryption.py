@@ -16,7 +16,7 @@ from django.db.models import Model, Q, TextField
 from django.db.models.functions import Cast
 from django.db.models.lookups import Contains
 
-from django_outbox.consumers.failures import encrypted_traceback, has_keyring, traceback_in
+from django_outbox.consumers.failures import encrypted_traceback, traceback_in
 from django_outbox.databases import database_for
 from django_outbox.encryption.conf import DEFAULT, encryption_settings, keyring
 from django_outbox.encryption.exceptions import EncryptionError, KeyDisabled
@@ -47,6 +47,7 @@ from django_outbox.operations.personal_data.tokens import (
     kid_of,
     renewed,
 )
+from django_outbox.parts import has_keyring
 
 #: The number of rows that one query reads, and the most values that are decrypted to test one key.
 #: It is small because responses can be large.

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy
-from functools import reduce
+from functools import partial, reduce
 from hashlib import sha256
 from operator import or_
 from typing import Any
@@ -22,10 +22,19 @@ from django.db.models import Q
 
 from django_outbox.encryption.conf import INDEX, keyring, keyring_if_configured
 from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.indexing.stored_tags import refuse_unusable_in
 from django_outbox.encryption.jwe import WRAPPER, member_binding, open_member
 from django_outbox.encryption.keys.fingerprints import verify_for_searching
 from django_outbox.encryption.keys.persons import secret_reader
-from django_outbox.encryption.normalisers import casefold, nfkc, pinned
+from django_outbox.encryption.normalisers import (
+    casefold,
+    drops_letters,
+    first_versions,
+    nfkc,
+    normalise,
+    pinned,
+)
+from django_outbox.encryption.untagged import refusal
 from django_outbox.event_types.registry import EventType, all_event_types, find_event_type
 from django_outbox.event_types.sealing import find_encrypted_fields, indexed_text, tag_under
 from django_outbox.models import OutboxMessage
@@ -45,18 +54,25 @@ def tags_to_search(text: str, using: str) -> list[str]:
     """Return the blind index tags that find the messages whose ``index_by`` field equals ``text``.
 
     They also find the mail to the address ``text``. The result is meant for ``Selection.index_tags``.
-    A tag that applies only to mail or to some event types has a suffix that says so.
+    A tag that applies only to mail or to some event types has a suffix that says so. Raise
+    ``IndexIncomplete`` if the search would miss messages.
     """
     __traceback_hide__ = True
     keys = verify_for_searching(keyring(INDEX), using)
+    _refuse_incomplete(using)
     groups = _by_normalisers()
     scopes_of: dict[str, list[str]] = defaultdict(list)
     for scope, event_types in groups.items():
         normalisers = event_types[0].index_normalisers
         tags = {tag_under(key, text, normalisers) for key in keys} - {""}
+        # A message keeps the tag of a normaliser's first version until it is indexed again.
+        first_tags = {tag_under(key, text, first_versions(normalisers)) for key in keys} - {""}
+        standard_form = partial(normalise, names=normalisers)
+        if first_tags - tags and _is_stored(text, standard_form, first_tags, event_types, using):
+            tags |= first_tags
         # Without its letters, "ada1984@example.com" would be the customer number 1984.
-        loses_letters = "digits@1" in map(pinned, normalisers) and _letters(text)
-        if not loses_letters or _is_stored_with_letters(text, tags, event_types, using):
+        loses_letters = drops_letters(normalisers) and _letters(text)
+        if not loses_letters or _is_stored(text, _letters, tags, event_types, using):
             for tag in tags:
                 scopes_of[tag].append(scope)
     found = []
@@ -105,12 +121,15 @@ def has_one_of(tags: Sequence[str]) -> Q:
     return condition & reduce(or_, alternatives)
 
 
-def has_stale_tag(topic: str, version: int, payload: Any, tag: str) -> bool:
+def has_stale_tag(
+    topic: str, version: int, payload: Any, tag: str, *, to_search: bool = False
+) -> bool:
     """Return whether a message's blind index tag differs from the tag that it would get now.
 
     This happens if the event type's ``index_by`` or ``index_normalisers`` has changed. A search
     then misses the message. Return False if the message has no tag, if its event type is missing or
-    has no ``index_by``, or if an encryption key is missing.
+    has no ``index_by``, or if an encryption key is missing. With ``to_search``, the tag of a
+    normaliser's first version counts as current, because a search looks for it too.
     """
     __traceback_hide__ = True
     event_type = find_event_type(topic, version)
@@ -118,14 +137,27 @@ def has_stale_tag(topic: str, version: int, payload: Any, tag: str) -> bool:
         return False
     try:
         key = keyring(INDEX).opening(tag.partition(":")[0])
-        return tag != tag_under(
-            key, _stored_text(event_type, payload), event_type.index_normalisers
-        )
+        text = _stored_text(event_type, payload)
+        normalisers = event_type.index_normalisers
+        if to_search and tag == tag_under(key, text, first_versions(normalisers)):
+            return False
+        return tag != tag_under(key, text, normalisers)
     except EncryptionError:
         return False
 
 
-def event_types_with_stale_tags(using: str) -> Iterator[EventType]:
+def _refuse_incomplete(using: str) -> None:
+    refuse_unusable_in(OutboxMessage.objects.using(using), "index_tag")
+    for each in _event_types_with_stale_tags(using):
+        raise refusal(
+            f"stored messages of version {each.version} were indexed with other index_normalisers or"
+            " another index_by, so the search would miss them. Run: manage.py outbox_reencrypt"
+            " --index django_outbox",
+            place=each.topic,
+        )
+
+
+def _event_types_with_stale_tags(using: str) -> Iterator[EventType]:
     """Yield the event types for which a sampled message has an outdated blind index tag."""
     __traceback_hide__ = True
     indexed = [each for each in all_event_types() if each.index_by]
@@ -142,7 +174,7 @@ def event_types_with_stale_tags(using: str) -> Iterator[EventType]:
     for each in indexed:
         sample = messages.filter(pk__in=ids[each.topic, each.version][:_SAMPLE])
         for payload, tag in sample.values_list("payload", "index_tag"):
-            if has_stale_tag(each.topic, each.version, payload, tag):
+            if has_stale_tag(each.topic, each.version, payload, tag, to_search=True):
                 yield each
                 break
 
@@ -167,15 +199,17 @@ def _letters(text: str) -> str:
     return "".join(filter(str.isalpha, casefold(nfkc(text))))
 
 
-def _is_stored_with_letters(
-    text: str, tags: set[str], event_types: Sequence[EventType], using: str
+def _is_stored(
+    text: str,
+    form: Callable[[str], str],
+    tags: set[str],
+    event_types: Sequence[EventType],
+    using: str,
 ) -> bool:
-    """Return whether a recent message with one of these tags has the same letters as ``text``.
+    """Return whether a recent message with one of these tags has a value that equals ``text``.
 
-    The ``digits`` normaliser gives "ada1984@example.com" and "1984" the same tag, so a matching
-    tag alone does not prove that a message is about the same person.
-
-    Digits, punctuation and case are ignored in the comparison.
+    A matching tag alone does not always prove that a message is about the same person. The values
+    are compared as the function ``form`` returns them.
     """
     __traceback_hide__ = True
     by_key = {(each.topic, each.version): each for each in event_types}
@@ -183,7 +217,7 @@ def _is_stored_with_letters(
     newest = rows.order_by("-id").values_list("topic", "schema_version", "payload")[:_SAMPLE]
     for topic, version, payload in newest:
         try:
-            if _letters(_stored_text(by_key[topic, version], payload)) == _letters(text):
+            if form(_stored_text(by_key[topic, version], payload)) == form(text):
                 return True
         except EncryptionError:
             continue  # Its key has been destroyed, so it confirms nothing.

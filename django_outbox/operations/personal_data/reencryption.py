@@ -25,7 +25,6 @@ from uuid import UUID
 
 from django.db.models import Case, Exists, F, Model, OuterRef, Q, When
 
-from django_outbox.consumers.failures import has_keyring
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.features import uses_sql
 from django_outbox.encryption.conf import INDEX, keyring
@@ -80,6 +79,7 @@ from django_outbox.operations.personal_data.tokens import (
     may_need_keyring,
     renewed,
 )
+from django_outbox.parts import has_keyring
 
 _PENDING_OR_DEAD = Q(status__in=(Status.PENDING, Status.DEAD))
 #: The number of rows read per query in a full scan. It is small because payloads can be large.

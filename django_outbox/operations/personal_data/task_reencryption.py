@@ -14,7 +14,6 @@ from django.db.models.functions import Cast
 from django.db.models.lookups import Contains
 
 from django_outbox.conf import outbox_settings, task_backends
-from django_outbox.consumers.failures import has_keyring
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, seal_member, wrap
@@ -33,6 +32,7 @@ from django_outbox.messages.routing import (
 from django_outbox.messages.task_kinds import task_kind
 from django_outbox.models import OutboxMessage, TaskRun
 from django_outbox.operations.personal_data.tokens import can_renew, kid_of, renewed
+from django_outbox.parts import has_keyring, should_encrypt
 
 #: The number of results that one query reads. It is small because they can be large.
 _CHUNK = 200
@@ -50,12 +50,12 @@ class Contents:
     def __init__(self) -> None:
         #: The name of the payload's field, by the first word of the topic.
         self._fields: dict[str, str] = {}
-        #: The aliases of the task backends with ``SEAL``.
+        #: The aliases of the task backends that encrypt.
         self.backends: list[str] = []
         if not has_keyring():
             return
         self._fields = {DURABLE_TASKS: "call", MAIL: CONTENT}
-        if outbox_settings().celery.seal:
+        if should_encrypt(outbox_settings().celery.seal):
             self._fields[CELERY_TASKS] = "call"
         if task_backends():
             self.backends = task_kind(TASK_CONSUMER).encrypting_backends()
@@ -203,7 +203,7 @@ def _batch(using: str, after: AfterResult, limit: int) -> tuple[list[_Result], A
 def _encrypted_tasks(
     ids: Sequence[UUID], contents: Contents, using: str
 ) -> Iterator[tuple[UUID, str]]:
-    """Yield the id and topic of each of these tasks whose backend has ``SEAL``."""
+    """Yield the id and topic of each of these tasks whose backend encrypts."""
     __traceback_hide__ = True
     # Results are stored with the inbox, which may be in another database than the outbox.
     for alias in dict.fromkeys([using, outbox_alias(), *outbox_settings().databases]):

@@ -30,7 +30,6 @@ from django_outbox.deliveries.destinations import (
     stored_consumers,
 )
 from django_outbox.deliveries.lifecycle import State
-from django_outbox.deliveries.recovery.marks import note_for, note_in
 from django_outbox.deliveries.recovery.rules import Verb, may
 from django_outbox.deliveries.recovery.stages import NEVER_ATTEMPTED
 from django_outbox.messages import Message
@@ -44,8 +43,6 @@ from django_outbox.models import (
     OutboxMessageQuerySet,
 )
 from django_outbox.models.paused import PauseWatch
-from django_outbox.operations.audit import entries
-from django_outbox.operations.audit_trail import changes_of
 from django_outbox.operations.messages.forgotten import (
     Skipped,
     consumer_or_default,
@@ -103,13 +100,14 @@ class Resend(NamedTuple):
 
     places: tuple[Place, ...]
     force: bool
+    is_restore: bool = False
+    """Whether the replay undoes a discard at the first place, which no restore could reach."""
 
 
 class _Stored(NamedTuple):
     """What a preview needs to know of one delivery."""
 
     status: str
-    last_error: str
     is_renewed: bool
 
 
@@ -123,7 +121,7 @@ class Audience:
         self.fates = Counter[tuple[Fate, str]]()
         """The number of messages for each fate and consumer. It is 0 if it is unknown."""
         self.discards = Counter[str]()
-        """The notes of the discards that the action undoes, with their numbers."""
+        """The notes of the discards that a restore undoes, with their numbers."""
         self._seconds = seconds
         self._until: float | None = None
         self._with_deliveries: set[UUID] = set()
@@ -223,16 +221,16 @@ class Audience:
     def add_replayed(
         self, rows: OutboxMessageQuerySet, skipped: Skipped, resend: Resend | None = None
     ) -> None:
-        """Add one chunk of the messages of a replay. Their earlier discards are always counted."""
+        """Add one chunk of the messages of a replay."""
         rows = rows.exclude(message_id__in=skipped.unhandled)
         if not self._has_time():
             for topic in set(rows.values_list("topic", flat=True)):
                 places = resend.places if resend else self._places(topic)
                 for place in places:
                     self.fates[Fate.MAY_RUN, self._name(place, topic)] += 0
-            rows = ever_discarded(rows)
+            return
         messages = [message for message, _time in without_bodies(rows)]
-        self._inspect(Verb.RESEND if resend else Verb.REPLAY, messages, skipped, resend)
+        self._inspect(Verb.REPLAY_ONE if resend else Verb.REPLAY, messages, skipped, resend)
 
     def add_letters(
         self, verb: Verb, queue: str, letters: Iterable[tuple[Message, Collection[Consumer]]]
@@ -267,28 +265,22 @@ class Audience:
     ) -> None:
         """Decide the fate of each message at each place, from its deliveries and the inboxes."""
         stored = _deliveries_of([each.id for each in messages], verb)
-        running = defaultdict[UUID, set[Place]](set)
         for place, reached in self._reached(messages, skipped, resend).items():
             is_forced = bool(resend and resend.force and place == resend.places[0])
+            is_restore = bool(resend and resend.is_restore and place == resend.places[0])
             handled = set() if is_forced else self._handled(place, reached, stored)
             for message in reached:
                 delivery = stored[message.id].get(place)
-                if delivery and not delivery.is_renewed:
+                if delivery and not (delivery.is_renewed or is_restore):
                     continue
                 stored[message.id].pop(place, None)
                 fate = Fate.HANDLED if message.id in handled else _fate_of(verb)
                 self.fates[fate, self._name(place, message.topic)] += 1
-                if fate is Fate.RUNS and delivery is None:
-                    running[message.id].add(place)
-                elif fate is Fate.RUNS and delivery and delivery.status == DeliveryStatus.DISCARDED:
-                    self.discards[note_in(delivery.last_error)] += 1
         for message in messages:
             if message.id not in self._with_deliveries:
                 for place, delivery in stored[message.id].items():
                     name = self._name(place, message.topic)
                     self.fates[_unchanged(place, delivery.status), name] += 1
-        if verb in (Verb.REPLAY, Verb.RESEND):
-            self.discards.update(_audited_discards([it for it in messages if it.id in running]))
 
     def _reached(
         self, messages: list[Message], skipped: Skipped, resend: Resend | None
@@ -333,17 +325,6 @@ class Audience:
         return found
 
 
-def ever_discarded(rows: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
-    """Narrow one chunk of messages to those for which a replay may undo a discard."""
-    ids = list(rows.values_list("message_id", flat=True))
-    found = {it.message_id for it, _entry in changes_of(ids, entries()) if it.change == "discard"}
-    if has_deliveries(rows.db):
-        own = Delivery.objects.using(rows.db).filter(message_id__in=ids)
-        statuses = own.values_list("message_id", "status")
-        found.update(key for key, status in statuses if status == DeliveryStatus.DISCARDED)
-    return rows.filter(message_id__in=found)
-
-
 def _fate_of(verb: Verb) -> Fate:
     return Fate.DROPPED if verb is Verb.DISCARD else Fate.RUNS
 
@@ -372,10 +353,10 @@ def _deliveries_of(ids: list[UUID], verb: Verb) -> defaultdict[UUID, dict[Place,
         return found
     rows = Delivery.objects.using(outbox_alias()).filter(message_id__in=ids)
     is_allowed = Case(When(may(verb, Delivery), then=True), default=False)
-    columns = ("message_id", "destination__kind", "destination__name", "status", "last_error")
-    for message_id, kind, name, status, error, allowed in rows.values_list(*columns, is_allowed):
-        is_renewed = allowed and verb in (Verb.REPLAY, Verb.RESEND)
-        found[message_id][Place(kind, name)] = _Stored(status, error, is_renewed)
+    columns = ("message_id", "destination__kind", "destination__name", "status")
+    for message_id, kind, name, status, allowed in rows.values_list(*columns, is_allowed):
+        is_renewed = allowed and verb in (Verb.REPLAY, Verb.REPLAY_ONE)
+        found[message_id][Place(kind, name)] = _Stored(status, is_renewed)
     return found
 
 
@@ -383,19 +364,6 @@ def _places_by_id(owed: Mapping[int, list[UUID]], using: str) -> Iterator[tuple[
     if owed:
         stored = Destination.objects.using(using).filter(pk__in=list(owed))
         yield from ((Place(each.kind, each.name), owed[each.pk]) for each in stored)
-
-
-def _audited_discards(messages: list[Message]) -> Iterator[str]:
-    """Yield the notes of the discards that have left no delivery, such as those of a broker's dead letters."""
-    if not messages:
-        return
-    ids = {it for each in messages for it in (each.id, each.identified().id)}
-    latest = {(it.message_id, it.place): (it, entry) for it, entry in changes_of(ids, entries())}
-    stored = _deliveries_of([message_id for message_id, _place in latest], Verb.REPLAY)
-    for (message_id, name), (change, entry) in latest.items():
-        has_delivery = any(place.name == name for place in stored[message_id])
-        if name and change.change == "discard" and not has_delivery:
-            yield note_for(entry.reason)
 
 
 def _places_of(topic: str) -> list[Place]:

@@ -32,6 +32,8 @@ class Consent:
     forgotten: Include = Include.NONE
     interrupted: bool = False
     revoked: bool = False
+    out_of_order: bool = False
+    """Whether a replay includes the events that later ones of their aggregate have passed."""
 
     @classmethod
     def implied_by(cls, selection: Selection) -> Consent:

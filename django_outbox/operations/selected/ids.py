@@ -18,6 +18,7 @@ from django_outbox.databases.features import uses_sql
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
 from django_outbox.foundation.orm.tables import has_table
+from django_outbox.foundation.orm.tenancy import confined_tenant
 from django_outbox.messages.routing import Kind
 from django_outbox.models import Status, StoredDeadLetter
 from django_outbox.operations.dead_letters.queues import broker_queues
@@ -137,6 +138,10 @@ def letters_named(action: Action, selection: Selection) -> list[SelectedLetters]
     named = every_message().filter(message_id__in=selection.message_ids)
     stay_here = named.filter(is_call() | ~Q(status=Status.PUBLISHED))
     may_have_left = set(selection.message_ids) - set(stay_here.values_list("message_id", flat=True))
+    if confined_tenant() is not None and len(named.values_list("id")) < len(
+        set(selection.message_ids)
+    ):
+        may_have_left = set()  # On a broker, an id that is not stored here may be another tenant's.
     stores = AllDeadLetters(
         needs_database=True, with_brokers=bool(may_have_left and broker_queues())
     )

@@ -33,7 +33,7 @@ def discarded_since(shown_at: datetime, rows: OutboxMessageQuerySet) -> list[int
     at = as_parameter(shown_at, connections[rows.db])
     keys = dict(rows.values_list("message_id", "id"))
     found: set[UUID] = set()
-    if has_table(AuditedMessage, rows.db):  # A dead letter on a broker leaves no other trace.
+    if has_table(AuditedMessage, rows.db):
         changes = AuditedMessage.objects.using(rows.db).filter(message_id__in=list(keys))
         discards = changes.filter(change="discard", changed_at__gt=at)
         found.update(discards.values_list("message_id", flat=True))

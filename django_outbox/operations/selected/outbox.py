@@ -9,11 +9,11 @@ from uuid import UUID
 
 from django_outbox.databases.rows import chunks
 from django_outbox.models import OutboxMessageQuerySet, Status
-from django_outbox.operations.messages.changes import REPLAY, Action, Changed, id_chunks
+from django_outbox.operations.messages.changes import REPLAY, Action, Changed
 from django_outbox.operations.messages.forgotten import Skipped
 from django_outbox.operations.messages.search import Match, MessageSearch
 from django_outbox.operations.messages.selection import every_message
-from django_outbox.operations.selected.audience import Audience, Resend, ever_discarded
+from django_outbox.operations.selected.audience import Audience, Resend
 from django_outbox.operations.selected.base import Consent, Group, OnProgress, Preview
 
 
@@ -54,15 +54,6 @@ class SelectedMessages:
         )
         return Preview(counts + Changed(len(free)), groups)
 
-    def reasons(self) -> Counter[str]:
-        """Count the discards that a replay undoes by their reason."""
-        audience = Audience()
-        for ids in id_chunks(self.search):
-            rows = ever_discarded(every_message().filter(id__in=ids))
-            if rows.exists():
-                audience.add_replayed(rows, self.skipped_among(rows), self.resend())
-        return audience.discards
-
     def resend(self) -> Resend | None:
         """Return the places to which a replay is limited, if it is."""
         return None
@@ -78,8 +69,11 @@ class SelectedMessages:
             reason=reason,
             progress=lambda seen: progress(seen, seen),
             include=self.consent.forgotten,
+            out_of_order=self.consent.out_of_order,
         )
 
     def skipped_among(self, rows: OutboxMessageQuerySet) -> Skipped:
         """Find the messages in one chunk that the action does not send."""
-        return self.action.skips(rows, self.consent.forgotten)
+        return self.action.skipped_among(
+            rows, self.consent.forgotten, out_of_order=self.consent.out_of_order
+        )

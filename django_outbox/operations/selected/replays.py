@@ -12,9 +12,11 @@ from django_outbox.messages.routing import DURABLE_CONSUMER, Kind
 from django_outbox.messages.task_kinds import task_kind
 from django_outbox.models import DestinationKind, OutboxMessageQuerySet, Status
 from django_outbox.operations.messages.changes import REPLAY, Changed
+from django_outbox.operations.messages.external_requests import requests_warning
 from django_outbox.operations.messages.forgotten import Include, Skipped, ageing_warning, is_ageing
 from django_outbox.operations.messages.replay_to_consumer import (
     destination_of,
+    forced_consumer,
     kinds_for,
     passed_at,
     publisher_to,
@@ -24,6 +26,7 @@ from django_outbox.operations.messages.replay_to_consumer import (
     taken_among_received,
 )
 from django_outbox.operations.messages.selection import Selection, every_message
+from django_outbox.operations.messages.sent_since import enqueued_or_sent
 from django_outbox.operations.messages.task_names import is_call
 from django_outbox.operations.receivers import sharing_a_queue
 from django_outbox.operations.selected.audience import Place, Resend
@@ -39,6 +42,8 @@ class Receiver:
     queue: str = ""
     force: bool = False
     is_chosen: bool = False
+    is_new: bool = False
+    repeat_requests: bool = False
 
 
 @dataclass(frozen=True)
@@ -54,9 +59,12 @@ class SelectedForConsumer(SelectedMessages):
             self.receiver.name,
             queue=self.receiver.queue,
             force=self.receiver.force,
+            repeat_requests=self.receiver.repeat_requests,
             include=self.consent.forgotten,
             is_named=self.consent.revoked,
             is_chosen=self.receiver.is_chosen,
+            is_new=self.receiver.is_new,
+            out_of_order=self.consent.out_of_order,
             progress=lambda seen: progress(seen, seen),
         )
         return Changed(
@@ -75,7 +83,8 @@ class SelectedForConsumer(SelectedMessages):
             return Resend((Place(DestinationKind.PUBLISHER.value, alias),), self.receiver.force)
         is_on_broker = Kind.RECEIVED not in kinds_for(name, queue)
         others = sorted(sharing_a_queue(name, queue)) if is_on_broker else []
-        return Resend(tuple(map(Place.of_consumer, [name, *others])), self.receiver.force)
+        places = tuple(map(Place.of_consumer, [name, *others]))
+        return Resend(places, self.receiver.force, is_restore=is_on_broker and self.consent.revoked)
 
     def skipped_among(self, rows: OutboxMessageQuerySet) -> Skipped:
         """Find the messages in one chunk that the consumer does not get."""
@@ -88,10 +97,15 @@ class SelectedForConsumer(SelectedMessages):
             own = (each for each in found if each.kind != Kind.RECEIVED)
             taken |= {each.message_id for each in own if destination.takes(each.topic)}
         wanted = every_message().filter(message_id__in=taken)
-        skipped = skipped_for(name, queue, wanted, self.consent.forgotten)
+        skipped = skipped_for(
+            name, queue, wanted, self.consent.forgotten, is_named=self.consent.revoked
+        )
         skipped.unhandled = {each.message_id for each in found} - taken
-        forced = self.search.wanted if self.receiver.force else None
-        skipped.passed = passed_at(name, queue, taken - skipped.ids, forced)
+        if not self.consent.out_of_order:
+            forced = self.search.wanted if self.receiver.force else None
+            skipped.passed = passed_at(
+                name, queue, taken - skipped.ids, forced, is_new=self.receiver.is_new
+            )
         return skipped
 
 
@@ -122,14 +136,22 @@ def _for_receiver(selection: Selection, receiver: Receiver) -> tuple[Q, list[str
     takes = Q(status=Status.PUBLISHED) if name == DURABLE_CONSUMER else REPLAY.takes_from(selection)
     replayable = replayable_to(name, is_named=selection.names_ids)
     takes &= replayable & Q(kind__in=kinds_for(name, receiver.queue, force=receiver.force))
+    if selection.since is not None:
+        takes &= enqueued_or_sent(
+            selection.since, selection.until, to=name, is_forced=receiver.force
+        )
     warnings: list[str] = []
     if name == DURABLE_CONSUMER and receiver.force:
         takes, warnings = task_kind(name).narrow_forced_replay(selection.search, takes)
+    if receiver.force:
+        consumer = forced_consumer(name, receiver.queue)
+        if warning := requests_warning(consumer, is_repeated=receiver.repeat_requests):
+            warnings.append(warning)
     if replayable:
         calls = selection.search(is_call(name), ~replayable)
         if number := sum(len(batch.matches) for batch in calls.batches()):
             warnings.append(
-                "Calls that are left out, because they are unfinished, were revoked or have"
-                f" expired: {number:,}."
+                "Calls that are left out, because they are unfinished, were discarded, stopped or"
+                f" revoked, or have expired: {number:,}."
             )
     return takes, warnings

@@ -72,6 +72,8 @@ def _check_storage() -> Iterator[checks.CheckMessage]:
 
 
 def _check_consumers() -> Iterator[checks.CheckMessage]:
+    if not configured_senders():
+        return  # A worker need not have the senders' secrets.
     known = {*configured_senders(), "*", "#"}
     for consumer in all_consumers():
         for pattern in consumer.patterns:
@@ -79,8 +81,8 @@ def _check_consumers() -> Iterator[checks.CheckMessage]:
             if first == INCOMING_WEBHOOKS and (
                 name not in known or (name != "#" and len(rest) < 2)
             ):
-                yield checks.Warning(
+                yield checks.Error(
                     f"The consumer {consumer.name!r} handles {pattern!r}, which no sender can produce.",
                     hint=f"Write '{INCOMING_WEBHOOKS}.<sender>.<event type>' with a sender from {SETTING}.",
-                    id="django_outbox_webhooks.W023",
+                    id="django_outbox_webhooks.E023",
                 )

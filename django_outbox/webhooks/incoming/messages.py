@@ -15,7 +15,8 @@ from django_outbox.consumers.registry import consumers_for
 from django_outbox.context import fitted
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.deliveries.destinations import store_consumers, stored_consumers
+from django_outbox.deliveries.renames import ConsumerMayBeRenamed, have_common_topic
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import DecryptionFailed, KeyDestroyed
 from django_outbox.encryption.jwe import is_wrapper
@@ -109,9 +110,7 @@ def store_webhook(
         "headers": dict(headers),
         "body": body,
     }
-    # A relay drops a webhook that no stored consumer handles, and migrate may not have stored a new one yet.
-    if consumers := consumers_for(topic):
-        store_consumers(consumers)
+    _store_consumers_of(topic)
 
     received = ReceivedWebhook.objects.using(database.alias)
 
@@ -164,3 +163,17 @@ def read_webhook(message: Message) -> IncomingWebhook:
         event_type=content["type"],
         request_headers=CaseInsensitiveMapping(content["headers"]),
     )
+
+
+def _store_consumers_of(topic: str) -> None:
+    """Store the consumers that ``migrate`` has not stored yet, because a relay drops a webhook that has none."""
+    consumers = consumers_for(topic)
+    if not consumers:
+        return
+    try:
+        store_consumers(consumers)
+    except ConsumerMayBeRenamed:
+        # A web process may lack some consumers, so the verdict is left to migrate and the workers.
+        stored = stored_consumers().values_list("patterns", flat=True)
+        if not any(have_common_topic(patterns, [topic]) for patterns in stored):
+            raise

@@ -10,11 +10,11 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 from uuid import uuid4
 
-from django.core.serializers.json import DjangoJSONEncoder
 from django.urls import resolve
 from django.utils.datastructures import CaseInsensitiveMapping
 from django.utils.encoding import iri_to_uri
 
+from django_outbox.foundation.libraries.json_encoder import ExactJSONEncoder
 from django_outbox.webhooks.incoming.senders import sender_named
 from django_outbox.webhooks.incoming.verifiers import WebhookRequest
 
@@ -68,7 +68,7 @@ def post_webhook(
             {} if payload is None else payload, event_id=event_id, event_type=event_type
         )
     if not isinstance(body, bytes):
-        body = json.dumps(body, cls=DjangoJSONEncoder).encode()
+        body = json.dumps(body, cls=ExactJSONEncoder).encode()
     given = CaseInsensitiveMapping(headers or {})
     base_url = sender.base_url or f"http://{given.get('Host') or _host_of(client)}"
     content_type = given.get("Content-Type") or (_FORM if _FIELD.match(body) else _JSON)

@@ -284,7 +284,7 @@ class EndpointAdmin(OutboxAdmin[Endpoint]):
         is_granting = bool(endpoint.personal_fields) and not _may(request, "grant")
         return self.has_change_permission(request, endpoint) and not is_granting
 
-    @method_decorator(sensitive_post_parameters("url", "headers"))
+    @method_decorator(sensitive_post_parameters("url", "initial-url", "headers"))
     @sensitive_variables()
     def changeform_view(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
         """Show or save the form, and keep the endpoint's URL and headers out of error reports."""
@@ -311,11 +311,7 @@ class EndpointAdmin(OutboxAdmin[Endpoint]):
         return super().render_change_form(request, context, *args, **kwargs)
 
     def save_model(self, request: HttpRequest, obj: Endpoint, form: Any, change: bool) -> None:
-        """Save the endpoint with ``create_endpoint`` or ``update_endpoint``.
-
-        Unlike ``save()``, these do not overwrite the status columns that the sending processes
-        update.
-        """
+        """Save the endpoint with ``create_endpoint`` or ``update_endpoint``."""
         if not change:
             with _audited(request, "create", ()) as entry:
                 obj.pk = api.create_endpoint(**form.values_to_save()).pk
@@ -541,6 +537,14 @@ class AttemptAdmin(CompactAdmin[Attempt]):
         The response is left out unless the user has the permission ``reveal_endpoint``.
         """
         return (*self.list_display, *["response"] * _may(request, "reveal"))
+
+    def render_change_form(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
+        """Render an attempt's page, and record in the audit log if it shows a response."""
+        attempt = kwargs["obj"]
+        if _may(request, "reveal") and attempt.response:
+            with _audited(request, "response", [attempt.endpoint_id]) as entry:
+                entry.count = 1
+        return super().render_change_form(request, *args, **kwargs)
 
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Attempt], search_term: str

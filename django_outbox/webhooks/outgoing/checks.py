@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -49,7 +50,12 @@ def check_sending(**kwargs: Any) -> list[checks.CheckMessage]:
     """
     if conf.settings_problems() or settings_problems():
         return []
-    return [*_declarations(), *_versions(), *(_sending() if webhook_publishers() else ())]
+    return [
+        *_declarations(),
+        *_plain_ids(),
+        *_versions(),
+        *(_sending() if webhook_publishers() else ()),
+    ]
 
 
 def check_address_policy(**kwargs: Any) -> list[checks.CheckMessage]:
@@ -123,23 +129,23 @@ def _versions() -> Iterator[checks.CheckMessage]:
             version for topic, version in declared if topic == each.topic and version < each.version
         ]
         if older and (each.topic, each.version) not in declared:
-            yield checks.Warning(
+            yield checks.Error(
                 f"Version {max(older)} of the event type {each.topic!r} is sent as a webhook, but version"
                 f" {each.version} is not. Endpoints get no event that is enqueued in version {each.version}.",
                 hint="Add @webhook_event to the new version too. If customers must not get it, silence this"
                 " check.",
-                id="django_outbox_webhooks.W007",
+                id="django_outbox_webhooks.E007",
             )
         elif older and _kind_of_owner(each.topic, max(older)) != _kind_of_owner(
             each.topic, each.version
         ):
-            yield checks.Warning(
+            yield checks.Error(
                 f"The owner of the event type {each.topic!r} is {_kind_of_owner(each.topic, max(older))} in"
                 f" version {max(older)}, but {_kind_of_owner(each.topic, each.version)} in version"
                 f" {each.version}. An endpoint gets the events of only one of these versions.",
                 hint="Give both versions the same kind of owner, and update Endpoint.owner_model in a data"
                 " migration. If the versions are meant for different endpoints, silence this check.",
-                id="django_outbox_webhooks.W010",
+                id="django_outbox_webhooks.E010",
             )
 
 
@@ -152,30 +158,55 @@ def _declarations() -> Iterator[checks.CheckMessage]:
     routes, publishers = conf.outbox_settings().routes, set(webhook_publishers())
     for topic in webhook_topics():
         route = routes.route_for(topic)
+        if route is None and not publishers:
+            continue  # enqueue() refuses this topic, so the event type only describes received events.
         if route is None or route.kind is not Kind.EVENT or publishers.isdisjoint(route.publishers):
-            yield checks.Warning(
+            yield checks.Error(
                 f"The event type {topic!r} has opted in to webhooks, but no relay passes it to the webhook"
                 " publisher, so no endpoint receives it.",
                 hint=f"Add a publisher with the backend {BACKEND!r} to OUTBOX['PUBLISHERS'], and name it in"
-                " the topic's route.",
-                id="django_outbox_webhooks.W001",
+                " the topic's route. If another service sends these webhooks, silence this check.",
+                id="django_outbox_webhooks.E005",
             )
-    plain = {each.owner for each in declared_owners() if not each.owner_model}
-    if len(fields := sorted(each for each in plain if isinstance(each, str))) > 1:
-        yield checks.Warning(
-            f"Webhook event types name different fields as their owner ({', '.join(fields)}), and no"
-            " owner_model. If the fields hold ids of different things, an event reaches the endpoints of"
-            " another owner that has the same id.",
-            hint="Add owner_model to each @webhook_event. If the ids cannot collide, silence this check.",
-            id="django_outbox_webhooks.W006",
-        )
-    if TENANT in plain and not getattr(django_settings, "OUTBOX_TENANTS", None):
+    owners = {each.owner for each in declared_owners()}
+    if TENANT in owners and not getattr(django_settings, "OUTBOX_TENANTS", None):
         yield checks.Error(
             "An event type has @webhook_event(owner=TENANT), but OUTBOX_TENANTS is not set, so its events"
             " have no owner.",
             hint="Set OUTBOX_TENANTS, or name a field of the payload as the owner.",
             id="django_outbox_webhooks.E003",
         )
+
+
+def _plain_ids() -> Iterator[checks.CheckMessage]:
+    """Refuse plain ids that seem to identify different things, because they can collide."""
+    declared = declared_events()
+    examples: dict[tuple[str, ...], str] = {}
+    for each in all_event_types():
+        if (each.topic, each.version) not in declared:
+            continue
+        owner, model = declaration_of(each.topic, each.version)
+        if isinstance(owner, str) and not model and not each.sensitive_fields.is_uuid(owner):
+            examples.setdefault(_identified_by(each.topic, owner), f"{owner} in {each.topic!r}")
+    shortest = min(examples, key=len, default=())
+    if any(path[len(path) - len(shortest) :] != shortest for path in examples):
+        yield checks.Error(
+            f"Webhook event types name different owners ({', '.join(examples.values())}), and no"
+            " owner_model. An event would reach the endpoints of another owner that has the same id.",
+            hint="Add owner_model to @webhook_event for every kind of owner that is a model. If such an"
+            " owner already has endpoints, set their Endpoint.owner_model to the same label in a data"
+            " migration. If the ids cannot collide, silence this check.",
+            id="django_outbox_webhooks.E006",
+        )
+
+
+def _identified_by(topic: str, pointer: str) -> tuple[str, ...]:
+    """Return the path of the thing whose id a field holds.
+
+    It is ``("account",)`` for ``/account_id``, ``/accountId``, ``/account/id``, and ``/id`` in ``account.closed``.
+    """
+    path = re.sub(r"[/_-](id|pk)$|I[dD]$", "", pointer).split("/")[1:] or topic.split(".")[:-1]
+    return tuple(re.sub("[_-]", "", step).lower() for step in path or [topic])
 
 
 def _sending() -> Iterator[checks.CheckMessage]:

@@ -439,6 +439,7 @@ def _locked(endpoint: Endpoint) -> Iterator[tuple[Endpoint, Callable[..., None]]
             rows.update(**values)
             for name, value in values.items():
                 setattr(endpoint, name, value)
+            endpoint.note_stored(values)
 
         yield row, save
 

@@ -116,6 +116,11 @@ class EndpointForm(_ModelForm):  # type: ignore[misc,valid-type]  # generic only
             self.fields["topics"].help_text = escape(text % {"topics": known})
         if "owner_model" in self.fields:
             self.fields["owner_model"] = _owner_model_field()
+        if self.instance.pk is not None:
+            # Compare with what the page showed, because somebody may have changed the row since.
+            for name in self.fields.keys() & EndpointForm.Meta.fields:
+                was_shown = self.add_initial_prefix(name) in self.data
+                self.fields[name].show_hidden_initial = was_shown or not self.is_bound
 
     def clean_owner(self) -> str:
         """Return the owner's id. It may be empty only if a tenant is active, which is then the owner."""

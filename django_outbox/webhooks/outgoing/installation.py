@@ -41,6 +41,7 @@ _ACTIONS = {
     "webhooks.resend": _("Resend webhooks"),
     "webhooks.retry": _("Retry webhooks now"),
     "webhooks.replay": _("Replay webhooks"),
+    "webhooks.response": _("Reveal a webhook endpoint's response"),
     "webhooks.secret": _("Reveal a webhook secret"),
     "webhooks.rotate": _("Rotate a webhook secret"),
 }

@@ -12,6 +12,7 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.columns import ExactCharField
 from django_outbox.encryption import EncryptedJSONField, EncryptedTextField
 from django_outbox.models import DATABASE_FEATURES, Destination
+from django_outbox.webhooks.outgoing.revisions import RevisedModel
 
 #: The value of ``Destination.kind`` for endpoints.
 KIND: Final = "webhook"
@@ -29,10 +30,10 @@ class EndpointState(models.TextChoices):
     """
 
 
-class Endpoint(models.Model):
+class Endpoint(RevisedModel):
     """A customer's URL that receives webhooks for the events of one owner, such as an account.
 
-    Create and change endpoints with the functions in ``django_outbox.webhooks``, not with ``save()``.
+    Create and change endpoints with the functions in ``django_outbox.webhooks``, which validate the values.
     """
 
     #: The columns to defer if an endpoint has to be loaded without the keyring.

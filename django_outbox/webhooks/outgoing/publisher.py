@@ -25,7 +25,14 @@ from django_outbox.models import OutboxMessage
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 from django_outbox.publishers.database import fan_out_failed
 from django_outbox.tenants import tenant_of
-from django_outbox.webhooks.outgoing.declarations import OwnerKey, declared_events, owner_of
+from django_outbox.webhooks.outgoing import conversion
+from django_outbox.webhooks.outgoing.declarations import (
+    OwnerKey,
+    declared_events,
+    model_label,
+    owner_models,
+    owner_of,
+)
 from django_outbox.webhooks.outgoing.health_events import TOPICS
 from django_outbox.webhooks.outgoing.models import DeclaredEvent, Endpoint, OwnerDeletion
 from django_outbox.webhooks.outgoing.schedule import Schedule
@@ -41,6 +48,10 @@ _NEWER_CODE: Final = (
     "the event type had opted in to webhooks at the last migrate, but not in this relay's code:"
     " restart the relay with the current code, or run migrate"
 )
+_PLAIN_OWNER: Final = (
+    "the endpoint {} has the owner's id, but may belong to a model: set its Endpoint.owner_model in a data"
+    " migration and run migrate, or delete it. If its event types lack an owner_model, add that too"
+)
 
 NO_TABLES: Final = (
     "the database {!r} has no webhook tables: allow the app django_outbox_webhooks there in your"
@@ -54,6 +65,8 @@ class _Subscription(NamedTuple):
     is_ordered: bool
     created_at: datetime
     retired_at: datetime | None
+    is_unconverted: bool
+    """Whether ``Endpoint.owner_model`` has to be corrected before the endpoint gets more events."""
 
 
 class WebhookPublisher(InProcessPublisher):
@@ -88,6 +101,7 @@ class WebhookPublisher(InProcessPublisher):
             stored = DeclaredEvent.objects.using(alias).values_list("topic", "version")
             newer = others & set(stored) if others and has_tables else set()
             create_deliveries(messages)
+            unconverted = _unconverted_endpoints(messages, alias) if has_tables else {}
         except (DatabaseError, ImproperlyConfiguredOutbox) as error:
             return fan_out_failed(error, messages)
         receipts = []
@@ -95,6 +109,9 @@ class WebhookPublisher(InProcessPublisher):
             version = message.topic, message.schema_version
             if version in newer:
                 receipts.append(Receipt(message.id, Outcome.POSTPONED, _NEWER_CODE))
+            elif message.id in unconverted:
+                reason = _PLAIN_OWNER.format(unconverted[message.id])
+                receipts.append(Receipt(message.id, Outcome.REJECTED, reason))
             elif version not in others and not has_tables:
                 receipts.append(Receipt(message.id, Outcome.REJECTED, NO_TABLES.format(alias)))
             elif version in others and not (self._drops or message.topic in _HEALTH_TOPICS):
@@ -184,7 +201,8 @@ def _receivers(messages: Sequence[_M], alias: str) -> list[tuple[_M, int, bool]]
         (message, audience, each)
         for message, audience in addressed
         for each in _of_its_owner(message, endpoints.get(audience, []))
-        if any(matches(pattern, message.topic) for pattern in each.patterns)
+        if not each.is_unconverted
+        and any(matches(pattern, message.topic) for pattern in each.patterns)
     ]
     # Only an endpoint that is newer than the message can be a successor's, so there is rarely a query.
     deletions = _deletions_of(
@@ -198,6 +216,30 @@ def _receivers(messages: Sequence[_M], alias: str) -> list[tuple[_M, int, bool]]
             for where, deleted_at in deletions.get(key, ())
         )
     ]
+
+
+def _unconverted_endpoints(messages: Sequence[Message], alias: str) -> dict[UUID, int]:
+    """Return, by message id, an endpoint that misses the event because ``owner_model`` was added later.
+
+    Nothing says which model's id such an endpoint has, so it cannot simply get the event.
+    """
+    if not any(owner_models()):
+        return {}
+    addressed = []
+    for message in messages:
+        tenant = tenant_of(message) or ""
+        if (owner := owner_of(message, tenant)) is not None:
+            addressed.append((message, (owner, tenant)))
+            addressed.append((message, (owner._replace(owner_model=""), tenant)))
+    endpoints = _endpoints_of({audience for _, audience in addressed}, alias)
+    return {
+        message.id: each.endpoint_id
+        for message, audience in addressed
+        for each in endpoints.get(audience, [])
+        if each.is_unconverted
+        and not each.retired_at
+        and any(matches(pattern, message.topic) for pattern in each.patterns)
+    }
 
 
 def _enqueued_at(message: Message | OutboxMessage) -> datetime:
@@ -253,13 +295,15 @@ def new_delivery(endpoint_id: int, message: Message, *, is_ordered: bool) -> New
 def store_declarations(*, using: str, **kwargs: Any) -> None:
     """Record in the database which event types have ``@webhook_event``, when ``migrate`` ends.
 
-    A relay that still runs older code then postpones these events instead of dropping them.
+    A relay that still runs older code then postpones these events instead of dropping them. The labels
+    that a data migration has given to endpoints are normalized too.
     """
     if not router.allow_migrate_model(using, DeclaredEvent):
         return
     # The table is missing on MongoDB, and after migrating backwards.
     if DeclaredEvent._meta.db_table not in connections[using].introspection.table_names():
         return
+    conversion.normalize_labels(using)
     declared, rows = declared_events(), DeclaredEvent.objects.using(using)
     stored = {(each.topic, each.version): each.pk for each in rows.all()}
     rows.bulk_create(
@@ -274,6 +318,8 @@ def _endpoints_of(
 ) -> dict[tuple[OwnerKey, str], list[_Subscription]]:
     """Return the webhook endpoints of each (owner, tenant) pair, including retired ones."""
     found = defaultdict(list)
+    topics_of_models = conversion.topics_of_models()
+    has_plain_ids = "" in owner_models()
     for chunk in chunks(sorted(audiences)):
         owners, tenants = {key.owner for key, _ in chunk}, {tenant for _, tenant in chunk}
         rows = Endpoint.objects.using(alias).filter(owner__in=owners, tenant__in=tenants)
@@ -281,7 +327,16 @@ def _endpoints_of(
         for model, owner, tenant, pk, topics, ordered, created_at, retired_at in rows.values_list(
             "owner_model", "owner", "tenant", "pk", "topics", "ordered", "created_at", "retired_at"
         ):
-            if (audience := (OwnerKey(model, owner), tenant)) in wanted:
-                end = retired_at and as_utc(retired_at)
-                found[audience].append(_Subscription(pk, topics, ordered, as_utc(created_at), end))
+            label = model_label(model) or model
+            if (audience := (OwnerKey(label, owner), tenant)) not in wanted:
+                continue
+            is_unconverted = label != model
+            if owner and not model and not has_plain_ids:
+                is_unconverted = True
+            elif owner and not model and topics_of_models:
+                is_unconverted = conversion.has_received(topics_of_models, alias, pk, created_at)
+            end = retired_at and as_utc(retired_at)
+            found[audience].append(
+                _Subscription(pk, topics, ordered, as_utc(created_at), end, is_unconverted)
+            )
     return found

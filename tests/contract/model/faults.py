@@ -15,7 +15,8 @@ class Fault(NamedTuple):
     process: str
     """The sequences about this kind of process run first, which only saves time.
 
-    "recovery" and the name of a project choose the sequences in ``recovery/`` instead.
+    "recovery" and the name of a project choose the sequences in ``recovery/`` instead, and "lookups"
+    chooses those in ``lookups/``.
     """
     old: str
     new: str
@@ -151,7 +152,9 @@ FAULTS = {
         "relay", 'default=F("created_at")', "default=DatabaseNow()"
     ),
     "replay-revives-discarded-deliveries": Fault(
-        "worker", "(Rule.IF_TRIED, ~untried)", "(Rule.IF_TRIED, Q())"
+        "operator",
+        "_clear(rows.filter(may(Verb.REPLAY, Delivery)))",
+        "_clear(rows.filter(may(Verb.RESEND, Delivery)))",
     ),
     "pruning-ignores-deliveries": Fault("worker", "unneeded=has_none(deliveries)", "unneeded=None"),
     "released-deliveries-forget-their-start": Fault(
@@ -218,11 +221,42 @@ FAULTS = {
         '_any(_has("last_error", ""), _starts_with("last_error", NOTE))',
         '_has("last_error", "")',
     ),
+    "forced-replays-include-discards": Fault(
+        "recovery Deliveries", "stays = may(Verb.RESTORE, Delivery)", "stays = Q(pk=None)"
+    ),
+    "replays-undo-discarded-dead-letters": Fault(
+        "recovery Broker", "letters = letters_among(rows)", "letters = {}"
+    ),
     "dead-letters-outlive-the-inbox": Fault("recovery Broker", "returnable_letters(alias),", ""),
     "handled-messages-stay-dead-letters": Fault(
         "recovery Broker",
-        "self._end(self._recall(queue, inboxes[queue], self._whole(own))[Memory.HANDLED])",
+        "self._end(queue, self._recall(queue, inboxes[queue], self._whole(own))[Memory.HANDLED])",
         "pass",
+    ),
+    # Blind indexes.
+    "new-indexes-miss-untagged-rows": Fault(
+        "lookups", "if not untagged.count(index, using, may_be_null=may_be_null):", "if True:"
+    ),
+    "lookups-miss-the-rows-of-a-missing-key": Fault(
+        "lookups", "stored_tags.refuse_unusable(kids, label_of(self.field))", "pass"
+    ),
+    "lookups-trust-tags-of-other-normalisers": Fault("lookups", "if not is_right:", "if False:"),
+    "rotations-let-duplicates-in": Fault("lookups", "if kid == primary.kid:", "if True:"),
+    "exclude-drops-erased-values": Fault(
+        "lookups",
+        'is_known, params = f"{name} IS NOT NULL"',
+        'is_known, params = f"({name} IS NULL OR TRUE)"',
+    ),
+    "values-beyond-the-limit-count-as-matches": Fault(
+        "lookups", "if len(candidates) > limit:", "if False:"
+    ),
+    "decimal-places-keep-their-old-tags": Fault(
+        "lookups", "text = self.index_text(self.from_plaintext(plaintext))", "pass"
+    ),
+    "retired-keys-refuse-lookups": Fault(
+        "lookups",
+        "for kid in unusable(kids):",
+        "for kid in {*kids} - {keyring(INDEX).primary.kid}:",
     ),
 }
 

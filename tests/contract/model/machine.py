@@ -305,7 +305,9 @@ class Outbox:
 
     def _operate(self, action, place, number):
         if place == OUTBOX:
-            action.apply(OutboxMessage.objects.filter(message_id=self.ids[number]), reason="test")
+            # Accepting any order leads to more of the states in which deliveries must be moved.
+            rows = OutboxMessage.objects.filter(message_id=self.ids[number])
+            action.apply(rows, reason="test", out_of_order=True)
             return
         statuses = frozenset([Status.DEAD, Status.PENDING])
         selection = Selection(statuses=statuses, message_ids=(self.ids[number],))

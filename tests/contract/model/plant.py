@@ -13,6 +13,7 @@ from collections import Counter
 from contextlib import redirect_stdout
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import django
 import pytest
@@ -20,11 +21,16 @@ from django.db import IntegrityError, connections
 from django.test.utils import setup_databases, teardown_databases
 
 from tests.contract.model.faults import FAULTS, planted
+from tests.support.services import POSTGRESQL_URL
 
 ALIAS, UNCHANGED = "postgresql", "unchanged"
 #: The sequences in ``recovery/`` need fixtures, so pytest runs them, with these faults or unchanged.
 RECOVERY = [name for name, fault in FAULTS.items() if fault.process.startswith("recovery")]
 UNCHANGED_RECOVERY = "unchanged-recovery"
+#: The sequences in ``lookups/`` have their own settings.
+LOOKUPS = [name for name, fault in FAULTS.items() if fault.process == "lookups"]
+UNCHANGED_LOOKUPS = "unchanged-lookups"
+CONTROLS = (UNCHANGED, UNCHANGED_RECOVERY, UNCHANGED_LOOKUPS)
 #: The exit status of a process in which the reference or a constraint has objected.
 CAUGHT = 3
 
@@ -57,11 +63,26 @@ def run_recovery(name):
     return 1 if status or failures else 0
 
 
+def run_lookups(database):
+    from tests.contract.model.lookups import stories
+
+    try:
+        stories.run_sequences(
+            urlsplit(POSTGRESQL_URL)._replace(path=database).geturl(), stories.SAMPLE
+        )
+    except AssertionError as error:
+        sys.stdout.write(str(error).partition("\n")[0][:100])
+        return CAUGHT
+    return 0
+
+
 def run_sequences(name, database):
     if name in FAULTS:
         plant(name)
     if name in (*RECOVERY, UNCHANGED_RECOVERY):
         return run_recovery(name)
+    if name in (*LOOKUPS, UNCHANGED_LOOKUPS):
+        return run_lookups(database)
     django.setup()
     connections["default"].settings_dict["NAME"] = database
     from tests.contract.model.operators import STATES, apply_actions
@@ -96,7 +117,7 @@ def try_out(name, database):
 
 
 def main(names):
-    if unknown := set(names) - {UNCHANGED, UNCHANGED_RECOVERY, *FAULTS}:
+    if unknown := set(names) - {*CONTROLS, *FAULTS}:
         return f"There is no fault {', '.join(sorted(unknown))}. Choose from {', '.join(FAULTS)}."
     django.setup()
     if ALIAS not in connections:
@@ -104,9 +125,7 @@ def main(names):
     made = setup_databases(0, interactive=False, aliases=[ALIAS], serialized_aliases=[])
     try:
         database = connections[ALIAS].settings_dict["NAME"]
-        results = [
-            try_out(name, database) for name in names or [*FAULTS, UNCHANGED, UNCHANGED_RECOVERY]
-        ]
+        results = [try_out(name, database) for name in names or [*FAULTS, *CONTROLS]]
     finally:
         teardown_databases(made, verbosity=0)
     return 0 if all(results) else f"{results.count(False)} of {len(results)} runs went wrong."

@@ -486,6 +486,8 @@ class Reference:
         """A replay to one consumer keeps the place of a dead delivery, and creates others again."""
         if entry.status == DEAD:
             self._reopen(entry)
+        elif entry.status == DISCARDED and not (entry.was_stopped or entry.has_expired):
+            return  # Only a restore undoes a discard.
         elif entry.status != OPEN and not self.messages[entry.number].is_cancelled:
             self.deleted(entry)
             self._add_replayed(entry.place, entry.number)
@@ -535,11 +537,9 @@ class Reference:
                 entry.is_old = was_done and self.entries[OUTBOX, entry.number].is_replay_old
 
     def replayed(self, entry):
-        """Endpoints, and deliveries that were stopped or discarded before they started, are left alone."""
+        """Endpoints and discarded deliveries are left alone."""
         barred = {
-            each.place
-            for each in self.deliveries_of(entry.number)
-            if each.status == DISCARDED and (each.was_stopped or not each.has_started)
+            each.place for each in self.deliveries_of(entry.number) if each.status == DISCARDED
         } - {ENDPOINT}
         reaches_nobody = barred and barred == set(self.messages[entry.number].destinations)
         if entry.status != DONE or reaches_nobody:

@@ -165,7 +165,7 @@ class Migration(migrations.Migration):
                 ("integer_index", django_outbox.encryption.BlindIndexField("integer")),
                 (
                     "email_index",
-                    django_outbox.encryption.BlindIndexField("email", normalisers=["email@1"]),
+                    django_outbox.encryption.BlindIndexField("email", normalisers=["email@2"]),
                 ),
             ],
         ),
@@ -247,7 +247,7 @@ class Migration(migrations.Migration):
                 (
                     "account_index",
                     django_outbox.encryption.BlindIndexField(
-                        "account", normalisers=["strip@1", "casefold@1"]
+                        "account", normalisers=["strip@1", "casefold@2"]
                     ),
                 ),
             ],

@@ -163,7 +163,6 @@ def test_whatever_undoes_a_discard_shows_its_reasons(client, discards):
     form = {"kind": "consumer", "name": "warehouse", "state": "discarded", "everything": "1"}
     for page in (
         ticked(client, "restore", "", *events),
-        ticked(client, "replay", "", *events),
         matching(client, "restore", "?state=discarded"),
         client.post(f"{LIST}deliveries/requeue/", form),
     ):
@@ -175,15 +174,25 @@ def test_whatever_undoes_a_discard_shows_its_reasons(client, discards):
     assert statuses("warehouse") == ["pending", "discarded", "discarded"]
 
 
-@pytest.mark.parametrize(
-    "line",
-    [
-        "outbox_replay --all",
-        "outbox_replay --all --consumer warehouse",
-        "outbox_requeue --all --consumer warehouse --status discarded",
-    ],
-)
-def test_a_command_that_undoes_a_discard_shows_its_reasons(discards, line):
+@pytest.mark.parametrize("options", ["", "--consumer warehouse", "--consumer warehouse --force"])
+def test_no_replay_undoes_the_discard_of_a_failure(discards, options):
+    line = f"outbox_replay --all {options}".split()
+    assert "Will run for: warehouse" not in run(*line, "--dry-run")
+    run(*line)
+    Relay().drain()
+    assert statuses("warehouse") == ["discarded"] * 3
+
+
+def test_a_replay_in_the_admin_keeps_the_discard_of_a_failure(client, discards):
+    page = ticked(client, "replay", "", *OutboxMessage.objects.all())
+    assert told(page) == {"handled": "points (3)", "stays_discarded": "warehouse (3)"}
+    confirm(client, page)
+    Relay().drain()
+    assert statuses("warehouse") == ["discarded"] * 3
+
+
+def test_a_command_that_undoes_a_discard_shows_its_reasons(discards):
+    line = "outbox_requeue --all --consumer warehouse --status discarded"
     said = run(*line.split(), "--dry-run")
     assert "Will run for: warehouse (3).\nAlready handled by: points (3)." in said
     for output in (said, run(*line.split())):
@@ -227,9 +236,7 @@ def test_a_tab_of_some_consumers_offers_no_replay_to_all(client):
     assert "replay_selected" not in client.get(f"{LIST}?state=waiting").text
 
 
-def test_a_preview_that_stops_early_still_names_each_consumer_and_discard(
-    client, discards, monkeypatch
-):
+def test_a_preview_that_stops_early_still_names_each_consumer(client, discards, monkeypatch):
     monkeypatch.setattr(audience, "INSPECTED", 1)
     page = matching(client, "restore", "?state=discarded")
     assert told(page) == {"runs": "warehouse (3)", "may_run": "points", "handled": "points (1)"}
@@ -237,7 +244,6 @@ def test_a_preview_that_stops_early_still_names_each_consumer_and_discard(
     monkeypatch.setattr("django_outbox.operations.selected.outbox.chunks", lambda ids: zip(ids))
     page = ticked(client, "replay", "", *OutboxMessage.objects.all())
     assert told(page)["may_run"] == "points, warehouse"
-    assert page.context["preview"].audience.discards == discards
 
 
 def test_the_page_of_a_dead_event_begins_with_the_cause_and_the_payload(client):

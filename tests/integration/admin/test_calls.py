@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from django.contrib.admin.models import LogEntry
 
+from django_outbox.idempotency.calls import outcome_in
 from django_outbox.models import CallState, ExternalCall, Status
 from tests.integration.admin.conftest import LIST, make
 from tests.support.databases import on_every_database
@@ -43,7 +44,8 @@ def test_the_person_on_call_says_that_a_call_took_effect(browse, caplog):
     done = client.post(RESOLVE, answer, follow=True).content.decode()
     assert "1 call resolved" in done
     call.refresh_from_db()
-    assert (call.state, call.outcome) == (CallState.SUCCEEDED, {"name": SECRET})
+    assert (call.state, outcome_in(call)) == (CallState.SUCCEEDED, {"name": SECRET})
+    assert SECRET not in str(call.outcome)
     [entry] = LogEntry.objects.all()
     assert (entry.user.username, entry.object_id) == ("ayse", str(call.pk))
     assert entry.get_change_message() == "It took effect: in their list, OPS-7"

@@ -243,7 +243,7 @@ def test_pages_hold_neither_inline_script_nor_inline_style(browse):
 
 def test_one_cause_is_one_problem_and_missing_workers_come_first(browse, outbox_settings, capsys):
     outbox_settings(PUBLISHERS=PUBLISHERS)
-    relay(features="deliveries")
+    relay()
     names = [f"task-{number}" for number in range(6)]
     with deployed(*map(consumer, names)):
         for number, name in enumerate(names, 1):

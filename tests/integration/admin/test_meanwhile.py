@@ -8,9 +8,7 @@ from django.utils import timezone
 
 from django_outbox import enqueue
 from django_outbox.admin import choosing
-from django_outbox.models import AuditEntry, OutboxMessage
-from django_outbox.operations.audit import audited
-from django_outbox.operations.audit_trail import note_changes
+from django_outbox.models import AuditEntry, Delivery, OutboxMessage
 from django_outbox.relay.loop import Relay
 from tests.integration.admin.conftest import LIST, make
 from tests.integration.admin.previews import (
@@ -41,12 +39,6 @@ def client(database, outbox_settings, browse):
 def start(name):
     later = timezone.now() + timedelta(hours=1)
     to(name).update(is_running=True, lease_expires_at=later)
-
-
-def discard_letter(message):
-    """Leave the only trace that the discard of a dead letter on a broker has."""
-    with audited("dead_letters.discard", "ledger.dead", reason="fraud"):
-        note_changes("discard", [(message.message_id, "ledger.dead")])
 
 
 @on_every_database
@@ -120,7 +112,7 @@ def test_a_discard_of_very_many_says_how_many_have_left_its_list(client, monkeyp
 @pytest.mark.parametrize("others", [0, 1])
 def test_a_replay_keeps_a_discard_that_is_newer_than_its_preview(client, status, others):
     events = publish(*range(1 + others))
-    end(to("warehouse"), status, error="KeyError")
+    end(Delivery.objects.all(), status, error="KeyError")
     page = ticked(client, "replay", "", *events)
     run("outbox_discard", f"--id={events[0].message_id}", f"--status={status}", "--reason=fraud")
     said = confirm(client, page)
@@ -128,16 +120,6 @@ def test_a_replay_keeps_a_discard_that_is_newer_than_its_preview(client, status,
     assert "Skipped: 1 message that must not reach a consumer" in said
     Relay().drain()
     assert statuses("warehouse") == ["discarded", *["pending"] * others]
-
-
-def test_a_replay_keeps_the_newer_discard_of_a_dead_letter_on_a_broker(database, browse):
-    operator = browse("view", "replay")
-    kept, shown = make("published"), make("published")
-    discard_letter(shown)
-    page = matching(operator, "replay", "?state=published")
-    discard_letter(kept)
-    assert confirm(operator, page).startswith("1 message replayed. Skipped: 1 message")
-    assert OutboxMessage.objects.get(status="published") == kept
 
 
 @pytest.mark.parametrize("where", ["ticked", "all", "consumer"])
@@ -187,12 +169,3 @@ def test_a_preview_explains_a_pause_and_a_consumer_in_two_lines(client):
     for said in (page.text, dry_run):
         assert "they count different messages" in said
         assert "Paused, so nothing runs until resumed: warehouse." in said
-
-
-def test_a_replay_shows_the_discards_of_the_forgotten_messages_that_it_offers(database, browse):
-    old = make("published", created_at=timezone.now() - timedelta(days=8), topic="order.placed")
-    discard_letter(old)
-    with deployed(consumer("ledger")):
-        page = ticked(browse("view", "replay"), "replay", "", old)
-    assert "include_forgotten" in page.text
-    assert "discarded: fraud (1)" in page.text

@@ -179,7 +179,7 @@ def test_a_search_that_ends_early_says_so_and_leads_further(browse, monkeypatch)
 
 @on_every_database
 def test_a_day_long_ago_is_found_at_once_however_many_messages_came_since(browse, monkeypatch):
-    """And everything of that day can be replayed, though there is no time to look through the table."""
+    """And everything of that day can be replayed."""
     now = timezone.now()
     rows = [
         make(Status.PUBLISHED, topic=f"a.no{day}", created_at=now - hours(24 * day + 12))
@@ -197,8 +197,11 @@ def test_a_day_long_ago_is_found_at_once_however_many_messages_came_since(browse
     day = [f"{now - hours(24 * number):%Y-%m-%dT%H:%M:%S}" for number in (21, 20)]
     query = f"?state=published&since={day[0]}&until={day[1]}"
     assert shown(client, query) == {"a.no20"}
-    page = client.post(f"{LIST}act/replay/", {"filters": query})
+    # A message that was sent on that day may be anywhere in the table, so the operator is asked first.
+    assert client.post(f"{LIST}act/replay/", {"filters": query}).context["preview"].has_rest
+    page = client.post(f"{LIST}act/replay/", {"filters": query, "count_all": "1"})
     form = {**dict(page.context["chosen"].fields()), "confirmed": "1", "reason": "lost"}
+    form["count_all"] = "1"
     assert page.context["preview"].number == 3
     to_the_end(client, client.post(f"{LIST}act/replay/", form, follow=True))
     assert [row.pk for row in rows if row.topic == "a.no20"] == sorted(
@@ -261,7 +264,7 @@ def test_what_is_not_found_is_not_repeated_in_an_address(browse):
 @on_every_database
 def test_a_person_is_found_by_a_value_that_gets_nowhere(browse, person, caplog):
     make(topic="a.other")
-    client = browse("view")
+    client = browse("view", "reveal")
     caplog.set_level("DEBUG")
     answer = search(client, "987 654-32109")
     address = answer["Location"]
@@ -308,11 +311,24 @@ def test_a_search_that_the_database_breaks_off_repeats_the_value_nowhere(browse,
 
 def test_without_indexed_members_no_value_of_a_person_is_asked_for(browse):
     help_text = "personal value"
-    assert help_text not in browse("view").get(LIST).content.decode()
+    assert help_text not in browse("view", "reveal").get(LIST).content.decode()
 
 
 def test_with_indexed_members_a_value_of_a_person_is_asked_for(browse, person_registered):
-    assert "personal value" in browse("view").get(LIST).content.decode()
+    assert "personal value" in browse("view", "reveal").get(LIST).content.decode()
+    assert "personal value" not in browse("view").get(LIST).content.decode()
+
+
+def test_without_the_permission_to_reveal_a_right_guess_is_answered_like_a_wrong_one(
+    browse, person
+):
+    answers = []
+    for guess in (TAX_ID, "11111111111"):
+        page = browse("view").post(f"{LIST}search/", {"text": guess}, follow=True)
+        assert not page.context["cl"].result_list
+        assert "requires the permission to reveal" in page.text
+        answers.append((page.redirect_chain, list(map(str, page.context["messages"]))))
+    assert answers[0] == answers[1]
 
 
 def test_the_search_is_for_those_who_may_see_messages(browse):

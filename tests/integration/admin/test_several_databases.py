@@ -17,7 +17,7 @@ from django_outbox.models import OutboxMessage, Pause, Status
 from django_outbox.producer import uuid7
 from django_outbox.webhooks.outgoing.admin import EndpointAdmin
 from django_outbox.webhooks.outgoing.models import Endpoint
-from tests.integration.admin.conftest import LIST
+from tests.integration.admin.conftest import LIST, hidden
 from tests.support.databases import needs_postgresql
 from tests.support.tables import empty_tables
 from tests.support.tenants import OWN_TABLES, active
@@ -158,7 +158,9 @@ def told(page, level):
 
 def test_a_pause_says_which_databases_it_leaves_running(client):
     for action, expected in [("pause", [OTHER]), ("resume", [])]:
-        page = client.post(f"{THERE}selected/{action}/", TASK, follow=True)
+        address = f"{THERE}selected/{action}/"
+        form = hidden(client.post(address, {"selected": TASK["selected"]}))
+        page = client.post(address, form | TASK, follow=True)
         assert f"'{OTHER}', and not to 'default'" in told(page, "warning")
         assert paused() == expected
 
@@ -168,7 +170,7 @@ def test_the_selected_rows_are_paused_and_resumed_in_all_databases_by_default(cl
         address = f"{THERE}selected/{action}/"
         page = client.post(address, {"selected": TASK["selected"]})
         assert re.search('name="everywhere"[^>]* checked', page.text)
-        client.post(address, TASK | EVERYWHERE)
+        client.post(address, hidden(page) | TASK | EVERYWHERE)
         assert paused() == expected
 
 
@@ -180,6 +182,15 @@ def test_a_topic_is_paused_on_one_tab_and_resumed_on_another(client, request, ha
     assert paused() == ["default", OTHER]
     client.post(f"{PAUSES}in/{OTHER}/{Pause.objects.using(OTHER).get().pk}/resume/", EVERYWHERE)
     assert (paused(), LogEntry.objects.count()) == ([], 4)
+
+
+def test_a_resume_leaves_another_operators_pause_in_another_database(client):
+    client.post(f"{PAUSES}new/", TOPIC | EVERYWHERE)
+    other = Pause.objects.create(kind="topic", name="order.#", paused_by="bob", reason="fraud")
+    address = f"{PAUSES}in/{OTHER}/{Pause.objects.using(OTHER).get().pk}/resume/"
+    page = client.post(address, EVERYWHERE, follow=True)
+    assert list(Pause.objects.active()) == [other]
+    assert "bob" in told(page, "error")
 
 
 def test_a_pause_names_the_database_in_which_it_has_failed(client):

@@ -14,9 +14,9 @@ from django_outbox import enqueue
 from django_outbox.consumers import consumer, failures, process_once
 from django_outbox.consumers.attempt import deliver, dispose_unknown
 from django_outbox.consumers.batches import deliver_batch
-from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.policy import GiveUp, RetryLater
 from django_outbox.consumers.registry import consumer_named, isolated_registry
+from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption import rotation
 from django_outbox.encryption.exceptions import StillInUse
@@ -237,7 +237,8 @@ def test_without_a_keyring_the_text_is_stored_only_with_full_errors(
     declare("search", retry=[3600])
     [row] = send(1)
     consume()
-    assert [SECRET in each.last_error for each in Delivery.objects.all()] == [details] * 2
+    assert [SECRET in each.last_error for each in Delivery.objects.all()] == [False] * 2
+    assert ESCAPED not in page_of(row)
     assert [each.traceback is not None for each in StoredFailure.objects.all()] == [details] * 2
     assert LOCATION in page_of(row)
     assert (ESCAPED in page_of(row, revealed=True)) is details

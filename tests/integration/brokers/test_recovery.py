@@ -21,11 +21,9 @@ from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.exceptions import RejectMessage
 from django_outbox.messages.amqp import to_amqp
 from django_outbox.models import (
-    ConsumerProcess,
     Delivery,
     Destination,
     OutboxMessage,
-    RelayProcess,
     StoredDeadLetter,
 )
 from django_outbox.operations.diagnoses import diagnose
@@ -140,21 +138,6 @@ def test_a_dead_letter_keeps_the_inbox_rows_until_its_requeue_is_old(
     assert statuses() == []
 
 
-@on_every_database
-@pytest.mark.parametrize("command", ["migrate", "outbox_prune"])
-@pytest.mark.parametrize("process", [RelayProcess, ConsumerProcess])
-def test_the_protection_ends_if_an_older_release_has_run_since(plant, broken, process, command):
-    for version in ("0.7.0", "0.8.0", "0.10.0"):
-        dead_letter(plant, order())
-        move(plant)
-        age(timedelta(hours=1))
-        process.objects.create(name=version, version=version)
-        age(timedelta(hours=1))
-    age()
-    call_command(command, skip_checks=True, stdout=StringIO())
-    assert re.search(r"(?s)Requeued 2 .*Skipped 1 .*--include-forgotten", requeue())
-
-
 def test_the_protection_passes_to_the_next_dead_letter_of_the_message(plant, broken):
     dead_letter(plant, message := order())
     move(plant)
@@ -212,7 +195,9 @@ def test_the_tab_dead_says_if_it_cannot_show_dead_letters(database, plant, brows
 
 
 @on_every_database_and_mongodb
-def test_previews_name_the_consumers_behind_a_broker_and_their_discards(plant, broken):
+def test_previews_name_the_consumers_behind_a_broker_and_a_replay_keeps_their_discard(
+    plant, broken
+):
     make("pending", topic="order.placed", payload={"n": 1}, headers={})
     assert "Will not run for: ledger (1), mail (1), the consumers behind" in run(
         "discard", "--all", "--status=pending", "--dry-run"
@@ -221,10 +206,13 @@ def test_previews_name_the_consumers_behind_a_broker_and_their_discards(plant, b
     fail(plant)
     assert "Will run for: mail (1).\nAlready handled by: ledger (1)." in requeue("--dry-run")
     run("dead_letters", "--discard", "--all", "--reason", "sent by hand")
-    said = run("replay", "--all", "--dry-run")
-    assert "1 discarded: sent by hand" in said
-    assert "Will run for: mail (1), the consumers behind" in said
-    assert "Already handled by: ledger (1)." in said
+    for options in ([], ["--consumer", "mail"], ["--consumer", "ledger", "--force"]):
+        assert "Would skip 1 " in run("replay", "--all", *options, "--dry-run")
+        assert replayed(plant, "--all", *options) == 0
+    named = ("--id", str(OutboxMessage.objects.get().message_id))
+    assert replayed(plant, *named) == 0
+    assert "Will run for: mail (1)" in run("replay", *named, "--consumer", "mail", "--dry-run")
+    assert replayed(plant, *named, "--consumer", "mail") == 1
 
 
 def test_a_dry_run_counts_a_handled_dead_letter_without_ending_it(plant, broken):
@@ -440,7 +428,7 @@ def test_a_skipped_event_still_reaches_its_dead_delivery(plant, broken, settings
         f"{LIST}act/replay/", {"_selected_action": OutboxMessage.objects.get().pk}
     )
     for said in (asked.text, run("replay", "--all", "--dry-run"), run("replay", "--all")):
-        assert "added later: 1." in said
+        assert "safely get them: 1." in said
     assert replayed(plant, "--all") == 0
     consume()
     assert (booked(), booked("mail")) == ([1], [1])
@@ -504,15 +492,16 @@ def moved(plant, settings):
 
 
 @on_every_database
-def test_a_discard_outlasts_the_move_until_its_consumer_is_named(plant, moved):
+def test_a_discard_outlasts_the_move_until_it_and_its_consumer_are_named(plant, moved):
     assert replayed(plant, "--all") == 1
     assert "1 discarded" in run("consumers", "--remove", "ledger")
     assert replayed(plant, "--id", moved.message_id, "--include-forgotten") == 0
     assert replayed(plant, "--all", "--consumer", "report") == 1
     with isolated_registry():  # It has moved to another service.
         assert replayed(plant, "--all") == 1
-    assert replayed(plant, "--all", "--consumer", "ledger") == 2
-    work(plant, 2)
+    assert replayed(plant, "--all", "--consumer", "ledger") == 1
+    assert replayed(plant, "--id", moved.message_id, "--consumer", "ledger") == 1
+    work(plant, 1)
     assert booked() == [1, 2]
     assert replayed(plant, "--all") == 2
 

@@ -24,7 +24,9 @@ def test_an_app_as_it_should_be_gets_no_message(ids, outbox_settings):
 
 
 def test_settings_for_calls_without_an_app_are_reported(ids, outbox_settings):
-    outbox_settings(CELERY={"EXCLUDE": ["reports.*"]})
+    outbox_settings(CELERY={"EXCLUDE": ["reports.*"]})  # It also applies to the calls of handlers.
+    assert ids() == []
+    outbox_settings(CELERY={"OUTSIDE_TRANSACTION": "error"})
     assert ids() == ["django_outbox.W040"]
 
 

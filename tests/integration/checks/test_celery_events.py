@@ -6,15 +6,14 @@ import pytest
 from celery import Celery, Task, current_app
 
 from django_outbox.consumers import consumer
-from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.registry import isolated_registry
-from django_outbox.contrib.celery import add_consumer_queue
+from django_outbox.contrib.celery import ConsumerTask, add_consumer_queue
 
 pytestmark = pytest.mark.slow
 
 RABBITMQ, REDIS = "amqp://127.0.0.1:1//", "redis://127.0.0.1:1/0"
 BACKEND = "django_outbox.publishers.celery.CeleryPublisher"
-OURS = {f"django_outbox.W{number}" for number in range(191, 202)}
+OURS = {f"django_outbox.{level}{number}" for level in "WE" for number in range(191, 202)}
 
 
 @pytest.fixture
@@ -79,7 +78,7 @@ def test_a_project_whose_workers_are_elsewhere_stays_quiet(project, found, broke
 )
 def test_a_pattern_behind_an_earlier_one(project, found, tasks, is_hidden):
     project(tasks)
-    assert set(found(deploy=False)) == ({"django_outbox.W191"} if is_hidden else set())
+    assert set(found(deploy=False)) == ({"django_outbox.E191"} if is_hidden else set())
 
 
 def test_a_misspelt_name_gets_a_guess(project, found):
@@ -103,9 +102,9 @@ def test_a_task_without_the_mixin(project, found):
 def test_a_consumer_that_nothing_calls(project, found, outbox_settings, settings):
     project({"#": "ledger.book"})
     consumer("invoice.*", name="mailer")(lambda message: None)
-    assert "'mailer'" in found(deploy=False)["django_outbox.W194"].msg
+    assert "'mailer'" in found(deploy=False)["django_outbox.E194"].msg
     outbox_settings(TOPOLOGY={"URL": RABBITMQ, "QUEUES": {"ledger": {}}})
-    assert set(found()) == {"django_outbox.W194"}
+    assert set(found()) == {"django_outbox.E194"}
     outbox_settings(TOPOLOGY={"URL": RABBITMQ, "QUEUES": {"mail": {"BINDINGS": ["invoice.*"]}}})
     assert found() == {}
     local = {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}
@@ -186,7 +185,7 @@ def test_tasks_and_consumers_that_get_deliveries_are_not_reported(
     app = project({"user.created": "crm"}, broker)
     add_task(app, "crm", topics=["user.created"])
     consumer("user.*", name="mailer")(lambda message: None)
-    assert set(found()) == {"django_outbox.W194", warning}
+    assert set(found()) == {"django_outbox.E194", warning}
     with_deliveries()
     assert found() == {}
     project({"user.created": "crm"}, broker, own=["crm"])
@@ -208,9 +207,9 @@ def test_an_unknown_queue_is_reported_only_for_own_tasks(
 
 def test_a_limit_that_celerys_messages_cannot_keep(project, run_checks):
     add_task(project({"#": "ledger.book"}), "ledger.book", max_rate="5/s")
-    assert "django_outbox.W231" in [each.id for each in run_checks(deploy=True)]
+    assert "django_outbox.E222" in [each.id for each in run_checks(deploy=True)]
 
 
 def test_options_that_contradict_each_other(project, found):
     add_task(project({"#": "ledger.book"}), "ledger.book", max_attempts=1, retry_schedule=[1])
-    assert "max_attempts" in found()["django_outbox.W201"].msg
+    assert "max_attempts" in found()["django_outbox.E201"].msg

@@ -6,8 +6,7 @@ import pytest
 from celery import Celery, current_app
 from kombu import Exchange, Queue
 
-from django_outbox.consumers.celery import ConsumerTask
-from django_outbox.contrib.celery import add_consumer_queue, use_topology_queues
+from django_outbox.contrib.celery import ConsumerTask, add_consumer_queue
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 
 pytestmark = pytest.mark.slow
@@ -75,13 +74,10 @@ def test_the_other_queues_stay_as_they_are(new_app, outbox_settings, ids, broker
     assert "quorum" not in str(added["queue_arguments"])
 
 
-@pytest.mark.parametrize(
-    "add", [lambda app: add_consumer_queue(app, "ledger"), use_topology_queues]
-)
-def test_a_queue_is_added_before_the_consumers_are_declared(new_app, outbox_settings, add):
+def test_a_queue_is_added_before_the_consumers_are_declared(new_app, outbox_settings):
     queues = {**CLASSIC["QUEUES"], "other": {"CONSUMERS": ["not-imported-yet"]}}
     outbox_settings(TOPOLOGY={**CLASSIC, "QUEUES": queues})
-    add(app := new_app())
+    add_consumer_queue(app := new_app(), "ledger")
     assert "ledger" in app.amqp.queues
 
 
@@ -100,41 +96,14 @@ def test_the_queue_needs_a_name(new_app, name):
 
 
 @pytest.mark.parametrize(
-    ("topology", "default", "expected"),
-    [
-        (CLASSIC, "", ["django_outbox.W180"]),
-        (QUORUM, "", ["django_outbox.W180", "django_outbox.W181"]),
-        (QUORUM, "ledger", ["django_outbox.W181", "django_outbox.W182"]),
-        (CLASSIC, "ledger", ["django_outbox.W182"]),
-    ],
+    ("name", "code"), [("ledger", "django_outbox.W184"), ("celery", "django_outbox.W180")]
 )
-def test_use_topology_queues_keeps_its_effects_and_they_are_reported(
-    new_app, outbox_settings, run_checks, topology, default, expected
-):
-    outbox_settings(TOPOLOGY=topology)
-    app = new_app()
-    use_topology_queues(app, default=default)
-    found = sorted(run_checks(), key=lambda each: each.id)
-    assert [each.id for each in found] == expected
-    assert any("'celery'" in each.msg for each in found)
-    assert list(app.amqp.queues) == ["ledger"]
-    assert app.conf.task_default_queue == (default or "celery")
-
-
-def test_use_topology_queues_is_not_reported_if_it_harms_nothing(new_app, outbox_settings, ids):
-    outbox_settings(TOPOLOGY=QUORUM)
-    app = new_app()
-    app.conf.task_queues = [Queue("celery", queue_arguments={"x-queue-type": "quorum"})]
-    use_topology_queues(app)
-    assert ids() == []
-
-
-def test_a_queue_that_a_later_setting_drops_is_reported(new_app, outbox_settings, ids):
+def test_a_queue_that_a_later_setting_drops_is_reported(new_app, outbox_settings, ids, name, code):
     outbox_settings(TOPOLOGY=CLASSIC)
     app = new_app()
     add_consumer_queue(app, "ledger")
-    app.conf.task_queues = [each for each in app.conf.task_queues if each.name != "ledger"]
-    assert ids() == ["django_outbox.W184"]
+    app.conf.task_queues = [each for each in app.conf.task_queues if each.name != name]
+    assert ids() == [code]
 
 
 def test_a_publisher_whose_queue_no_worker_reads_is_reported(new_app, outbox_settings, only):

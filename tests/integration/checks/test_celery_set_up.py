@@ -39,8 +39,8 @@ def test_a_complete_set_up_has_no_warning_and_uses_the_database(shop):
             "django_outbox.W040",
             "django_outbox.E210",
             "django_outbox.W211",
-            "django_outbox.W212",
-            "django_outbox.W213",
+            "django_outbox.E212",
+            "django_outbox.E213",
         }
         & reported().keys()
     )
@@ -61,8 +61,8 @@ def test_a_missing_call_in_celery_py_is_reported(shop, monkeypatch):
 @pytest.mark.parametrize(
     ("options", "code", "words"),
     [
-        ({"topics": ()}, "django_outbox.W213", "topics=["),
-        ({"base": Task}, "django_outbox.W213", "base=ConsumerTask"),
+        ({"topics": ()}, "django_outbox.E213", "topics=["),
+        ({"base": Task}, "django_outbox.E213", "base=ConsumerTask"),
         ({"topics": "order.*"}, "django_outbox.E214", "topics=['order.*']"),
         ({"name": "x" * 101}, "django_outbox.E214", "invalid: the name must have 1 to 100"),
     ],
@@ -74,9 +74,9 @@ def test_a_task_that_gets_no_events_is_reported(shop, options, code, words):
 
 def test_a_task_needs_no_topics_if_its_app_reads_a_queue_of_events(shop):
     shop.task(topics=())(book)
-    assert "django_outbox.W213" in reported()
+    assert "django_outbox.E213" in reported()
     add_consumer_queue(shop.app, "invoices")
-    assert "django_outbox.W213" not in reported()
+    assert "django_outbox.E213" not in reported()
 
 
 def test_a_task_that_lacks_bind_is_an_error(shop):
@@ -87,21 +87,40 @@ def test_a_task_that_lacks_bind_is_an_error(shop):
 def test_topics_without_the_setting_are_reported(shop, settings):
     shop.task()(book)
     settings.OUTBOX = {}
-    assert '"APP"' in reported()["django_outbox.W213"]
+    assert '"APP"' in reported()["django_outbox.E213"]
 
 
-def test_topics_that_go_to_a_broker_are_reported(shop, settings):
+@pytest.mark.parametrize(
+    ("backend", "is_refused"),
+    [
+        ("rabbitmq.RabbitMQPublisher", True),
+        ("local.LocalPublisher", False),
+        ("locmem.LocMemPublisher", False),
+    ],
+)
+def test_topics_that_go_only_to_a_broker_are_refused(shop, settings, backend, is_refused):
     shop.task()(book)
-    elsewhere = {"default": {"BACKEND": "django_outbox.publishers.locmem.LocmemPublisher"}}
+    elsewhere = {"default": {"BACKEND": f"django_outbox.publishers.{backend}"}}
     settings.OUTBOX = {**shop.outbox, "PUBLISHERS": elsewhere}
-    assert DATABASE_PUBLISHER in reported()["django_outbox.W213"]
+    assert (DATABASE_PUBLISHER in reported().get("django_outbox.E213", "")) is is_refused
+
+
+def test_a_task_module_that_queries_does_not_keep_migrate_from_starting(
+    shop, tmp_path, monkeypatch
+):
+    (tmp_path / "querying_tasks.py").write_text(
+        "from django.db import connection\nconnection.cursor().execute('SELECT * FROM not_migrated')"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    shop.app.conf.imports = ["querying_tasks"]
+    assert "django_outbox.E212" not in reported()
 
 
 def test_a_broken_task_module_is_reported_until_it_can_be_imported(shop, monkeypatch):
     shop.app.conf.imports = ["shop_tasks"]
-    assert "ModuleNotFoundError" in reported()["django_outbox.W212"]
+    assert "ModuleNotFoundError" in reported()["django_outbox.E212"]
     monkeypatch.setitem(sys.modules, "shop_tasks", SimpleNamespace(__spec__=None))
-    assert "django_outbox.W212" not in reported()
+    assert "django_outbox.E212" not in reported()
 
 
 @pytest.mark.parametrize(
@@ -176,7 +195,7 @@ def test_a_router_that_reads_arguments_does_not_stop_the_calls_of_beat(shop, nam
 )
 def test_an_option_that_a_task_ignores_is_reported(shop, name, value, advice):
     shop.task(**{name: value})(book)
-    text = reported()["django_outbox.W266"]
+    text = reported()["django_outbox.E266"]
     assert f"'ledger' has {name}," in text
     assert advice in text
 
@@ -190,7 +209,13 @@ def test_the_attributes_of_a_project_and_of_celery_are_not_reported(shop):
 
     of_celery = {"retry_backoff": 2, "retry_jitter": False, "retry_kwargs": {}, "rate_limit": "1/s"}
     shop.task(base=Own, autoretry_for=[OSError], max_retries=2, time_limit=5, **of_celery)(book)
-    assert "django_outbox.W266" not in reported()
+    assert "django_outbox.E266" not in reported()
+
+
+def test_an_attribute_that_the_task_reads_is_its_own(shop):
+    shop.task(bind=True, timeout=5, autoretry_for=[OSError])(lambda self, message: self.timeout)
+    shop.task(name="news", base=Task, bind=True, topics=["sport"])(lambda self: self.topics)
+    assert not {"django_outbox.E266", "django_outbox.E213"} & reported().keys()
 
 
 @pytest.mark.parametrize("topics", [dict, [dict], [5], [dict, "order.*"]])
@@ -207,7 +232,7 @@ def test_a_task_that_names_an_event_class_gets_its_instances(shop):
     got = []
     try:
         shop.task(topics=[ParcelSent])(lambda message: got.append(message.event))
-        assert not {"django_outbox.W213", "django_outbox.E214"} & reported().keys()
+        assert not {"django_outbox.E213", "django_outbox.E214"} & reported().keys()
         send(7, topic="parcel.sent")
         shop.work()
     finally:

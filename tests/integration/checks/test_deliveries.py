@@ -7,11 +7,9 @@ from django_outbox.checks import deliveries
 from django_outbox.conf import LOCAL_PUBLISHER, settings_problems
 from django_outbox.consumers.registry import register_declared
 from django_outbox.deliveries.destinations import store_consumers
-from django_outbox.models import RelayProcess
 from django_outbox.mongodb import checks as mongodb_checks
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.stats import collect_stats
-from django_outbox.relay.loop import Relay
 from tests.support.databases import on_mongodb
 from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed
 
@@ -66,20 +64,3 @@ def test_stored_consumers_are_compared_with_the_code(database, outbox_settings):
         assert ids(deliveries.check_stored_consumers) == ["django_outbox.W118"]
         store_consumers([consumer("new"), consumer("gone"), consumer("ledger", "invoice.*")])
         assert ids(deliveries.check_stored_consumers) == ["django_outbox.W116"] * 2
-
-
-def test_an_older_relay_is_reported_while_it_runs(database, outbox_settings):
-    older = RelayProcess.objects.create(name="old:1", version="0.1.0")
-    assert ids(deliveries.check_relays) == []
-    outbox_settings(PUBLISHERS=PUBLISHERS)
-    assert ids(deliveries.check_relays) == ["django_outbox.W117"]
-    assert "relay_too_old" in codes()
-    older.delete()
-    found = []
-    Relay(
-        watcher=lambda condition: found.append(
-            ids(deliveries.check_relays) or "relay_too_old" in codes()
-        )
-    ).drain()
-    assert found
-    assert not any(found)

@@ -15,7 +15,7 @@ from django_outbox.checks import durable_inbox, send_to
 from django_outbox.checks import settings as settings_checks
 from django_outbox.consumers.registry import isolated_registry, register_declared
 from django_outbox.contrib.celery import add_periodic_tasks
-from django_outbox.models import OutboxMessage
+from django_outbox.models import Delivery, OutboxMessage
 from tests.support.databases import on_mongodb, on_postgresql
 from tests.support.stored_deliveries import consumer
 
@@ -69,19 +69,16 @@ def test_another_broker_is_refused_except_in_test_settings(configure, app, celer
     assert not ids(durable_inbox.check_queues())
 
 
-def test_a_worker_with_a_misspelt_setting_exits_with_that_error(configure, app, monkeypatch):
-    monkeypatch.setattr(
-        installing, "_install", lambda worker: None
-    )  # It changes the whole process.
+def test_a_worker_with_a_misspelt_setting_exits_with_that_error(configure):
     configure(STORING, SOURC="/shop")
     with pytest.raises(SystemExit, match="Did you mean 'SOURCE'"):
-        installing.install_worker(SimpleNamespace(app=app))
+        installing._exit_if_checks_fail()
 
 
 @on_mongodb
 def test_mongodb_is_refused(database, configure):
     configure(STORING)
-    assert "django_outbox.E362" in ids(durable_inbox.worker_errors())
+    assert "django_outbox.E362" in ids(durable_inbox.check_databases())
 
 
 @pytest.mark.parametrize(
@@ -147,9 +144,10 @@ def test_a_list_for_a_queue_of_the_own_workers_is_refused(configure):
     assert ids(durable_inbox.check_queues()) == ["django_outbox.E366"]
 
 
-def test_a_list_that_takes_a_topic_from_a_consumer_is_refused(configure, app):
+def test_a_list_that_takes_a_topic_from_the_local_publisher_is_refused(configure, app):
     add_task(app, "ship", topics=["parcel.*"])
-    configure({"SEND_TO": {"parcels": ["parcel.*"]}})
+    local = {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}}
+    configure({"SEND_TO": {"parcels": ["parcel.*"]}}, PUBLISHERS=local)
     assert ids(send_to.check_consumers()) == ["django_outbox.E217"]
 
 
@@ -177,36 +175,14 @@ def test_a_receiver_gets_no_false_warning(configure, app, monkeypatch, celery, o
 
 @on_postgresql
 @pytest.mark.parametrize("sent", [["#"], ["parcel.sent"], {"parcel.*": "audit.record"}])
-@pytest.mark.parametrize("remedy", ["route", "silence"])
-def test_a_receiver_s_consumer_that_would_miss_own_events_is_reported(
-    database, configure, app, settings, caplog, outbox, sent, remedy
-):
-    def logged_by_drain():
-        caplog.clear()
-        with transaction.atomic():
-            enqueue("parcel.sent", {})
-        outbox.drain(celery_tasks=False)
-        return [
-            it.consumer for it in caplog.records if getattr(it, "event", "") == "own_events_missed"
-        ]
-
+def test_a_receiver_s_consumer_gets_own_events_too(database, configure, app, outbox, sent):
     add_task(app, "ship", topics=["parcel.*"])
-    add_task(app, "print", topics=["label.*"] if sent != ["#"] else [])
     configure(STORING | {"SEND_TO": {"audit": sent}})
-    [warning] = send_to.check_consumers()
-    assert warning.id == "django_outbox.W360"
-    assert warning in checks.run_checks(tags=["django_outbox"])
-    assert logged_by_drain() == ["ship"]
-    installing._exit_if_misrouted()  # A worker still starts.
-
-    if remedy == "route":
-        edited = dict(settings.OUTBOX)
-        exec(warning.hint.split("migrate: ")[1], {"OUTBOX": edited})
-        settings.OUTBOX = edited
-        assert not ids(send_to.check_consumers())
-    else:
-        settings.SILENCED_SYSTEM_CHECKS = [warning.id]
-    assert logged_by_drain() == []
+    assert not ids(send_to.check_consumers())
+    with transaction.atomic():
+        enqueue("parcel.sent", {})
+    outbox.drain(celery_tasks=False)
+    assert [each.destination.name for each in Delivery.objects.done()] == ["ship"]
 
 
 @on_postgresql

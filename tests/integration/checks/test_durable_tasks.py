@@ -59,15 +59,41 @@ def test_options_of_a_task_that_is_not_durable_are_reported(durable, keys):
     durable.configure(**keys)
     durable.task("shop.book", atomic=True, max_concurrency=1)(book)
     durable.shop.task("shop.consumer", max_concurrency=1)(lambda message: None)
-    [message] = reported("django_outbox.W307")
+    [message] = reported("django_outbox.E307")
     assert "'shop.book' has atomic and max_concurrency" in message
 
 
-def test_a_pattern_that_matches_no_task_is_reported(durable):
-    durable.configure(DURABLE=["shop.*", "shop.#"])
+def test_eager_mode_and_a_tasks_own_attributes_are_not_refused(durable):
+    durable.configure(DURABLE=["shop.retry"])
+    durable.task("shop.retry", bind=True, max_attempts=3)(lambda self: self.max_attempts)
+    durable.task("shop.own", bind=True, max_rate=5)(lambda self: self.max_rate)
+    assert reported() == reported("django_outbox.E307") == []
+    durable.task("shop.book", atomic=True)(book)
+    durable.app.conf.task_always_eager = True
+    assert reported("django_outbox.E307") == []
+
+
+def test_the_settings_of_tests_may_leave_durable_out(durable):
+    durable.configure()
+    durable.task("shop.book", atomic=True)(book)
+    assert reported() == []
+
+
+@pytest.mark.parametrize("pattern", ["shop.*", "shop.task.#", "shop.tasks.bok"])
+def test_a_pattern_that_misses_the_task_that_it_means_is_an_error(durable, pattern):
+    durable.configure(DURABLE=[pattern])
     durable.task("shop.tasks.book")(book)
-    [message] = reported("django_outbox.W308")
-    assert "'shop.*'" in message
+    [message] = reported("django_outbox.E308")
+    assert "'shop.tasks.book'" in message
+
+
+@pytest.mark.parametrize("pattern", ["shop.*", "reports.#"])
+def test_another_pattern_that_matches_no_task_is_only_a_warning(durable, pattern):
+    durable.configure(DURABLE=[pattern, "shop.#"])
+    durable.task("shop.tasks.book")(book)
+    [message] = reported()
+    assert "django_outbox.W308" in message
+    assert repr(pattern) in message
 
 
 def test_outbox_celery_is_reported_if_a_queue_waits_for_another(durable, no_app_stays):
@@ -82,6 +108,8 @@ def test_outbox_celery_is_reported_if_a_queue_waits_for_another(durable, no_app_
 
 def test_arguments_in_plaintext_are_reported(durable, settings, no_app_stays):
     send_through_outbox(durable.app)
+    assert reported("django_outbox.W310") == []
+    durable.configure(DURABLE=["#"], SEAL=False)
     assert ["OutboxCelery" in each for each in reported("django_outbox.W310")] == [True]
     durable.configure(DURABLE=["#"], SEAL=True)
     assert reported("django_outbox.W310") == []
@@ -115,14 +143,14 @@ def test_an_async_task_is_reported_unless_its_class_may_await_it(durable, option
 
     durable.task("shop.forgotten", **options)(fetch)
     durable.task("shop.awaited", base=Awaiting, **options)(fetch)
-    [message] = reported("django_outbox.W321")
+    [message] = reported("django_outbox.E321")
     assert "'shop.forgotten'" in message
 
 
 def test_the_options_of_a_consumer_task_are_reported(durable):
     durable.task("shop.book", max_attempts=3, retry_on=[OSError], on_give_up=book)(book)
     durable.shop.task("shop.consumer", max_attempts=3)(lambda message: None)
-    assert len(reported("django_outbox.W322")) == 3
+    assert len(reported("django_outbox.E322")) == 3
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,9 @@ from django_outbox import enqueue
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.databases import database_for
+from django_outbox.encryption import IndexIncomplete
 from django_outbox.event_types import event_type, upcasts
+from django_outbox.operations.personal_data.index_tags import tags_to_search
 from tests.support.databases import on_every_database_and_mongodb
 from tests.support.registries import forget_event_type, forget_upcaster
 
@@ -52,10 +54,14 @@ def test_a_version_that_a_typed_consumer_cannot_read_is_reported(classes, has_up
 
 @pytest.mark.slow
 @on_every_database_and_mongodb
-def test_messages_that_were_indexed_differently_are_reported(database):
+def test_messages_that_were_indexed_differently_make_a_search_refuse(database):
     def is_reported(**options):
         event_type(TOPIC, **options)(Sent)
-        return "django_outbox.W056" in ids(tags=["database"], databases=["default"])
+        try:
+            tags_to_search("ada@example.com", "default")
+        except IndexIncomplete:
+            return True
+        return False
 
     assert not is_reported(index_by="/to", index_normalisers=["email"])
     with database_for("default").atomic():

@@ -12,7 +12,7 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.operations.monitoring.backlog import read_brokers
 from tests.support.ports import free_port
 
-CHECK_IDS = ("django_outbox.W075", "django_outbox.W076", "django_outbox.W077")
+CHECK_IDS = ("django_outbox.W075", "django_outbox.E076", "django_outbox.W077")
 NEW_PROTOCOL = {"group.protocol": "consumer", "session.timeout.ms": 6000}
 
 
@@ -52,9 +52,9 @@ def warnings():
         ({"isolation.level": "read_uncommitted"}, "django_outbox.W075", "isolation.level"),
         ({"delivery.report.only.error": True}, "django_outbox.W075", "delivery.report.only.error"),
         ({"max.poll.interval.ms": 50_000}, "django_outbox.W075", "max.poll.interval.ms"),
-        ({"group.id": "mine"}, "django_outbox.W076", "group.id"),
-        ({"enable.auto.offset.store": True}, "django_outbox.W076", "enable.auto.offset.store"),
-        ({"topic.acks": 1}, "django_outbox.W076", "topic.acks"),
+        ({"group.id": "mine"}, "django_outbox.E076", "group.id"),
+        ({"enable.auto.offset.store": True}, "django_outbox.E076", "enable.auto.offset.store"),
+        ({"topic.acks": 1}, "django_outbox.E076", "topic.acks"),
         (NEW_PROTOCOL, "django_outbox.W077", "session.timeout.ms"),
         (
             {"group.protocol": "Consumer", "heartbeat.interval.ms": 9},
@@ -64,10 +64,13 @@ def warnings():
         ({"fetch.max.bytes": 1000}, "django_outbox.W077", "fetch.max.bytes"),
     ],
 )
-def test_a_harmful_property_is_named_in_a_warning(configure, config, check_id, named):
+def test_a_harmful_property_is_named(configure, config, check_id, named):
     configure(config)
     [found] = warnings()
-    assert (found.id, found.level) == (check_id, checks.WARNING)
+    assert (found.id, found.level) == (
+        check_id,
+        checks.ERROR if ".E" in check_id else checks.WARNING,
+    )
     assert repr(named) in found.msg
 
 
@@ -77,6 +80,7 @@ def test_a_harmful_property_is_named_in_a_warning(configure, config, check_id, n
         {"partitioner": "murmur2_random", "auto.offset.reset": "Smallest"},
         {"isolation.level": "read_committed", "allow.auto.create.topics": False},
         {"group.protocol": "CONSUMER"},
+        {"enable.auto.commit": False, "topic.acks": "all"},
         {"session.timeout.ms": 6000, "compression.type": "lz4"},
     ],
 )

@@ -71,7 +71,7 @@ def test_check_names_the_library_and_its_version(tmp_path, no_forks):
     lacks = f"celery {version('celery')} has no celery"
     assert f"W250) {lacks}.worker.consumer.consumer.Consumer.task_buckets, so the rate" in printed
     assert f"(django_outbox.E251) {lacks}.app.task.Task.request_stack, so" in printed
-    assert "W212" not in printed  # The task modules were imported in another way.
+    assert "E212" not in printed  # The task modules were imported in another way.
 
 
 @pytest.mark.slow
@@ -105,6 +105,7 @@ def test_without_djangos_list_of_wrappers_only_encryption_is_refused(tmp_path, n
     with small_project(tmp_path, "postgresql", "django_outbox") as project:
         assert f"E251) {lacks}" in project.run("$ check", fails=True)
         project.env["APPS"] = "django_outbox"
+        project.write("settings.py", f"{SETTINGS}del OUTBOX_ENCRYPTION")
         printed = project.run("$ migrate -v 0", "$ check", HANDLES_WITH_A_TIME_LIMIT)
     assert f"(django_outbox.W250) {lacks}" in printed
     assert printed.endswith("handled\n")

@@ -28,7 +28,7 @@ def test_the_real_backend_must_send(settings, outbox_settings, backend):
 def test_a_mailer_must_name_a_real_one(settings, outbox_settings, options):
     settings.MAILERS = {"default": {"BACKEND": OUTBOX_BACKEND, "OPTIONS": options}}
     outbox_settings(MAIL={"BACKEND": "ignored"})
-    assert ids() == ["django_outbox.E140", "django_outbox.W141"]
+    assert ids() == ["django_outbox.E140", "django_outbox.E141"]
 
 
 def test_plaintext_mail_is_reported(settings):

@@ -15,7 +15,8 @@ from kombu import Exchange, Queue
 
 from django_outbox import enqueue
 from django_outbox.checks.databases import check_operation
-from django_outbox.consumers.celery import ConsumerTask
+from django_outbox.checks.settings import check_source_is_set
+from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.event_types import event_type
 from django_outbox.models import ExternalCall, OutboxMessage, RelayProcess
 from tests.support.databases import on_every_database, on_postgresql
@@ -53,13 +54,38 @@ def test_requests_that_publish_their_own_events_are_reported(outbox_settings, on
     assert "outbox_relay" in message.hint
 
 
-def test_a_service_that_does_not_say_who_it_is_is_reported(outbox_settings, only):
-    (message,) = only("W029", deploy=True)
-    assert message.id == "django_outbox.W029"
-    assert "'/tests'" in message.msg
-    assert not only("W029")
-    outbox_settings(SOURCE="/billing")
-    assert not only("W029", deploy=True)
+def publishing_with(backend):
+    return {"PUBLISHERS": {"default": {"BACKEND": f"django_outbox.publishers.{backend}"}}}
+
+
+@pytest.mark.parametrize(
+    "outbox",
+    [
+        publishing_with("rabbitmq.RabbitMQPublisher"),
+        {"CELERY": {"APP": "shop.celery:app", "SEND_TO": {"ledger": ["invoice.*"]}}},
+        {"ROUTES": [("#", {"published_by": "debezium"})]},
+    ],
+)
+def test_a_project_that_publishes_to_a_broker_must_set_its_source(settings, outbox):
+    settings.OUTBOX = outbox
+    (message,) = check_source_is_set()
+    assert message.id == "django_outbox.E029"
+    assert "'SOURCE': '/tests'" in message.hint
+    settings.OUTBOX = {**outbox, "SOURCE": "/tests"}
+    assert not list(check_source_is_set())
+
+
+@pytest.mark.parametrize(
+    "outbox",
+    [
+        {},
+        publishing_with("database.DatabasePublisher"),
+        {"CELERY": {"APP": "shop.celery:app", "DURABLE": ["#"], "RECEIVE_FROM": ["orders"]}},
+    ],
+)
+def test_a_project_whose_events_stay_at_home_needs_no_source(settings, outbox):
+    settings.OUTBOX = outbox
+    assert not list(check_source_is_set())
 
 
 @pytest.mark.parametrize(
@@ -133,6 +159,15 @@ def test_personal_members_without_the_app_that_seals_them_are_an_error(personal,
     (message,) = only("E008", "E009")
     assert message.id == "django_outbox.E008"
     assert "'customer.moved'" in message.msg
+
+
+def test_a_keyring_without_the_app_is_an_error(settings, only, monkeypatch):
+    monkeypatch.setattr("django_outbox.checks.settings.all_event_types", list)
+    settings.INSTALLED_APPS = [a for a in settings.INSTALLED_APPS if "encryption" not in a]
+    (message,) = only("E008")
+    assert "has a keyring" in message.msg
+    settings.OUTBOX_ENCRYPTION = {}
+    assert not only("E008")
 
 
 def test_personal_members_without_a_keyring_are_an_error(personal, settings, only):

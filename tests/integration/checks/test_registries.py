@@ -115,9 +115,19 @@ def test_a_queue_without_a_consumer_and_a_consumer_without_a_queue_are_reported(
         **topology(claims={"BINDINGS": ["parcel.lost"]}, search={"BINDINGS": ["product.#"]})
     )
     unread, unbound = run_checks()
-    assert (unread.id, unbound.id) == ("django_outbox.W016", "django_outbox.W018")
+    assert (unread.id, unbound.id) == ("django_outbox.W016", "django_outbox.E021")
     assert all(name in unread.msg for name in ("'search'", "product.#"))
     assert all(name in unbound.msg for name in ("'claims'", "'letter.sent'"))
+
+
+def test_a_consumer_needs_no_queue_in_settings_for_tests(consumers, outbox_settings, ids):
+    consumer("letter.sent", name="claims")(print)
+    settings = topology(search={"BINDINGS": ["product.#"]})
+    outbox_settings(**settings)
+    assert "django_outbox.E021" in ids()
+    in_memory = {"default": {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"}}
+    outbox_settings(**settings | {"PUBLISHERS": in_memory})
+    assert "django_outbox.E021" not in ids()
 
 
 @pytest.mark.parametrize(("partitions", "found"), [(64, []), (65, ["django_outbox.W031"])])

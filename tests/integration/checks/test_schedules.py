@@ -104,9 +104,9 @@ def test_a_schedule_without_a_tenant_needs_an_outbox_outside_the_tenants(setting
     settings.OUTBOX_TENANTS = OWN_TABLES
     schedule("each", **EVENT, every=60)
     schedule("once", **EVENT, every=60, per_tenant=False)
-    assert "django_outbox.W173" not in ids()
+    assert "django_outbox.E173" not in ids()
     settings.DATABASE_ROUTERS = [OnlyInTenants()]
-    [warning] = [each for each in check_schedules() if each.id == "django_outbox.W173"]
+    [warning] = [each for each in check_schedules() if each.id == "django_outbox.E173"]
     assert "'once'" in warning.msg
 
 
@@ -122,6 +122,6 @@ def test_schedules_beside_the_settings_are_reported_unless_their_package_is_an_a
         project.write("config/settings.py", SETTINGS)
         project.write("config/outbox_schedules.py", "")
         ids = "from django.core.checks import run_checks; print([it.id for it in run_checks()])"
-        assert "django_outbox.W175" in project.run(ids)
+        assert "django_outbox.E175" in project.run(ids)
         project.env["APPS"] += ",config"
-        assert "django_outbox.W175" not in project.run(ids)
+        assert "django_outbox.E175" not in project.run(ids)

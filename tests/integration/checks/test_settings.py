@@ -240,6 +240,23 @@ def test_a_route_behind_one_that_takes_everything_is_reported(patterns, outbox_s
     assert ids() == ["django_outbox.W002"]
 
 
+@pytest.mark.parametrize(
+    ("backend", "expected"),
+    [
+        ("local.LocalPublisher", "django_outbox.E022"),
+        ("locmem.LocMemPublisher", "django_outbox.W002"),
+    ],
+)
+def test_a_hidden_route_with_options_is_refused_except_in_test_settings(
+    outbox_settings, ids, backend, expected
+):
+    outbox_settings(
+        PUBLISHERS={"default": {"BACKEND": f"django_outbox.publishers.{backend}"}},
+        ROUTES=[("#", {}), ("invoice.*", {"ordering": "none"})],
+    )
+    assert ids() == [expected]
+
+
 def test_special_routes_before_the_general_one_are_right(outbox_settings, ids):
     outbox_settings(ROUTES=[("invoice.issued", {}), ("invoice.*", {}), ("#", {})])
     assert ids() == []

@@ -115,7 +115,7 @@ def test_a_wildcard_does_not_send_django_tasks_away(configure):
 
 @pytest.mark.parametrize("topic", ["parcel.*", "parcel.sent", "*.sent", "#"])
 @pytest.mark.parametrize("has_own_task", [False, True])
-def test_a_consumer_that_is_left_out_is_refused_until_the_hint_is_pasted(
+def test_a_consumer_of_the_local_publisher_is_refused_until_the_hint_is_pasted(
     configure, settings, app, topic, has_own_task
 ):
     def handle(message):
@@ -125,6 +125,8 @@ def test_a_consumer_that_is_left_out_is_refused_until_the_hint_is_pasted(
     if has_own_task:
         app.task(handle, base=ConsumerTask, name="ship", topics=["parcel.*"], shared=False)
     configure({"SEND_TO": {"parcels": {"parcel.*": "ship"}}})
+    assert not list(check_consumers())
+    configure({"SEND_TO": {"parcels": {"parcel.*": "ship"}}}, PUBLISHERS={"default": LOCAL})
     [error] = check_consumers()
     assert error.id == "django_outbox.E217"
     assert "'local'" in error.msg
@@ -140,7 +142,7 @@ def test_a_consumer_that_is_left_out_is_refused_until_the_hint_is_pasted(
 @pytest.mark.parametrize(
     ("send_to", "topics", "expected"),
     [
-        ({"q": {"invoice.*": "book", "invoice.paid": "pay"}}, [], ["django_outbox.W191"]),
+        ({"q": {"invoice.*": "book", "invoice.paid": "pay"}}, [], ["django_outbox.E191"]),
         ({"q": {"invoice.paid": "pay", "invoice.*": "book"}}, ["invoice.paid"], []),
         ({"q": {"ledger.book": "invoice.*"}}, [], ["django_outbox.W350"]),
         ({"q": {"ledger.book": "#"}}, [], ["django_outbox.W350"]),
@@ -161,7 +163,7 @@ def test_a_consumer_that_is_left_out_is_refused_until_the_hint_is_pasted(
         ({"q": ["invoice.*", "invoice.paid"]}, ["invoice.paid"], []),
     ],
 )
-def test_an_entry_that_misses_its_events_is_a_warning_without_deploy(
+def test_an_entry_that_misses_its_events_is_reported_without_deploy(
     configure, monkeypatch, run_checks, send_to, topics, expected
 ):
     declared = [SimpleNamespace(topic=each) for each in topics]
@@ -169,7 +171,7 @@ def test_an_entry_that_misses_its_events_is_a_warning_without_deploy(
     configure({"SEND_TO": send_to})
     found = [each for each in run_checks() if "SEND_TO" in each.msg]
     assert [each.id for each in found] == expected
-    assert not any(each.is_serious() for each in found)
+    assert all(each.is_serious() == (".E" in each.id) for each in found)
 
 
 def test_a_hidden_entry_is_no_problem_for_a_task_that_gets_deliveries(configure, app):

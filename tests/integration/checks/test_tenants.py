@@ -16,7 +16,7 @@ def test_a_setting_that_names_no_usable_hook_is_an_error(settings, ids, path):
 def test_django_tenants_without_the_setting_is_a_warning(settings, monkeypatch):
     assert list(check_hook()) == []
     monkeypatch.setattr(apps, "is_installed", lambda name: name == "django_tenants")
-    assert [each.id for each in check_hook()] == ["django_outbox.W050"]
+    assert [each.id for each in check_hook()] == ["django_outbox.E051"]
     settings.OUTBOX_TENANTS = HOOK
     assert list(check_hook()) == []
 
@@ -36,4 +36,4 @@ def test_an_inbox_that_does_not_follow_the_tenant_is_a_warning(settings, stays, 
 
 def test_operator_tenants_that_are_not_a_list_are_a_warning(settings):
     settings.OUTBOX_OPERATOR_TENANTS = "acme"
-    assert [each.id for each in check_hook()] == ["django_outbox.W052"]
+    assert [each.id for each in check_hook()] == ["django_outbox.E052"]

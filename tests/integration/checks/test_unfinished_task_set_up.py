@@ -44,7 +44,7 @@ def check_project(folder, *flags, **modules):
         capture_output=True,
         text=True,
     )
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == ("django_outbox.E" in done.stderr), done.stderr
     return done.stderr
 
 
@@ -62,7 +62,12 @@ def test_a_task_backend_without_the_installed_app(tmp_path):
 
 @pytest.mark.slow
 def test_a_celery_app_that_the_project_does_not_import(tmp_path):
-    assert "django_outbox.W071" in check_project(tmp_path, celeryconf=APP)
+    assert "django_outbox.E071" in check_project(tmp_path, celeryconf=APP)
+
+
+@pytest.mark.slow
+def test_a_celery_app_in_a_test_module_need_not_be_imported(tmp_path):
+    assert check_project(tmp_path, test_celery=APP) == ""
 
 
 @pytest.mark.slow
@@ -81,7 +86,7 @@ def mail(): ...
     output = check_project(tmp_path, "--deploy", celery=APP, __init__=init, tasks=tasks)
     assert "django_outbox.W073" in output
     assert "shop.tasks.mail" in output
-    assert "django_outbox.W071" not in output
+    assert "django_outbox.E071" not in output
 
 
 @pytest.fixture
@@ -98,15 +103,15 @@ class TestAppWithoutOutbox:
         assert ids() == []
         assert not app.finalized
         Celery("other", fixups=[])
-        assert ids() == ["django_outbox.W072"]
+        assert ids() == ["django_outbox.E072"]
 
     def test_our_task_class_for_a_plain_app(self, ids):
         Celery("shop", task_cls=OutboxTask, fixups=[])
-        assert ids() == ["django_outbox.W072"]
+        assert ids() == ["django_outbox.E072"]
 
     def test_our_base_class_for_one_task(self, ids):
         Celery("shop", fixups=[]).task(name="mail", base=OutboxTask, shared=False)(nothing)
-        assert "django_outbox.W072" in ids(deploy=True)
+        assert "django_outbox.E072" in ids(deploy=True)
 
 
 class Overriding(DjangoTask):

@@ -12,7 +12,7 @@ from kombu import pools
 from django_outbox.brokers.celery.events.format import to_celery
 from django_outbox.brokers.celery.events.republishing import DeadLettered, NotRepublished
 from django_outbox.brokers.rabbitmq.topology import declare
-from django_outbox.consumers.celery import ConsumerTask
+from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.exceptions import RejectMessage
 from tests.support.messages import received
 from tests.support.plants import Plant

@@ -1,6 +1,5 @@
-"""Celery's options and methods in a consumer task, and its calls of other tasks."""
+"""Celery's options and methods in a consumer task."""
 
-import warnings
 from contextlib import suppress
 from datetime import timedelta
 from typing import Optional
@@ -12,95 +11,29 @@ from django.db import transaction
 from pydantic import BaseModel
 
 from django_outbox import Message
-from django_outbox.brokers.celery import compat, early_calls
+from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.events import task_message
 from django_outbox.consumers import process_once
-from django_outbox.contrib.celery import OutboxCelery
 from django_outbox.exceptions import MalformedMessage, RejectMessage
-from django_outbox.foundation.logs.repeats import counting_repeats
-from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage
+from django_outbox.models import Delivery, ProcessedMessage
 from django_outbox.testing import make_message
-from tests.support.celery_apps import no_app_stays
 from tests.support.celery_shop import shop
 from tests.support.databases import on_mysql
 from tests.support.deliveries import book, booked, send, states
 from tests.support.early_commits import commit_early
 from tests.support.messages import received
 
-__all__ = ["no_app_stays", "shop"]
+__all__ = ["shop"]
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def mail(shop, monkeypatch):
+def mail(shop):
     """An ordinary task, whose messages go to the queue that has its name."""
-    monkeypatch.setattr(early_calls, "_warned", set())
     name = f"mail-{shop.queue}"
     shop.app.conf.task_routes = {name: {"queue": name}}
     return shop.task(name, DjangoTask, ())(lambda: None)
-
-
-def warned(caplog):
-    events = [each for each in caplog.records if getattr(each, "event", "") == "task_called_early"]
-    return [each.getMessage() for each in events]
-
-
-@pytest.mark.parametrize("is_eager", [False, True])
-def test_each_place_that_calls_a_task_before_the_commit_is_reported_once(
-    shop, mail, caplog, is_eager
-):
-    @shop.task()
-    def ledger(message):
-        mail.delay()
-        mail.s().apply_async()
-
-    shop.app.conf.task_always_eager = is_eager
-    with pytest.warns(RuntimeWarning, match=f"{mail.name}.*delay_on_commit") as caught:
-        results = [ledger(received()), ledger(received())]
-    assert results == ["handled"] * 2
-    assert [each.filename for each in caught] == [__file__] * 2
-    assert len(warned(caplog)) == 2
-    assert len(shop.take(mail.name)) == (0 if is_eager else 4)
-
-
-def test_a_worker_logs_each_place_of_one_handler(shop, mail, caplog):
-    @shop.task()
-    def ledger(message):
-        mail.delay()
-        mail.delay()
-
-    caplog.set_level("INFO", "django_outbox")
-    with counting_repeats():
-        with pytest.warns(RuntimeWarning):
-            ledger(received())
-        assert len(warned(caplog)) == 2
-
-
-def test_an_early_call_succeeds_if_warnings_are_errors(shop, mail):
-    ledger = shop.task()(lambda message: mail.delay())
-    with warnings.catch_warnings(record=True, action="error") as shown:
-        assert ledger(received()) == "handled"
-    assert (len(shown), len(shop.take(mail.name))) == (1, 1)
-
-
-@pytest.mark.parametrize(
-    ("method", "mode"),
-    [("delay_on_commit", "transactional"), ("apply", "transactional"), ("delay", "seen")],
-)
-def test_a_call_that_cannot_overtake_a_commit_is_not_reported(shop, mail, caplog, method, mode):
-    shop.task(mode=mode)(lambda message: getattr(mail, method)())
-    send(1)
-    shop.work()
-    assert (states(), warned(caplog)) == ([("done", 1)], [])
-
-
-@pytest.mark.usefixtures("no_app_stays")
-def test_a_call_through_the_outbox_is_not_reported(shop, caplog):
-    early_calls.watch_calls()
-    with OutboxCelery(broker="memory://", set_as_current=False, fixups=[]) as app:
-        process_once("ledger", received(), lambda message: app.send_task("mail"))
-    assert (OutboxMessage.objects.count(), warned(caplog)) == (1, [])
 
 
 def test_replace_commits_the_handlers_changes(shop, mail):
@@ -112,8 +45,7 @@ def test_replace_commits_the_handlers_changes(shop, mail):
         book(message)
 
     send(1)
-    with pytest.warns(RuntimeWarning, match=f"{mail.name}.*Instead of replace"):
-        shop.work()
+    shop.work()
     assert (states(), booked(), len(shop.take(mail.name))) == ([("done", 1)], [1], 1)
 
 
@@ -133,7 +65,7 @@ def test_replace_is_refused_inside_the_handlers_own_transaction(shop, mail, mode
     assert (states(), booked(), len(shop.take(mail.name))) == ([("dead", 1)], [], 0)
 
 
-def test_a_task_message_can_be_retried_and_replaced(shop, mail, monkeypatch, caplog):
+def test_a_task_message_can_be_retried_and_replaced(shop, mail, monkeypatch):
     @shop.task(bind=True)
     def ledger(self, message):
         book(message)
@@ -144,10 +76,10 @@ def test_a_task_message_can_be_retried_and_replaced(shop, mail, monkeypatch, cap
     ledger.push_request(**request)
     with pytest.raises(Retry):
         ledger({"n": 1})
-    assert (len(shop.take()), warned(caplog)) == (1, [])
+    assert len(shop.take()) == 1
     ledger.pop_request()
     ledger.push_request(**request, retries=1)
-    with pytest.warns(RuntimeWarning, match=mail.name), pytest.raises(Ignore):
+    with pytest.raises(Ignore):
         ledger({"n": 1})
     assert (booked(), len(shop.take(mail.name))) == ([1], 1)
 
@@ -225,8 +157,7 @@ def test_replace_ends_the_handler_without_a_worker_too(shop, mail, outbox):
         raise self.replace(mail.si())
 
     send(1)
-    with pytest.warns(RuntimeWarning, match=f"{mail.name}.*Instead of replace"):
-        outbox.drain()
+    outbox.drain()
     assert (states(), booked()) == ([("done", 1)], [1])
 
 

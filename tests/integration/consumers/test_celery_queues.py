@@ -15,8 +15,7 @@ from django_outbox.brokers.celery.monitor import celery_monitor
 from django_outbox.brokers.rabbitmq.topology import topology
 from django_outbox.celery_workers.events.declaring import Declared, declare_queue
 from django_outbox.celery_workers.events.recreation import WatchedQueue
-from django_outbox.consumers.celery import ConsumerTask
-from django_outbox.contrib.celery import add_consumer_queue
+from django_outbox.contrib.celery import ConsumerTask, add_consumer_queue
 from django_outbox.foundation.logs.pika import quiet_own_connections, quiet_pika
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring import status

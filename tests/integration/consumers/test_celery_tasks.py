@@ -14,8 +14,8 @@ from django.db import OperationalError, transaction
 
 from django_outbox import Message, current_context, enqueue
 from django_outbox.brokers.celery.events.format import to_celery
-from django_outbox.consumers.celery import ConsumerMixin, ConsumerTask
 from django_outbox.consumers.crashes import PROCESS_ENDED
+from django_outbox.contrib.celery import ConsumerMixin, ConsumerTask
 from django_outbox.databases import Database
 from django_outbox.exceptions import (
     ImproperlyConfiguredOutbox,

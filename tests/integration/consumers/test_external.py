@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import json
 import threading
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any
@@ -10,6 +11,7 @@ from uuid import UUID, uuid4
 import pytest
 from django.core.serializers.json import DjangoJSONEncoder
 from django.db import DataError, OperationalError, connection, transaction
+from django.db.models.signals import pre_save
 from django.test import TestCase
 
 from django_outbox import Message
@@ -25,6 +27,7 @@ from django_outbox.consumers import (
 )
 from django_outbox.context import context
 from django_outbox.exceptions import (
+    AmbiguousCall,
     CallInProgress,
     CallRefused,
     InTransaction,
@@ -399,7 +402,11 @@ def test_an_outcome_is_kept_though_the_connection_ended_during_the_call(database
     assert the_call().attempts == 1
 
 
-def test_an_outcome_that_the_database_does_not_take_is_unknown_and_in_no_error_report(database):
+def test_an_outcome_that_the_database_does_not_take_is_unknown_and_in_no_error_report(
+    database, outbox_settings
+):
+    outbox_settings(SEAL_OUTCOMES=False)
+
     def refuse(execute: Any, sql: str, params: Any, many: bool, context: Any) -> Any:
         if "s3cr3t" in str(params):
             raise DataError(params)
@@ -415,8 +422,10 @@ def test_an_outcome_that_the_database_does_not_take_is_unknown_and_in_no_error_r
 
 
 def test_an_outcome_is_in_no_report_of_a_time_limit_that_ends_the_wait_for_the_database(
-    database, monkeypatch
+    database, monkeypatch, outbox_settings
 ):
+    outbox_settings(SEAL_OUTCOMES=False)
+
     def refuse(execute: Any, sql: str, params: Any, many: bool, context: Any) -> Any:
         if "s3cr3t" in str(params):
             raise OperationalError
@@ -484,8 +493,77 @@ def test_consumers_call_for_themselves(database):
     message = received()
     for name in ("payments", "audit"):
         with context(consumer=name):
-            once_outside(message, service.pay)
-    assert ExternalCall.objects.count() == 2
+            once_outside(message, service.pay, name=name)
+    assert len(set(service.keys)) == 2
+
+
+@pytest.mark.parametrize("first", ["pay", "pay_and_lose_the_answer", "refuse"])
+def test_two_consumers_never_send_the_same_key(database, first):
+    service = PaymentService()
+    message = received()
+    with context(consumer="payments"), suppress(Timeout, CallRefused):
+        once_outside(message, getattr(service, first))
+    requests: list[str] = []
+    with context(consumer="audit"), pytest.raises(AmbiguousCall, match="'payments'"):
+        once_outside(message, requests.append, look_up=service.find)
+    assert requests == []
+    assert the_call().consumer == "payments"
+
+
+def test_a_consumer_gives_way_if_another_reserves_the_key_at_the_same_time(database):
+    message = received()
+
+    def reserve_too(instance, **kwargs):
+        other = ExternalCall(consumer="audit", message_id=message.id, state="unknown")
+        ExternalCall.objects.bulk_create([other])
+
+    requests: list[str] = []
+    pre_save.connect(reserve_too, ExternalCall)
+    try:
+        with pytest.raises(CallInProgress):
+            once_outside(message, requests.append)
+    finally:
+        pre_save.disconnect(reserve_too, ExternalCall)
+    assert requests == []
+    assert the_call().consumer == "audit"
+
+
+def test_requests_that_already_share_a_key_keep_it(database):
+    service = PaymentService()
+    message = received()
+    for name in ("payments", "audit"):
+        ExternalCall.objects.create(consumer=name, message_id=message.id, state="unknown")
+    with context(consumer="audit"):
+        once_outside(message, service.pay, look_up=same_key_again)
+    assert service.keys == [str(message.id)]
+
+
+@pytest.mark.parametrize("name", ["", "payout"])
+def test_one_attempt_cannot_use_a_name_twice(database, name):
+    paid = []
+
+    def pay_sellers(message):
+        for seller in ("north", "south"):
+            once_outside(message, lambda key, seller=seller: paid.append(seller), name=name)
+
+    payouts = Consumer(name="payouts", handler=pay_sellers, mode=Mode.SEEN)
+    message = received()
+    for _ in range(2):
+        with pytest.raises(AmbiguousCall, match="its own name"):
+            process_once(payouts, message)
+    assert paid == ["north"]
+
+
+def test_a_handler_may_retry_a_request_that_has_raised(database):
+    service = PaymentService()
+
+    def pay(message):
+        with suppress(Timeout):
+            once_outside(message, service.pay_and_lose_the_answer)
+        once_outside(message, service.pay, look_up=service.find)
+
+    process_once(Consumer(name="payments", handler=pay, mode=Mode.SEEN), received())
+    assert len(service.payments) == 1
 
 
 def test_it_works_inside_the_transaction_of_a_test_case(database):

@@ -21,10 +21,10 @@ from django_outbox.consumers import idempotent_request
 from django_outbox.exceptions import (
     EffectUndone,
     ImproperlyConfiguredOutbox,
-    InTransaction,
     ResponseNotStorable,
 )
-from django_outbox.idempotency.http import REPLAYED, IdempotencyPolicy
+from django_outbox.idempotency.http import IdempotencyPolicy
+from django_outbox.idempotency.reservation import REPLAYED
 from django_outbox.models import StoredResponse
 from tests.support.databases import (
     on_every_database,
@@ -68,6 +68,12 @@ def assert_problem(response: Any, status: int, code: str) -> None:
     assert KEY not in response.text
 
 
+@pytest.fixture(autouse=True)
+def _plaintext(outbox_settings):
+    """These tests read the stored columns. test_sealed_answers.py covers their encryption."""
+    outbox_settings(SEAL_RESPONSES=False)
+
+
 @pytest.fixture
 def atomic_requests(database: Any) -> Iterator[None]:
     settings = connections["default"].settings_dict
@@ -95,10 +101,18 @@ def test_what_describes_the_answer_is_replayed_and_cookies_are_not(database):
     assert "X-Request-Cost" not in second
     assert first.cookies
     assert not second.cookies
-    assert StoredResponse.objects.get().headers == {
+    assert "secret" not in repr(list(StoredResponse.objects.values()))
+    assert StoredResponse.objects.get(body__isnull=False).headers == {
         "Content-Type": "application/json",
         "Location": first["Location"],
     }
+
+
+def test_a_retry_may_have_the_cookies_of_the_first_response_but_no_others(database):
+    post("/order")
+    assert post("/order", headers={"Cookie": "tracking=secret"})[REPLAYED] == "true"
+    assert post("/order", headers={"Cookie": "tracking=other"}).status_code == 422
+    assert booked() == 1
 
 
 def test_other_headers_are_kept_by_choice(database):
@@ -239,9 +253,10 @@ def test_while_a_request_is_in_progress_its_repetition_is_told_to_wait(database)
     wait_for(slow.entered, "the view is entered")
     second = view(request())
     assert (second.status_code, second["Retry-After"]) == (409, "1")
-    assert view(request(b"2")).status_code == 422
+    assert view(request(b"2")).status_code == 409
     slow.let_go.set()
     assert first.result().status_code == 201
+    assert view(request(b"2")).status_code == 422
     assert view(request())[REPLAYED] == "true"
     assert booked() == 1
 
@@ -298,19 +313,14 @@ def test_no_success_is_reported_for_what_an_error_that_was_caught_has_undone(dat
     assert booked() == 1
 
 
-@pytest.mark.parametrize("status", [200, 202, 204, 302, 400, 404, 410, 422])
-def test_a_final_answer_is_stored(database, status):
+@pytest.mark.parametrize(
+    "status", [200, 202, 204, 302, 400, 401, 403, 404, 409, 410, 422, 425, 429]
+)
+def test_the_answer_of_a_view_that_has_written_is_stored(database, status):
     post(f"/status/{status}")
     response = post(f"/status/{status}")
     assert (response.status_code, response[REPLAYED]) == (status, "true")
     assert booked() == 1
-
-
-@pytest.mark.parametrize("status", [401, 403, 409, 425, 429])
-def test_an_answer_that_asks_to_come_again_is_not_stored(database, status):
-    post(f"/status/{status}")
-    assert REPLAYED not in post(f"/status/{status}")
-    assert not StoredResponse.objects.exists()
 
 
 @pytest.mark.parametrize("status", [500, 502, 503])
@@ -324,10 +334,10 @@ def test_a_server_error_is_rolled_back_and_not_stored(database, status):
 def test_an_expired_response_is_forgotten_and_the_key_is_new(database):
     post("/short-lived")
     StoredResponse.objects.update(expires_at="2020-01-01T00:00:00Z")
-    assert list(StoredResponse.objects.expired()) == [StoredResponse.objects.get()]
+    assert set(StoredResponse.objects.expired()) == set(StoredResponse.objects.all())
     assert REPLAYED not in post("/short-lived", '{"item": 2}')
     assert booked() == 2
-    assert StoredResponse.objects.count() == 1
+    assert StoredResponse.objects.filter(body__isnull=False).count() == 1
 
 
 @on_every_database
@@ -336,51 +346,9 @@ def test_a_request_that_never_ended_had_no_effect_and_may_be_made_again(database
         LedgerEntry.objects.create(account="orders")
         raise SystemExit
 
-    # Killed before it could give the key back: only the reservation is committed.
-    StoredResponse.objects.all().delete()
     with pytest.raises(SystemExit):
         idempotent_request(die)(request())
     assert (booked(), StoredResponse.objects.count()) == (0, 0)
-
-
-@on_every_database
-def test_an_abandoned_reservation_is_taken_over_when_its_lease_ends(database):
-    abandon()
-    view = idempotent_request(lambda request: HttpResponse("done"))
-    assert view(request()).status_code == 409
-    assert not StoredResponse.objects.expired().exists()
-    StoredResponse.objects.update(lease_expires_at="2020-01-01T00:00:00Z")
-    assert view(request()).content == b"done"
-    assert view(request())[REPLAYED] == "true"
-
-
-@on_postgresql_and_mysql
-def test_a_view_that_outlives_its_lease_is_rolled_back_when_another_took_over(database):
-    slow = Slow()
-    first = Worker(idempotent_request(slow), request())
-    wait_for(slow.entered, "the view is entered")
-    StoredResponse.objects.update(lease_expires_at="2020-01-01T00:00:00Z")
-    second = idempotent_request(lambda request: HttpResponse("second"))(request())
-    slow.let_go.set()
-    assert second.content == b"second"
-    assert first.result().status_code == 409
-    assert booked() == 0
-
-
-def abandon() -> None:
-    """A process took the key and was killed while it handled the request."""
-    connection = connections["default"]
-
-    def killed(request: Any) -> HttpResponse:
-        row = StoredResponse.objects.values().get()
-        kept.append(row)
-        raise SystemExit
-
-    kept: list[dict[str, Any]] = []
-    with pytest.raises(SystemExit):
-        idempotent_request(killed)(request())
-    StoredResponse.objects.create(**kept[0])
-    assert connection.in_atomic_block is False
 
 
 def test_a_streaming_response_is_refused_and_rolled_back(database):
@@ -406,9 +374,8 @@ def test_bodies_stay_out_of_the_table_by_choice(database):
     assert first.content
     assert (second.status_code, second.content) == (201, b"")
     assert second["Location"] == first["Location"]
-    row = StoredResponse.objects.get()
-    assert row.body is None
-    assert "Content-Type" not in row.headers
+    assert {row.body for row in StoredResponse.objects.all()} == {None}
+    assert not any("Content-Type" in row.headers for row in StoredResponse.objects.all())
 
 
 def test_a_template_response_is_rendered_and_stored(database):
@@ -431,8 +398,8 @@ def test_a_binary_body_comes_back_byte_for_byte(database):
 @on_every_database
 def test_the_table_holds_neither_key_nor_body_of_the_request(database):
     post("/order", '{"card": "4111111111111111"}')
-    row = StoredResponse.objects.values().get()
-    text = repr(row)
+    text = repr(list(StoredResponse.objects.values()))
+    assert "key_digest" in text
     assert KEY not in text
     assert "4111111111111111" not in text
 
@@ -488,14 +455,15 @@ def test_users_have_keys_of_their_own(database):
     answers = [post("/order", client=client).json() for client in clients]
     assert answers[0] != answers[1]
     assert post("/order", client=clients[0]).json() == answers[0]
-    assert post("/order").json() not in answers
-    assert booked() == 3
+    assert_problem(post("/order"), 422, "other_client")  # A session may have expired.
+    assert booked() == 2
 
 
 def test_credentials_tell_clients_apart_where_there_is_no_user(database):
     jane, john = {"Authorization": "Bearer jane"}, {"Authorization": "Bearer john"}
-    assert post("/order", headers=jane).json() != post("/order", headers=john).json()
+    assert post("/order", headers=jane).json() != post("/order", "{}", headers=john).json()
     assert post("/order", headers=jane)[REPLAYED] == "true"
+    assert booked() == 2
 
 
 @pytest.mark.parametrize("how", ["Authorization", "scope"])
@@ -594,10 +562,10 @@ def test_without_a_key_atomic_requests_still_allow_a_dry_run(database, atomic_re
     assert booked() == 0
 
 
-def test_on_a_method_under_atomic_requests_it_says_where_it_belongs(database, atomic_requests):
-    with pytest.raises(InTransaction, match=r"dispatch\(\)"):
-        post("/method")
-    assert booked() == 0
+def test_on_a_method_under_atomic_requests_it_works(database, atomic_requests):
+    post("/method")
+    assert post("/method")[REPLAYED] == "true"
+    assert booked() == 1
 
 
 def test_on_a_method_without_atomic_requests_it_works(database):
@@ -682,5 +650,5 @@ def test_an_unknown_option_is_refused():
 
 def test_responses_expire_by_the_databases_clock(database):
     post("/order")
-    row = StoredResponse.objects.get()
+    row = StoredResponse.objects.get(body__isnull=False)
     assert timedelta(hours=23) < row.expires_at - row.created_at <= timedelta(hours=24)

@@ -16,8 +16,8 @@ from django.test import RequestFactory
 from django.test.client import encode_multipart
 
 from django_outbox.consumers import idempotent_request
-from django_outbox.idempotency.http import REPLAYED
-from django_outbox.idempotency.identity import identify
+from django_outbox.idempotency.identity import fingerprint
+from django_outbox.idempotency.reservation import REPLAYED
 from tests.support.databases import on_sqlite
 
 pytestmark = on_sqlite
@@ -155,5 +155,5 @@ def test_the_view_gets_the_rest_of_a_stream_that_middleware_has_begun():
     ids=["json", "form"],
 )
 def test_fingerprints_match_those_that_are_stored_already(body, content):
-    identity = identify(wsgi("POST", *body, "key"), "key", "anybody")
-    assert identity.fingerprint == hmac.new(b"key", content, hashlib.sha256).hexdigest()
+    found = fingerprint(wsgi("POST", *body, "key"), "key")
+    assert found == hmac.new(b"key", content, hashlib.sha256).hexdigest()

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextvars import copy_context
+from functools import partial
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
@@ -106,6 +107,19 @@ def test_ninja_runs_its_checks_in_one_method_of_an_operation(posted):
     run, function = compat.ninja_functions(view)
     assert (compat.is_ninja_view(run), function) == (True, order), changed("PathView.operations")
     assert run.__self__._run_checks(posted).status_code == 401, changed("Operation._run_checks()")
+
+
+def test_ninja_gives_no_functions_for_a_view_that_is_not_its_own():
+    class Paths:
+        @property
+        def operations(self):
+            pytest.fail("The project's own object was inspected.")
+
+        def view(self, request):
+            return HttpResponse()
+
+    assert list(compat.ninja_functions(Paths().view)) == []
+    assert list(compat.ninja_functions(partial(Paths.view, Paths()))) == []
 
 
 def test_ninja_marks_the_functions_that_it_registers():

@@ -5,8 +5,8 @@ from django.db import connections
 from django.test import Client
 from django.test.client import encode_multipart
 
-from django_outbox.exceptions import ImproperlyConfiguredOutbox, InTransaction
-from django_outbox.idempotency.http import REPLAYED
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.idempotency.reservation import REPLAYED
 from django_outbox.models import StoredResponse
 from tests.testapp.models import LedgerEntry
 
@@ -72,12 +72,9 @@ def test_the_outermost_view_works_under_atomic_requests(atomic_requests, url):
 
 
 @pytest.mark.parametrize("url", ["/drf/below", "/drf/orders", "/ninja/decorate-view"])
-def test_an_inner_view_under_atomic_requests_is_told_where_the_decorator_belongs(
-    atomic_requests, url
-):
-    with pytest.raises(InTransaction, match="ATOMIC_REQUESTS"):
-        post(url)
-    assert not LedgerEntry.objects.exists()
+def test_an_inner_view_works_under_atomic_requests(atomic_requests, url):
+    assert post(url, "raise 409").status_code == 409
+    assert_handled_once(url)
     assert Client().post(url, {"item": "tea"}, content_type="application/json").status_code < 300
 
 

@@ -16,7 +16,6 @@ from rest_framework.views import APIView
 
 from django_outbox.consumers import idempotent_request
 from django_outbox.exceptions import EffectUndone, TransactionMisused
-from django_outbox.idempotency.view_transaction import _warn_of_inseparable_work
 from django_outbox.models import StoredResponse
 from tests.support.databases import on_every_database, on_mysql, on_postgresql_and_mysql
 from tests.support.early_commits import commit_early
@@ -70,12 +69,11 @@ def test_a_write_after_the_checks_of_an_overridden_initial_is_rolled_back(post):
     assert take_entries() == LOGIN
 
 
-def test_a_write_before_the_checks_is_rolled_back_with_them_and_reported(post, caplog):
-    _warn_of_inseparable_work.cache_clear()
+@on_every_database
+def test_a_write_before_the_checks_is_rolled_back_and_their_count_is_kept(post):
     for query in ("do=raise", "wrong"):
         post(f"/in-dispatch?{query}")
-        assert take_entries() == []
-    assert [getattr(each, "event", "") for each in caplog.records].count("view_writes_early") == 1
+        assert take_entries() == ["login"]
 
 
 @on_every_database
@@ -111,11 +109,6 @@ def test_a_throttle_in_the_database_cache_counts_failed_requests(post, settings,
 
 
 @on_postgresql_and_mysql
-def test_other_requests_see_the_count_while_the_view_runs(post):
-    assert post("/function?do=look").json()["logins"] == 1
-
-
-@on_postgresql_and_mysql
 def test_a_row_that_the_checks_have_locked_stays_locked_for_the_view(post):
     Balance.objects.create(account="locked")
     assert post("/function?lock&do=look").json()["unlocked"] == 0
@@ -125,7 +118,9 @@ def test_a_row_that_the_checks_have_locked_stays_locked_for_the_view(post):
 
 
 @on_postgresql_and_mysql
-def test_under_atomic_requests_the_checks_share_the_views_transaction(post, atomic_requests):
+@pytest.mark.parametrize("is_atomic", [False, True])
+def test_the_checks_share_the_views_transaction(post, monkeypatch, is_atomic):
+    monkeypatch.setitem(connections["default"].settings_dict, "ATOMIC_REQUESTS", is_atomic)
     assert post("/function?do=look").json()["logins"] == 0
 
 

@@ -6,7 +6,6 @@ Names are compared byte for byte, whatever the database's collation; events by t
 from __future__ import annotations
 
 import json
-from itertools import permutations
 from typing import Any
 from uuid import NAMESPACE_URL, uuid4, uuid5
 
@@ -30,6 +29,7 @@ from django_outbox.consumers import (
 from django_outbox.consumers.batches import process_batch
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.context import context
+from django_outbox.exceptions import AmbiguousCall
 from django_outbox.messages.amqp import from_amqp
 from django_outbox.messages.cloudevents import (
     header_value,
@@ -45,6 +45,7 @@ from django_outbox.models import (
     OutboxMessage,
     ProcessedMessage,
 )
+from django_outbox.operations.sequences import merge_source
 from django_outbox.publishers.local import LocalPublisher
 from tests.support.databases import on_every_database
 from tests.support.messages import received
@@ -203,7 +204,11 @@ def test_aggregates_with_the_same_id_from_two_sources_have_separate_cursors(data
     assert happens("/warehouse", 3) is Processed.HANDLED
     assert happens("/shop", 4) is Processed.STALE
     AggregateCursor.objects.all().delete()
-    AggregateCursor.objects.create(consumer="view", aggregate_type="", aggregate_id="7", sequence=5)
+    AggregateCursor.objects.create(
+        consumer="view", aggregate_type="", aggregate_id="7", sequence=5, source="(unknown)"
+    )
+    assert happens("/warehouse", 3) is Processed.HANDLED
+    merge_source("(unknown)", "/shop")
     assert happens("/shop", 5) is Processed.STALE
     assert happens("/shop", 6) is Processed.HANDLED
 
@@ -310,7 +315,10 @@ def test_similar_aggregates_have_cursors_of_their_own(database, part):
 def test_external_calls_with_similar_names_are_not_duplicates(database):
     calls: list[str] = []
     message = received()
-    for name, caller in permutations(ALIKE[:3], 2):
-        with context(consumer=caller):
+    with context(consumer=ALIKE[0]):
+        for name in ALIKE[:3]:
             once_outside(message, calls.append, name=name)
-    assert len(calls) == 6
+    assert len(set(calls)) == 3
+    for caller in ALIKE[1:3]:
+        with context(consumer=caller), pytest.raises(AmbiguousCall):
+            once_outside(message, calls.append, name=ALIKE[0])

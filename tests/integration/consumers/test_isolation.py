@@ -15,9 +15,9 @@ from django_outbox.brokers.celery.events.format import to_celery
 from django_outbox.consumers import Consumer, Processed
 from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.batches import deliver_batch
-from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.policy import Ack, GiveUp, Postpone, RetryLater
 from django_outbox.consumers.registry import Mode
+from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import KeyringError, provider_outage
 from django_outbox.exceptions import RejectMessage

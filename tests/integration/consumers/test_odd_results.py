@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 
 from django_outbox.brokers.celery.events.task_message import TaskMessage
 from django_outbox.consumers import consumer
-from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.registry import isolated_registry
+from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.django_tasks.running import register_consumer
 from django_outbox.exceptions import PostponeMessage, RejectMessage

@@ -9,10 +9,11 @@ from celery import Celery
 from django_outbox.causes import Cause
 from django_outbox.consumers import Consumer, Mode, consumer, once_outside
 from django_outbox.consumers.attempt import deliver
-from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.outages import local_outages
 from django_outbox.consumers.policy import Ack, GiveUp, Postpone, RetryLater
 from django_outbox.consumers.registry import isolated_registry
+from django_outbox.contrib.celery import ConsumerTask
+from django_outbox.encryption import JournalError
 from django_outbox.exceptions import (
     CallRefused,
     ImproperlyConfiguredOutbox,
@@ -150,6 +151,11 @@ def test_outage_on_takes_precedence_over_celerys_autoretry_for(database, error):
     task = celery_task(error, outage_on=ConnectionError, autoretry_for=(Exception,), max_retries=0)
     disposition = deliver(task.for_deliveries, received())
     assert (type(disposition), disposition.cause) == (Postpone, Cause.SERVICE_DOWN)
+
+
+def test_celerys_autoretry_for_spends_no_attempt_on_a_journal_error(database):
+    task = celery_task(JournalError("unreadable."), autoretry_for=(Exception,), max_retries=3)
+    assert isinstance(deliver(task.for_deliveries, received()), Postpone)
 
 
 @pytest.mark.parametrize("given", [react, lambda self, message, cause: cause])

@@ -10,8 +10,8 @@ from sentry_sdk.integrations.threading import ThreadingIntegration
 
 from django_outbox.consumers import Consumer, consumer, process_once
 from django_outbox.consumers.attempt import deliver
-from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.contrib import sentry as outbox_sentry
+from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.observers import Observer, add_observer, remove_observer
 from django_outbox.relay.loop import Relay
 from django_outbox.runtime.ticker import Ticker

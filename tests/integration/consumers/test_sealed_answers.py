@@ -15,7 +15,7 @@ from django_outbox.encryption import rotation
 from django_outbox.encryption.exceptions import DecryptionFailed, KeyringError, StillInUse
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.idempotency.calls import resolve
-from django_outbox.idempotency.http import REPLAYED
+from django_outbox.idempotency.reservation import REPLAYED
 from django_outbox.models import ExternalCall, StoredResponse
 from tests.integration.encryption.conftest import entry, rings
 from tests.support.databases import on_every_database
@@ -34,7 +34,7 @@ def seal(outbox_settings, rings):
     def turn(on):
         outbox_settings(SEAL_RESPONSES=on, SEAL_OUTCOMES=on)
 
-    turn(True)
+    turn(None)  # The default, with which the keyring decides.
     return turn
 
 
@@ -155,7 +155,8 @@ def test_an_outcome_that_an_operator_enters_is_encrypted(database):
     assert [once_outside(message, forbidden) for message in messages] == [OUTCOME] * 2
 
 
-def test_a_check_reports_a_missing_keyring(settings):
+def test_a_check_reports_a_missing_keyring(settings, seal):
+    seal(True)
     settings.OUTBOX_ENCRYPTION = {}
     found = [each.id for each in checks.run_checks(tags=["django_outbox"])]
     assert found.count("django_outbox_encryption.E063") == 2

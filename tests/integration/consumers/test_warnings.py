@@ -1,13 +1,11 @@
 """A worker logs what makes a handler run again without a failed attempt."""
 
-import asyncio
 from datetime import timedelta
 from itertools import count
 from threading import Barrier
 
 import pytest
-from asgiref.sync import async_to_sync, sync_to_async
-from django.db import connection, connections
+from django.db import connection
 from django.db.models import F
 
 from django_outbox.consumers import Consumer, Processed, consumer, process_once
@@ -105,29 +103,3 @@ def test_the_worker_that_takes_a_started_message_over_says_so(caplog):
     consume()
     [record] = logged(caplog, "attempt_interrupted")
     assert record.message_id == str(message.message_id)
-
-
-@on_postgresql
-def test_the_first_write_under_asyncio_run_is_logged(caplog):
-    async def write():
-        await LedgerEntry.objects.acreate(account="a", amount=1)
-
-    async def read():
-        await LedgerEntry.objects.acount()
-
-    async def close():
-        await sync_to_async(connections.close_all)()
-
-    asyncio.run(close())  # An earlier test may have left a connection in that thread.
-    try:
-        process_once("reads", received(), lambda message: asyncio.run(read()))
-        process_once("joins", received(), lambda message: async_to_sync(write)())
-        asyncio.run(write())
-        assert logged(caplog, "write_beside_inbox") == []
-        for _ in range(2):
-            process_once("writes", received(), lambda message: asyncio.run(write()))
-    finally:
-        asyncio.run(close())
-    [warning] = logged(caplog, "write_beside_inbox")
-    assert warning.consumer == "writes"
-    assert "async_to_sync()" in warning.getMessage()

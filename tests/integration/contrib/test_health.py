@@ -19,9 +19,11 @@ from health_check.views import HealthCheckView
 from django_outbox.contrib.health.checks import Outbox
 from django_outbox.contrib.health.views import HealthView
 from django_outbox.models import OutboxMessage, RelayProcess
+from django_outbox.operations.pauses import pause
 from tests.support.databases import on_every_database, on_postgresql
 from tests.support.journeys import produce
 from tests.support.outages import database_away
+from tests.support.status import ago, deliver, process
 from tests.support.threads import elsewhere
 
 pytestmark = pytest.mark.slow
@@ -69,14 +71,16 @@ def test_a_failed_check_is_no_error_report(database, client, settings, caplog):
 def test_without_a_relay_it_fails_unless_none_is_required(database):
     status, answer = view()
     assert (status, codes(answer)) == (503, ["no_relay"])
-    assert "outbox_relay" in check()
+    assert check() == "no_relay"
+    assert "outbox_relay" in check(whole_flow=True)
     assert view(require_relay=False)[0] == 200
     assert check(require_relay=False) == ""
 
 
 def test_where_debezium_publishes_everything_no_relay_is_missed(database, outbox_settings):
     outbox_settings(ROUTES=[("#", {"published_by": "debezium"})])
-    assert view()[0] == 200
+    assert "no_relay" not in codes(view()[1])
+    assert view(whole_flow=False)[0] == 200
 
 
 def test_a_message_that_waits_for_too_long_is_trouble(database, relay, outbox_settings):
@@ -84,7 +88,7 @@ def test_a_message_that_waits_for_too_long_is_trouble(database, relay, outbox_se
     OutboxMessage.objects.update(available_at=timezone.now() - timedelta(minutes=6))
     status, answer = view()
     assert (status, codes(answer)) == (503, ["too_old"])
-    assert "5 min" in check()
+    assert "5 min" in check(whole_flow=True)
     assert view(max_age=timedelta(hours=1))[0] == 200
     outbox_settings(ALERT_AGE=3600)
     assert view()[0] == 200
@@ -96,18 +100,47 @@ def test_a_broker_that_is_down_is_named_by_its_publisher_alone(database, relay):
     relay.save()
     status, answer = view()
     assert (status, codes(answer)) == (503, ["broker_down"])
-    assert "'default'" in check()
-    assert "internal" not in str(answer) + check()
+    assert "'default'" in check(whole_flow=True)
+    assert "internal" not in str(view(whole_flow=True)) + check(whole_flow=True)
 
 
-def test_dead_messages_are_trouble_only_where_a_limit_is_set(database, relay):
+def test_dead_messages_are_trouble_unless_a_limit_allows_them(database, relay):
     produce()
     OutboxMessage.objects.update(status="dead")
-    assert view()[0] == 200
-    status, answer = view(max_dead=0)
-    assert (status, codes(answer)) == (503, ["dead"])
-    assert check(max_dead=0)
+    assert view() == (503, {"status": "failing", "troubles": [{"code": "dead"}]})
+    assert check() == "dead"
+    assert view(max_dead=None)[0] == 200
     assert not check(max_dead=1)
+
+
+def test_dead_letters_of_consumers_are_reported_by_their_code_alone(database, relay):
+    deliver("ledger", status="dead")
+    deliver("mail", status="dead")
+    assert view() == (503, {"status": "failing", "troubles": [{"code": "dead_letters"}]})
+    assert "ledger" in str(view(whole_flow=True))
+    assert view(whole_flow=False)[0] == 200
+
+
+def test_work_without_a_worker_is_trouble_unless_it_is_paused(database, relay):
+    deliver(available_at=ago(2), created_at=ago(2))
+    assert codes(view()[1]) == ["no_consumer"]
+    pause(consumer="ledger", by="ada", reason="maintenance")
+    assert view()[0] == 200
+
+
+def test_a_clean_restart_of_the_workers_is_no_trouble(database, relay):
+    deliver(available_at=ago(2), created_at=ago(2))
+    process(row={"started_at": ago(60), "stopped_at": ago(0)})
+    assert view()[0] == 200
+
+
+@pytest.mark.parametrize(("minutes", "expected"), [(1, []), (6, ["unknown_to_workers"])])
+def test_old_workers_are_trouble_only_after_the_time_for_a_deployment(
+    database, relay, minutes, expected
+):
+    process()
+    deliver(unroutable_since=ago(minutes), available_at=ago(-1), last_cause="unhandled")
+    assert codes(view()[1]) == expected
 
 
 @on_postgresql
@@ -116,7 +149,7 @@ def test_a_database_that_is_away_is_an_answer(database):
         status, answer = view(show_stats=True)
         assert (status, codes(answer)) == (503, ["database"])
         assert answer["stats"] is None
-        assert "cannot be read (OperationalError)" in check()
+        assert "cannot be read (OperationalError)" in check(whole_flow=True)
 
 
 def test_no_database_s_transaction_is_opened_for_the_view(database, monkeypatch):
@@ -131,10 +164,10 @@ def test_numbers_and_names_are_shown_only_where_they_are_asked_for(database, rel
     assert view(show_stats=True)[1]["stats"]["relays"][0]["name"] == "host-1:7"
 
 
-def test_a_look_costs_at_most_ten_statements(database, relay):
+def test_a_look_at_publishing_costs_at_most_ten_statements(database, relay):
     produce()
     with CaptureQueriesContext(connections["default"]) as queries:
-        view()
+        view(whole_flow=False)
     assert len([each for each in queries if "django_outbox_" in each["sql"]]) <= 10
 
 

@@ -74,6 +74,7 @@ def test_the_rollback_guard_understands_every_operation():
         for migration in our_migrations()
         for operation in migration.operations
         if not isinstance(operation, understood)
+        and getattr(operation, "reverse_code", None) is not migrations.RunPython.noop
     ] == [
         "django_outbox.0031_recovery: Alter field status on storeddeadletter"
     ]  # It adds a choice.

@@ -178,8 +178,9 @@ def test_conflicts_with_a_transaction_that_stays_open_count_no_attempt(database,
         with database.atomic():
             business().update_one({}, {"$inc": {"number": 1}}, session=connection.session)
 
-    options = {"mode": Mode.SEEN} if mode == "seen" else {}
-    consumer = Consumer(name="ledger", handler=handle, max_attempts=1, **options)
+    # An only attempt without a transaction is never repeated.
+    options = {"mode": Mode.SEEN, "max_attempts": 2} if mode == "seen" else {"max_attempts": 1}
+    consumer = Consumer(name="ledger", handler=handle, **options)
     message = Message(id=uuid4(), topic="invoice.issued", body="{}")
     with connection.database.client.start_session() as killed:
         killed.start_transaction()

@@ -22,7 +22,7 @@ from django_outbox.databases.partitioning import (
     next_month,
 )
 from django_outbox.exceptions import DuplicateMessageId
-from django_outbox.models import OutboxMessage, Status
+from django_outbox.models import OutboxMessage, Status, UnsentEvent
 from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.operations.prune import prune
 from django_outbox.relay import health
@@ -114,7 +114,7 @@ def test_a_migration_indexes_each_partition_without_blocking_writes(months):
         with CaptureQueriesContext(connection) as queries:
             call_command("migrate", "django_outbox", verbosity=0)
     built = [each for each in queries if "CREATE INDEX CONCURRENTLY" in each["sql"]]
-    assert len(built) == 2 * len(names(months))
+    assert len([each for each in built if TABLE in each["sql"]]) == 2 * len(names(months))
     assert counts() == before
     # The run was interrupted before Django had recorded it.
     call_command("migrate", "django_outbox", "0034", verbosity=0)
@@ -302,6 +302,18 @@ def test_one_row_that_is_kept_keeps_its_month_and_the_others_go_one_by_one(
     pruned = prune()
     assert (pruned.partitions, pruned.published) == (0, 1)
     assert name in names(months)
+    assert list(OutboxMessage.objects.all()) == [kept]
+
+
+@pytest.mark.slow
+def test_an_event_that_a_publisher_still_needs_keeps_its_month(months, outbox_settings):
+    outbox_settings(RETENTION=MONTHS)
+    _, moment = make_past(months, 3)
+    kept = old(moment)
+    UnsentEvent.objects.create(
+        message_id=kept.message_id, publisher="default", topic=kept.topic, created_at=moment
+    )
+    assert prune().partitions == 0
     assert list(OutboxMessage.objects.all()) == [kept]
 
 

@@ -7,7 +7,6 @@ from datetime import UTC, datetime, timedelta
 from uuid import uuid4
 
 import pika
-import pydantic
 import pytest
 from django.test import override_settings
 
@@ -234,46 +233,15 @@ def test_a_consumer_of_the_routing_key_does_not_miss_a_whole_cloudevent_silently
         arrival_of(unlabelled({}), {})
 
 
-@pytest.mark.parametrize("key", ["data", "type", "specversion"])
-@pytest.mark.parametrize("method", ["get", "__contains__"])
-def test_a_handler_that_unwraps_a_whole_cloudevent_fails_loudly(shop, method, key):
-    shop.task(topics=["#"])(lambda message: getattr(message.payload, method)(key))
-    store_consumers()
-    store(shop, unlabelled({"n": 1}))
-    shop.work()
-    delivery = Delivery.objects.get()
-    assert delivery.status == "dead"
-    assert "no longer its envelope" in delivery.last_error
-
-
-def test_a_handler_that_accepts_both_forms_gets_the_data_and_can_pass_it_on(shop):
+def test_a_handler_gets_the_data_of_an_unlabelled_event_and_can_pass_it_on(shop):
     @shop.task(topics=[TOPIC])
     def ledger(message):
-        data = message.payload.get("data", message.payload)
-        assert "type" not in dict(message.payload)
-        enqueue("copy.made", data, headers=message.headers)
+        enqueue("copy.made", message.payload, headers=message.headers)
 
     store_consumers()
     store(shop, unlabelled({"n": 1}))
     shop.work()
     assert OutboxMessage.objects.get(topic="copy.made").payload == {"n": 1}
-
-
-def test_a_pydantic_task_may_have_optional_fields_that_are_named_like_attributes(shop):
-    class Placed(pydantic.BaseModel):
-        n: int
-        type: str = ""
-
-    handled = []
-
-    @shop.task(topics=[TOPIC], pydantic=True)
-    def ledger(placed: Placed):
-        handled.append(placed)
-
-    store_consumers()
-    store(shop, unlabelled({"n": 1}))
-    shop.work()
-    assert handled == [Placed(n=1)]
 
 
 def test_an_optional_attribute_that_cannot_be_used_is_left_out(shop):

@@ -5,6 +5,7 @@ import threading
 import time
 from datetime import timedelta
 from importlib import import_module
+from uuid import NAMESPACE_URL, uuid5
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -12,7 +13,7 @@ from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from django_outbox import Cancellation, KeyOutcome, Replace, cancel
+from django_outbox import Cancellation, KeyOutcome, Replace, cancel, enqueue
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.deliveries.source import DatabaseSource
@@ -48,6 +49,17 @@ def statuses(*ids):
 def store_for_erased():
     tasks.book.call("ledger", 5)
     raise SubjectErased("the person has been erased.")
+
+
+REPLIES = []
+
+
+@task
+def reply():
+    name, result = REPLIES.pop(0)
+    reply_id = uuid5(NAMESPACE_URL, name)
+    enqueue("entry.booked", {"n": result}, message_id=reply_id, on_conflict="ignore")
+    OutboxMessage.objects.filter(topic="entry.booked").update(status="discarded")  # No receiver.
 
 
 @task
@@ -257,8 +269,8 @@ def test_a_task_that_stores_data_for_an_erased_person_fails_once(publishers, out
     result = store_for_erased.enqueue()
     Relay().drain() if publishers is LOCAL else consume()
     assert (refreshed(result).status, result.attempts, booked()) == (FAILED, 1, [])
-    assert OutboxMessage.objects.get().status == "published"
-    assert not Delivery.objects.exclude(status="done").exists()
+    row = OutboxMessage.objects.get() if publishers is LOCAL else Delivery.objects.get()
+    assert (row.status, row.last_cause) == ("dead", "erased")
 
 
 def test_the_page_of_a_task_shows_its_failure():
@@ -357,10 +369,25 @@ def test_a_worker_that_lost_its_lease_does_not_overwrite_a_final_result(
     assert result.finished_at is not None
 
 
-def test_a_replayed_task_that_fails_again_waits_for_its_retry():
+def test_a_restored_task_that_fails_again_waits_for_its_retry():
     result = take_first.enqueue([])
     consume(), make_due(), consume()
     call_command("outbox_discard", "--consumer=django-tasks", "--id", result.id, "--reason=test")
     call_command("outbox_replay", "--id", result.id)
     consume()
+    assert (refreshed(result).status, len(result.errors)) == (FAILED, 2)
+    call_command("outbox_requeue", "--status=discarded", "--id", result.id)
+    consume()
     assert (refreshed(result).status, len(result.errors)) == (READY, 3)
+
+
+@pytest.mark.parametrize(("ids", "error"), [("ABA", "has been sent since"), ("AA", "payload")])
+def test_a_task_cannot_drop_a_corrected_reply(ids, error):
+    REPLIES[:] = zip(ids, "ABA", strict=False)
+    result = reply.enqueue()
+    consume()
+    for _ in ids[1:]:
+        assert Delivery.objects.done().exists()
+        call_command("outbox_replay", f"--id={result.id}", "--consumer=django-tasks", "--force")
+        consume()
+    assert error in Delivery.objects.dead().get().last_error

@@ -16,6 +16,7 @@ from django_outbox.consumers.registry import consumer_named
 from django_outbox.deliveries.destinations import database_publishers
 from django_outbox.django_tasks import non_atomic, task_options
 from django_outbox.django_tasks.compat import framework_of
+from django_outbox.encryption.exceptions import KeyringError
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, TimeLimitExceeded
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.runtime.limits import Call
@@ -249,3 +250,17 @@ def test_a_setting_that_would_have_no_effect_fails_the_check(project, by_task, a
     project(TASK_OPTIONS=by_task)
     [problem] = problems()
     assert advice in problem
+
+
+@task_options(max_attempts=1)
+@non_atomic
+@task
+def meet_an_outage():
+    raise KeyringError("is down", cause="unreachable")
+
+
+def test_an_outage_counts_once_the_only_attempt_of_a_non_atomic_task_has_started(run):
+    result = meet_an_outage.enqueue()
+    assert run() == []
+    assert outcome(result) == (FAILED, 1)
+    assert errors(result) == ["KeyringError"]

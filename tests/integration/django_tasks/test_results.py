@@ -95,13 +95,20 @@ def test_a_failed_result_has_the_error_class_and_traceback_but_no_values(
     assert SECRET not in result.errors[0].traceback + caplog.text
 
 
-def test_with_show_error_details_a_failure_includes_the_exceptions_text(outbox_settings, caplog):
+@pytest.mark.parametrize("has_keyring", [False, True])
+def test_with_show_error_details_a_result_has_the_exceptions_text_unless_there_is_a_keyring(
+    outbox_settings, settings, caplog, has_keyring
+):
+    if not has_keyring:
+        settings.OUTBOX_ENCRYPTION = {}
     outbox_settings(MAX_ATTEMPTS=1, SHOW_ERROR_DETAILS=True)
     result = tasks.book_and_fail.enqueue(SECRET)
     relay_all()
     result.refresh()
-    for text in (result.errors[0].traceback, caplog.text, OutboxMessage.objects.get().last_error):
-        assert SECRET in text
+    assert SECRET in caplog.text
+    assert (SECRET in result.errors[0].traceback) is not has_keyring
+    assert (SECRET in str(TaskRun.objects.get().errors)) is not has_keyring
+    assert SECRET not in OutboxMessage.objects.get().last_error
 
 
 @on_postgresql
@@ -193,11 +200,12 @@ def test_with_seal_arguments_and_results_are_encrypted_in_tables_and_decrypted_f
 
 
 def test_reencryption_covers_the_arguments_and_results_from_before_seal(project):
+    project(SEAL=False)
     finished = tasks.describe.enqueue(SECRET)
     relay_all()
     waiting = tasks.describe.enqueue(SECRET)
     assert reencrypt(PayloadSource(), Task()).changed == 0
-    project(SEAL=True)
+    project()
     assert PayloadSource().census("default") == Census(keyless=3)
     assert reencrypt(PayloadSource(), Task()).changed == 3
     assert SECRET not in repr([*OutboxMessage.objects.values(), *TaskRun.objects.values()])

@@ -113,7 +113,7 @@ def test_tasks_without_a_reaction_get_no_second_delivery(outbox_settings):
 def test_a_check_warns_of_a_reaction_that_cannot_run(outbox_settings):
     def warnings():
         return [
-            it.msg for it in checks.run_checks(tags=["django_outbox"]) if it.id.endswith("W220")
+            it.msg for it in checks.run_checks(tags=["django_outbox"]) if it.id.endswith("E220")
         ]
 
     assert warnings() == []

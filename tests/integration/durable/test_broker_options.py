@@ -121,12 +121,6 @@ def test_an_ignored_option_is_named_once_for_each_task(durable, caplog, name, op
     assert "Lovelace" not in caplog.text
 
 
-def test_a_connection_to_another_broker_is_named(durable, pay, caplog):
-    with durable.app.connection_for_write("memory:///other") as other:
-        pay.apply_async([1], connection=other)
-    assert "connection" in warnings(caplog)[0]
-
-
 def test_options_that_work_are_not_named(durable, pay, caplog):
     durable.configure(DURABLE=["shop.pay"])
     pay.apply_async([1], expires=60, priority=3, MessageGroupId="a", DelaySeconds=0)

@@ -4,7 +4,7 @@ import asyncio
 import gc
 import os
 import threading
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 
@@ -19,7 +19,6 @@ from kombu import Queue
 from kombu.common import Broadcast
 
 from django_outbox import Unique, enqueue
-from django_outbox.brokers.celery import early_calls
 from django_outbox.contrib.celery import send_through_outbox, send_with_key
 from django_outbox.databases import connection_cache
 from django_outbox.databases.compat import commit_callbacks
@@ -38,7 +37,7 @@ from tests.support.databases import (
     on_postgresql_and_mysql,
     on_sqlite,
 )
-from tests.support.durable_shop import book, booked
+from tests.support.durable_shop import book, booked, outcomes
 from tests.support.tenants import OWN_TABLES, tenant
 from tests.support.threads import wait_until
 
@@ -132,13 +131,14 @@ def test_the_projects_own_limit_applies_to_celerys_message(durable, measure, out
 
 
 @on_mysql
-def test_a_call_above_the_servers_limit_goes_to_the_broker(durable, measure, outbox_settings):
+def test_a_call_above_the_servers_limit_is_refused(durable, measure, outbox_settings):
     outbox_settings(MAX_MESSAGE_BYTES=2000 * MIB)
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("SELECT @@max_allowed_packet")
-        measure.delay("x" * int(cursor.fetchone()[0] * 0.6))
+        with pytest.raises(CallNotStored, match="max_allowed_packet"):
+            measure.delay("x" * int(cursor.fetchone()[0] * 0.6))
         book(1)
-    assert (durable.work(), booked()) == (["shop.measure"], [1])
+    assert (durable.work(), booked()) == ([], [1])
 
 
 @on_mysql
@@ -288,13 +288,14 @@ def test_delay_on_commit_runs_only_after_a_commit(no_earlier_rollback, durable, 
     assert (durable.work(), booked(), events(caplog, "task_rolled_back")) == ([], [3], [])
 
 
-def test_delay_on_commit_bypasses_the_outbox_only_after_a_commit(durable, task):
+def test_a_call_without_a_single_queue_is_sent_only_after_a_commit(durable, task):
     queue = durable.shop.queue + "x" * 100
     for rolls_back in (True, False):
         with transaction.atomic():
             task.apply_async_on_commit([1], queue=queue)
             assert durable.shop.take(queue) == []
             transaction.set_rollback(rolls_back)
+    durable.work()
     assert len(durable.shop.take(queue)) == 1
 
 
@@ -475,18 +476,14 @@ def test_the_signals_of_an_async_call_run_in_the_callers_thread(durable, task):
 
 
 @on_postgresql
-@pytest.mark.filterwarnings("ignore:.*before its transaction has committed")
-def test_an_async_call_with_a_key_beside_a_handlers_transaction_is_named(durable, task, caplog):
-    early_calls.watch_calls()
-    task.delay(0)
-
+def test_a_call_with_a_key_beside_a_handlers_transaction_is_refused(durable, task):
     @durable.task("shop.atomic", atomic=True)
     def atomic():
         from_other_loop(send_with_key, task.s(1), Unique("once"))
 
-    atomic.delay()
-    durable.work()
-    assert "sync_to_async" in events(caplog, "task_called_early")[0]
+    with pytest.raises(CallNotStored, match="sync_to_async"):
+        atomic()
+    assert not OutboxMessage.objects.exists()
 
 
 @async_to_sync
@@ -500,8 +497,7 @@ def from_thread(function, *args):
 
 @on_every_database
 @pytest.mark.parametrize("caller", ["consumer", "atomic task", "direct call"])
-def test_the_async_calls_of_a_handler_commit_with_it(durable, task, caller, caplog):
-    early_calls.watch_calls()
+def test_the_async_calls_of_a_handler_commit_with_it(durable, task, caller):
     too_long, fails = durable.shop.queue + "x" * 100, [False, True]
 
     def handle(message):
@@ -525,7 +521,6 @@ def test_the_async_calls_of_a_handler_commit_with_it(durable, task, caller, capl
             start({})
         assert (durable.work(), booked()) == ([], expected)
         assert len(durable.shop.take(too_long)) == bool(expected)
-    assert events(caplog, "task_called_early") == []
 
 
 @on_postgresql
@@ -545,14 +540,21 @@ def test_another_coroutines_savepoint_does_not_undo_a_call(durable, task):
 
 
 @on_postgresql
-def test_a_thread_that_has_committed_keeps_its_call_if_the_handler_fails(durable, task):
+@pytest.mark.parametrize(
+    ("block", "cause"), [(nullcontext, "raised"), (transaction.atomic, "handler_rejected")]
+)
+def test_the_call_of_a_thread_with_a_connection_does_not_survive_its_handler(
+    durable, task, block, cause
+):
     def work():
-        book(1)
-        task.delay(2)
-        connection.close()
+        with closing(connection), block():
+            booked()
+            task.delay(2)
 
     durable.task("shop.atomic", atomic=True)(lambda: from_thread(work) or 1 / 0).delay()
-    assert (durable.work(), booked()) == ([], [1, 2])
+    durable.work()
+    assert outcomes() == [("dead", cause)]
+    assert booked() == []
 
 
 @on_postgresql
@@ -605,13 +607,13 @@ def test_an_empty_id_revokes_nothing(durable, task):
     assert (durable.later(), booked()) == ([], [1])
 
 
-def test_a_task_with_its_own_strategy_is_left_to_celery(durable, task, caplog):
+def test_the_call_of_a_task_with_its_own_strategy_is_stored_for_the_broker(durable, task):
     store_consumers()
     task.Strategy = lambda *args: None
     store_consumers()
     task.delay(1)
     assert durable.work() == ["shop.book"]
-    assert "Strategy" in events(caplog, "task_bypassed")[0]
+    assert OutboxMessage.objects.get().kind == "celery_task"
     assert "shop.book" not in Destination.objects.get(kind="task-names").patterns
 
 

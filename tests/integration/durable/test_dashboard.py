@@ -58,7 +58,7 @@ def test_no_worker_is_one_problem_in_the_text_but_not_in_json(backlog):
 
 
 def test_unread_queues_are_one_problem_and_a_slow_one_is_another(backlog):
-    RelayProcess.objects.create(name=BEAT_RELAY, features="deliveries")
+    RelayProcess.objects.create(name=BEAT_RELAY)
     worker("celery@one", "billing")
     process("host:9", celery_queue="billing")
     unread, slow = causes()
@@ -109,7 +109,7 @@ def test_without_celery_the_table_has_the_queues_of_brokers_and_django_tasks(
     browse, settings, monkeypatch
 ):
     settings.OUTBOX = {key: it for key, it in settings.OUTBOX.items() if key != "CELERY"}
-    RelayProcess.objects.create(name="relay:1", features="deliveries")
+    RelayProcess.objects.create(name="relay:1")
     deliver("django-tasks", 2, queue="images", available_at=ago(2))
     Delivery.objects.update(topic="django-task.images.shop.resize")
     unread = {"kind": "queue", "transport": "rabbitmq", "backlog": Count(7), "attached": 0}

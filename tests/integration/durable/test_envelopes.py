@@ -155,6 +155,7 @@ def test_a_marker_finds_the_lost_calls_in_a_queue_that_is_never_empty(
     durable, pay, monkeypatch, doubtful
 ):
     monkeypatch.setattr(recovery, "_DOUBTFUL", doubtful)
+    durable.configure(DURABLE=["#"], EXCLUDE=["elsewhere.task"])
     for amount in range(3):
         pay.delay(amount)
     durable.shop.take()

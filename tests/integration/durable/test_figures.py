@@ -124,7 +124,7 @@ def test_a_pause_counts_before_any_worker_has_seen_it(browse, monkeypatch, targe
 
 
 def test_a_worker_is_not_idle_and_overloaded_at_once():
-    RelayProcess.objects.create(name=BEAT_RELAY, features="deliveries")
+    RelayProcess.objects.create(name=BEAT_RELAY)
     relayed_late("consumer")
     delivered("shop.news", 20, available_at=timezone.now() - HOUR)
     worker("celery@one", "mail", recently_handled=10, last_result_ago=0.1)

@@ -8,7 +8,7 @@ from django.db.models import F
 from django_outbox import Replace, Unique
 from django_outbox.brokers.celery.wakeups import sender
 from django_outbox.contrib.celery import cancel_task, send_with_key
-from django_outbox.durable.envelopes import ENVELOPE, LARGEST_COPY
+from django_outbox.durable.envelopes import LARGEST_COPY
 from django_outbox.models import Delivery, HistoryInterval, OutboxMessage, ProcessedMessage
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
@@ -63,14 +63,10 @@ def test_the_status_reports_a_missing_call_for_a_day(durable):
     assert reported() == []
 
 
-@pytest.mark.parametrize("origin", ["release 0.7.0", "a project with another alias"])
-def test_the_call_of_another_sender_is_named(durable, worker, caplog, origin):
+def test_the_call_of_another_sender_is_named(durable, worker, caplog):
     result = paying(durable).delay()
     [kwargs] = [each.decode()[1] for each in durable.shop.take()]
-    if origin == "release 0.7.0":
-        del kwargs[ENVELOPE]["task_id"]
-    else:
-        kwargs["database"] = "theirs"
+    kwargs["database"] = "theirs"
     lose_calls()
     durable.worker.main.receive(kwargs, lambda: None, ())
     durable.worker.run_jobs()

@@ -5,6 +5,7 @@ from time import monotonic
 from types import SimpleNamespace
 
 import pytest
+from celery import Celery
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.wakeups import sender
@@ -189,7 +190,7 @@ def test_a_call_that_a_worker_reports_at_the_last_moment_is_not_lost(
 def test_a_queue_that_has_filled_since_the_search_gets_only_a_marker(durable, worker, waiting):
     waiting(offered_at=in_seconds(-60))
     worker.search()
-    durable.app.send_task("elsewhere.task")
+    Celery(broker="memory://", set_as_current=False).send_task("other", queue=durable.shop.queue)
     worker.run_jobs(within=TICK)
     assert sent(durable) == [MARKER]
 

@@ -30,7 +30,6 @@ from django_outbox.models import (
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.personal_data.reencryption import PayloadSource
-from django_outbox.operations.renamed_consumers import rename_warnings
 from django_outbox.operations.stopping import StopOutcome, stop
 from tests.integration.admin.conftest import LIST, browse, hidden
 from tests.support.databases import on_every_database, on_postgresql
@@ -212,7 +211,6 @@ def test_a_project_without_the_setting_is_told_of_its_calls(durable, pay, failin
     store_consumers()
     stats = collect_status(with_brokers=False)
     assert (stats.counts["scheduled"].number, stats.counts["other_kind"].number) == (1, 0)
-    assert rename_warnings(connection.alias) == []
     assert "task shop.ping" in run("outbox_dead_letters")
     with pytest.raises(CommandError, match="4 dead"):
         run("outbox_consumers", "--remove", "celery-tasks")
@@ -391,7 +389,7 @@ def test_the_admin_pauses_a_task_that_has_no_calls_yet(durable, pay, browse):
     client.post(f"{LIST}selected/pause/", chosen)
     assert [each.name for each in Pause.objects.active()] == ["durable-task.shop.pay"]
     assert client.get(step.url).context["is_paused"]
-    client.post(f"{LIST}selected/resume/", chosen)
+    client.post(f"{LIST}selected/resume/", chosen | {"shown": Pause.objects.active().get().pk})
     assert not Pause.objects.active().exists()
 
 

@@ -116,7 +116,8 @@ def test_an_earlier_stop_does_not_make_a_discard_final(durable, pay):
     result = pay.delay(1)
     Relay().drain()
     stop(result.id, by="ada")
-    run(*REPLAY), run(*DISCARD), run(*RESTORE)
+    run("outbox_replay", "--consumer", "celery-tasks", "--force", "--id", result.id)
+    run(*DISCARD), run(*RESTORE)
     durable.later()
     assert booked() == [1]
 

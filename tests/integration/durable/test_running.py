@@ -1,15 +1,20 @@
 """A stored call runs as it would in Celery."""
 
-import warnings
+import asyncio
+from contextlib import suppress
 from io import StringIO
+from uuid import NAMESPACE_URL, uuid5
 
 import pytest
+from asgiref.sync import sync_to_async
 from celery import Task, chord, signals
-from celery.exceptions import Ignore, Reject
+from celery.contrib.django.task import DjangoTask
+from celery.exceptions import Ignore, Reject, Retry
 from django.core.management import call_command
-from django.db import OperationalError, connection, transaction
+from django.db import OperationalError, connection, connections, transaction
 
-from django_outbox.brokers.celery import early_calls
+from django_outbox import enqueue
+from django_outbox.encryption import Erased
 from django_outbox.models import Delivery, Outage, OutboxMessage, Quota
 from tests.support.databases import on_every_database, on_mysql
 from tests.support.durable_shop import book, booked, outcomes
@@ -20,11 +25,6 @@ ORDER = {"headers": {"outbox-order-key": "invoice 7"}}
 
 def requeue():
     call_command("outbox_dead_letters", "--requeue", "--all", stdout=StringIO())
-
-
-def early_warnings(caplog):
-    found = [each for each in caplog.records if getattr(each, "event", "") == "task_called_early"]
-    return [each.getMessage() for each in found]
 
 
 @pytest.fixture
@@ -170,9 +170,8 @@ def test_a_retry_can_move_to_another_queue(durable):
     assert booked() == [1]
 
 
-@pytest.mark.parametrize("atomic", [False, True])
-def test_a_retry_that_does_not_end_the_task_is_a_new_call(durable, caplog, atomic):
-    @durable.task("shop.book", bind=True, atomic=atomic)
+def test_a_retry_that_does_not_end_the_task_is_a_new_call(durable):
+    @durable.task("shop.book", bind=True)
     def again(self):
         book(self.request.retries)
         if not self.request.retries:
@@ -181,7 +180,27 @@ def test_a_retry_that_does_not_end_the_task_is_a_new_call(durable, caplog, atomi
     again.delay()
     durable.work(), durable.later()
     assert booked() == [0, 1]
-    assert caplog.text.count("its changes commit and it also runs again") == atomic
+
+
+@pytest.mark.parametrize("is_eager", [False, True])
+@pytest.mark.parametrize("ending", ["returns", "returns the retry", "catches it", "ignores"])
+def test_an_atomic_task_that_has_asked_for_a_retry_is_rolled_back(durable, ending, is_eager):
+    @durable.task("shop.book", bind=True, atomic=True)
+    def again(self):
+        book(self.request.retries)
+        retry = None
+        if self.request.retries < 2:
+            with suppress(Retry):
+                retry = self.retry(throw=ending == "catches it")
+            if ending == "ignores":
+                raise Ignore
+        return retry if ending == "returns the retry" else None
+
+    durable.app.conf.task_always_eager = is_eager
+    again.delay()
+    durable.work(), durable.later(), durable.later()
+    assert booked() == [2]
+    assert [status for status, _ in outcomes()] == ([] if is_eager else ["done"])
 
 
 @on_every_database
@@ -353,34 +372,20 @@ def test_the_dead_letter_of_a_result_that_cannot_be_encoded_says_that_the_task_h
 
 
 @pytest.mark.parametrize("patterns", [["shop.pay"], []], ids=["only this task", "turned off"])
-def test_an_atomic_task_is_warned_of_a_call_that_its_rollback_would_not_undo(
-    durable, caplog, monkeypatch, patterns
-):
-    monkeypatch.setattr(early_calls, "_warned", set())
-    early_calls.watch_calls()  # As a worker does when it starts.
-    mail = durable.task("shop.mail")(lambda: None)
+@pytest.mark.parametrize("method", ["delay", "delay_on_commit"])
+def test_an_atomic_tasks_call_of_an_ordinary_task_rolls_back_with_it(durable, patterns, method):
+    mail = durable.task("shop.mail", base=DjangoTask)(lambda: None)
 
-    @durable.task("shop.pay", atomic=True)
-    def pay():
-        mail.delay()
-        transaction.on_commit(mail.delay)
+    @durable.task("shop.pay", atomic=True, bind=True)
+    def pay(self):
+        getattr(mail, method)()
+        if not self.request.retries:
+            self.retry()
 
     pay.delay()
     durable.configure(DURABLE=patterns)
-    with warnings.catch_warnings(action="ignore", category=RuntimeWarning):
-        assert durable.work() == ["shop.mail", "shop.mail"]
-    [text] = early_warnings(caplog)
-    assert text.startswith("shop.pay calls the task shop.mail at ")
-
-
-@pytest.mark.parametrize(("atomic", "excluded"), [(True, []), (False, ["shop.book"])])
-def test_other_calls_from_a_task_need_no_warning(durable, caplog, atomic, excluded):
-    early_calls.watch_calls()
-    durable.configure(DURABLE=["#"], EXCLUDE=excluded)
-    child = durable.task("shop.book")(book)
-    durable.task("shop.pay", atomic=atomic)(lambda: child.delay(1).id).delay()
-    assert durable.work() == excluded
-    assert (outcomes()[0], early_warnings(caplog)) == (("done", ""), [])
+    assert (durable.work(), durable.later()) == ([], ["shop.mail"])
+    assert OutboxMessage.objects.get(kind="celery_task").status == "published"
 
 
 @pytest.mark.parametrize("join", ["chain", "link"])
@@ -424,6 +429,32 @@ def test_an_atomic_task_that_commits_early_is_a_dead_letter_and_can_be_requeued(
     assert booked() == [1]
 
 
+def truncate():
+    with connection.cursor() as cursor:
+        cursor.execute("TRUNCATE testapp_balance")
+
+
+def write_in_another_thread():
+    try:
+        asyncio.run(sync_to_async(book)(2))
+    finally:
+        asyncio.run(sync_to_async(connections.close_all)())
+
+
+@on_mysql
+@pytest.mark.parametrize("unsafe", [truncate, write_in_another_thread])
+def test_an_atomic_tasks_unsafe_write_is_refused_and_not_retried(database, durable, unsafe):
+    @durable.task("shop.pay", atomic=True, autoretry_for=(Exception,))
+    def pay():
+        book(1)
+        unsafe()
+
+    pay.delay()
+    durable.work()
+    assert outcomes() == [("dead", "handler_rejected")]
+    assert booked() == []
+
+
 @on_mysql
 def test_an_atomic_task_that_has_caught_a_deadlock_runs_again(database, durable):
     runs = []
@@ -439,3 +470,36 @@ def test_an_atomic_task_that_has_caught_a_deadlock_runs_again(database, durable)
     durable.work()
     durable.later()
     assert booked() == [2]
+
+
+@pytest.mark.parametrize("is_atomic", [False, True])
+def test_a_task_that_uses_an_erased_value_is_a_dead_letter(durable, is_atomic):
+    @durable.task("shop.greet", atomic=is_atomic)
+    def greet():
+        return f"Dear {Erased()}"
+
+    greet.delay()
+    durable.work()
+    assert outcomes() == [("dead", "erased")]
+
+
+@pytest.mark.parametrize("is_atomic", [False, True])
+@pytest.mark.parametrize(("ids", "error"), [("ABA", "has been sent since"), ("AA", "payload")])
+def test_a_task_cannot_drop_a_corrected_reply(durable, is_atomic, ids, error):
+    runs = list(zip(ids, "ABA", strict=False))
+
+    @durable.task("shop.reply", atomic=is_atomic)
+    def reply():
+        name, result = runs.pop(0)
+        reply_id = uuid5(NAMESPACE_URL, name)
+        with transaction.atomic():
+            enqueue("entry.booked", {"n": result}, message_id=reply_id, on_conflict="ignore")
+
+    reply.delay()
+    durable.work()
+    call = Delivery.objects.filter(destination__name="celery-tasks")
+    for _ in ids[1:]:
+        options = [f"--id={call.done().get().message_id}", "--consumer=celery-tasks", "--force"]
+        call_command("outbox_replay", *options, stdout=StringIO())
+        durable.later()
+    assert error in call.dead().get().last_error

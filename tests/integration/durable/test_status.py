@@ -130,7 +130,7 @@ def test_a_queue_without_a_worker_does_not_explain_a_slow_one():
 def test_the_text_names_the_wait_for_which_max_age_fails(outbox_settings):
     outbox_settings(ALERT_LAG=7200, ALERT_AGE=7200)
     worker("celery@one", "mail")
-    RelayProcess.objects.create(name=BEAT_RELAY, features="deliveries")
+    RelayProcess.objects.create(name=BEAT_RELAY)
     delivered(available_at=timezone.now() - HOUR)
     assert "Nothing is stuck" in run("outbox_stats")
     with pytest.raises(CommandError):
@@ -215,7 +215,7 @@ def test_all_durable_tasks_add_up_and_no_call_is_in_a_total_twice(browse, monkey
 
 
 def test_the_workers_relay_is_not_called_beat_except_in_json(browse):
-    RelayProcess.objects.create(name=BEAT_RELAY, features="deliveries")
+    RelayProcess.objects.create(name=BEAT_RELAY)
     for text in (run("outbox_stats", "-v", "2"), browse("view").get(f"{LIST}dashboard/").text):
         assert ("Celery workers" in text, BEAT_RELAY in text) == (True, False)
     assert json.loads(run("outbox_stats", "--json"))["relays"][0]["name"] == "Celery beat"

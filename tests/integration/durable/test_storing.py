@@ -91,12 +91,38 @@ def test_stored_calls_still_run_after_their_pattern_is_removed(durable, task, ke
     assert booked() == [1, 2]
 
 
-def test_a_name_that_nobody_knows_goes_to_the_broker_and_is_logged_once(durable, caplog):
-    for _ in range(2):
-        durable.app.send_task("other.project")
-    assert durable.work() == ["other.project"] * 2
-    [line] = events(caplog, "task_bypassed")
-    assert "'other.project'" in line
+@pytest.mark.parametrize("call", ["unknown task", "broadcast", "exchange"])
+def test_a_call_that_cannot_be_durable_is_stored_until_the_broker_has_it(durable, task, call):
+    queue = durable.shop.queue
+    everybody = Exchange(f"{queue}-everybody", "fanout")
+    durable.app.conf.task_queues = [Queue(queue), Broadcast("everybody")]
+    name, options = {
+        "unknown task": ("other.project", {}),
+        "broadcast": (task.name, {"queue": "everybody"}),
+        "exchange": (task.name, {"queue": Queue(f"{queue}-2", everybody)}),
+    }[call]
+    with transaction.atomic():
+        durable.app.send_task(name, ["rolled back"], **options)
+        transaction.set_rollback(True)
+    durable.app.send_task(name, [1], **options)
+    assert list(OutboxMessage.objects.values_list("kind", "status")) == [("celery_task", "pending")]
+    sent = durable.work() + durable.work(f"{queue}-2")
+    assert sent == ([] if call == "broadcast" else [name])
+    assert OutboxMessage.objects.get().status == "published"
+
+
+@pytest.mark.parametrize("keys", [{"EXCLUDE": ["other.#"]}, {"OUTSIDE_TRANSACTION": "send"}])
+def test_a_setting_sends_another_projects_task_directly(durable, keys):
+    durable.configure(DURABLE=["#"], **keys)
+    durable.app.send_task("other.project")
+    assert durable.work() == ["other.project"]
+    assert not OutboxMessage.objects.exists()
+
+
+def test_a_next_step_that_cannot_be_durable_is_stored_with_the_outcome(durable, task):
+    (task.s(1) | durable.app.signature("other.project")).delay()
+    assert durable.work() == ["other.project"]
+    assert OutboxMessage.objects.get(kind="celery_task").status == "published"
 
 
 def test_a_name_that_only_the_database_knows_is_stored_and_waits_for_a_worker_that_knows_it(
@@ -144,11 +170,11 @@ def test_a_routing_key_leads_to_the_queue_that_is_bound_to_it(durable, task):
     assert booked() == [1]
 
 
-def test_a_broadcast_is_not_stored(durable, task, caplog):
-    durable.app.conf.task_queues = [Queue(durable.shop.queue), Broadcast("everybody")]
-    task.apply_async([1], queue="everybody")
-    assert not OutboxMessage.objects.exists()
-    assert "broadcast" in events(caplog, "task_bypassed")[0]
+def test_a_retry_without_a_single_queue_is_stored_for_the_broker(durable):
+    queue = durable.shop.queue + "x" * 100
+    durable.task("shop.again", bind=True)(lambda self: self.retry(queue=queue, countdown=0)).delay()
+    durable.work()
+    assert (durable.work(queue), outcomes()) == (["shop.again"], [("done", "")])
 
 
 @on_every_database

@@ -67,13 +67,12 @@ def test_calls_wait_without_envelopes_until_a_worker_has_the_task(durable, caplo
     ("other", "is_held"),
     [
         ({}, False),
-        ({"report": {"celery_tasks": None}}, False),
         ({"report": {"celery_tasks": []}}, True),
         ({"report": {"celery_queues": ["reports"]}}, True),
         ({"is_connected": False}, True),
         ({"seen_at": in_seconds(-60)}, True),
     ],
-    ids=["knows it", "older release", "lacks it", "other queue", "disconnected", "dead"],
+    ids=["knows it", "lacks it", "other queue", "disconnected", "dead"],
 )
 def test_only_a_live_worker_of_the_queue_prevents_a_hold(durable, other, is_held):
     pay = paying(durable)

@@ -461,9 +461,9 @@ def test_plaintext_that_looks_like_a_token_is_read_found_and_encrypted_as_plaint
     """Read, found, counted and sealed as what somebody wrote."""
     other_column = stored(Customer.objects.create(notes="secret"), "notes") or ""
     written = {Customer.objects.create(): text for text in [*LIKE_TOKENS, other_column]}
+    sealed = Customer.objects.create(surname="sealed")
     for row, text in written.items():
         put_stored(row, "surname", text)
-    sealed = Customer.objects.create(surname="sealed")
     rings(ALLOW_PLAINTEXT=["encryptionapp.customer.surname"])
     source = FieldSource(Customer._meta.get_field("surname"))
 

@@ -18,6 +18,7 @@ from django.test.utils import isolate_apps
 from django_outbox.databases import database_for
 from django_outbox.encryption import BlindIndexField, EncryptedCharField, rotation
 from django_outbox.encryption.blind_index import tag_of, tags_of
+from django_outbox.encryption.exceptions import IndexIncomplete
 from django_outbox.encryption.rotation import FieldSource
 from tests.encryptionapp.models import Branch, Customer, Everything, Order, Twin
 from tests.integration.encryption.conftest import entry, put_stored, stored
@@ -133,7 +134,7 @@ def test_blind_index_lookups_stay_correct_throughout_an_index_key_rotation(rings
     assert_twins_agree()
     field = Customer._meta.get_field("tax_id")
     outcome = rotation.reencrypt(FieldSource(field), rotation.Task(index=True, limit=2))
-    assert (outcome.left, outcome.changed) == (0, 3)
+    assert (outcome.left, outcome.changed) == (0, 5)
     assert_twins_agree()
     rings(index=[entry("i2")])
     assert_twins_agree()
@@ -150,9 +151,9 @@ def test_half_way_through_a_rotation_a_value_is_still_unique(rings: Any):
         other.save()
     with pytest.raises(IntegrityError), transaction.atomic():
         Customer.objects.bulk_create([Customer(tax_id="11111111110")])
-    old.name = "saved again under the new index key"
+    old.name = "saved again, with the key that the other rows have"
     old.save()
-    assert (stored(old, "tax_id") or "").startswith("i2:")
+    assert (stored(old, "tax_id") or "").startswith("i1:")
     assert Customer.objects.filter(tax_id="11111111110").count() == 1
 
 
@@ -166,9 +167,7 @@ def test_the_error_for_a_duplicate_during_a_rotation_has_the_value_in_no_local_v
 
 @pytest.mark.parametrize("how", ["ignore_conflicts", "update_conflicts"])
 @pytest.mark.usefixtures("sql")
-def test_half_way_through_a_rotation_an_upsert_is_refused_and_writes_no_value_twice(
-    how: str, rings: Any
-):
+def test_half_way_through_a_rotation_an_upsert_writes_no_value_twice(how: str, rings: Any):
     old = Customer.objects.create(tax_id="1")
     rings(index=[entry("i2"), entry("i1", "retired")])
     options: dict[str, Any] = {how: True}
@@ -176,10 +175,9 @@ def test_half_way_through_a_rotation_an_upsert_is_refused_and_writes_no_value_tw
         options["update_fields"] = ["name"]
         if connection.features.supports_update_conflicts_with_target:
             options["unique_fields"] = ["tax_id_index"]
-    with pytest.raises(IntegrityError, match="index key"), transaction.atomic():
-        Customer.objects.bulk_create([Customer(tax_id="1"), Customer(tax_id="2")], **options)
+    Customer.objects.bulk_create([Customer(tax_id="1"), Customer(tax_id="2")], **options)
     found, is_new = Customer.objects.update_or_create(tax_id="1", defaults={"name": "Ada"})
-    assert (found, is_new, Customer.objects.count()) == (old, False, 1)
+    assert (found, is_new, Customer.objects.count()) == (old, False, 2)
 
 
 def test_the_blind_index_is_updated_by_update_bulk_update_and_raw_sql():
@@ -317,7 +315,7 @@ def test_a_conditional_unique_constraint_on_a_blind_index_is_enforced_during_a_r
     with pytest.raises(ValidationError) as caught:
         taken.full_clean()
     assert list(caught.value.message_dict) == ["account"]
-    with pytest.raises(IntegrityError, match="index key"):
+    with pytest.raises(IntegrityError), transaction.atomic():
         taken.save()
     for free in (model(tenant="closed", account="tr 1"), model(tenant="open", account="tr 2")):
         free.full_clean()
@@ -381,7 +379,8 @@ def test_changed_normalisers_find_old_rows_after_reindexing_with_a_new_index_key
     row = Branch.objects.create(tenant="a", account="TR 1")
     index = Branch._meta.get_field("account_index")
     with patch.object(index, "normalisers", ("digits@1",)):
-        assert not Branch.objects.filter(account="1").exists()
+        with pytest.raises(IndexIncomplete):
+            Branch.objects.filter(account="1").exists()
         rings(index=[entry("i2"), entry("i1", "retired")])
         source = FieldSource(Branch._meta.get_field("account"))
         assert rotation.reencrypt(source, rotation.Task(index=True)).left == 0

@@ -7,18 +7,15 @@ import hashlib
 import os
 import re
 from collections.abc import Callable
-from io import StringIO
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 from django.contrib import admin
-from django.contrib.auth.base_user import AbstractBaseUser
 from django.contrib.postgres.fields import ArrayField
 from django.core import checks
 from django.core.checks import CheckMessage
-from django.core.management import call_command
 from django.db import models
 from django.db.models import CheckConstraint, F, Index, Q, UniqueConstraint
 from django.db.models.functions import Lower, Now
@@ -357,9 +354,9 @@ def test_a_conversion_of_a_custom_field_that_is_never_called():
     def field(*bases, **methods):
         return type("Custom", bases, methods)()
 
-    assert check(f=field(Lowered, EncryptedTextField)) == ["W295"]
-    assert check(f=field(EncryptedTextField, Lowered)) == ["W295"]
-    assert check(f=field(EncryptedTextField, Parsed)) == ["W295"]
+    assert check(f=field(Lowered, EncryptedTextField)) == ["E295"]
+    assert check(f=field(EncryptedTextField, Lowered)) == ["E295"]
+    assert check(f=field(EncryptedTextField, Parsed)) == ["E295"]
     assert check(f=field(Parsed, EncryptedTextField)) == []
     assert check(f=field(EncryptedTextField, Lowered, to_plaintext=Lowered.get_prep_value)) == []
 
@@ -401,13 +398,6 @@ def test_an_array_of_sealed_values_whose_keys_nobody_would_count():
     assert check(f=ArrayField(ArrayField(EncryptedTextField()))) == ["E029"]
 
 
-def test_a_text_of_the_model_that_tells_an_encrypted_value():
-    fields = {"f": EncryptedTextField(), "day": models.DateField()}
-    assert check(**fields, __str__=lambda self: f"since {self.day}") == []
-    assert check(**fields, __str__=lambda self: f"{self.f}, since {self.day}") == ["W020"]
-    assert check(**fields, __str__=AbstractBaseUser.__str__, USERNAME_FIELD="f") == ["W020"]
-
-
 def test_a_field_that_needs_nothing_mended():
     found = check(
         {
@@ -433,8 +423,7 @@ def test_a_field_that_needs_nothing_mended():
         ({"search_fields": ["name", "=tax_id"]}, ["E030"]),
         ({"list_filter": ["tax_id"]}, ["E030"]),
         ({"ordering": ["-notes"]}, ["E030"]),
-        ({"list_display": ["name", "tax_id"]}, ["W030"]),
-        ({"list_display": ["name", "tax_id"], "sortable_by": ["name"]}, []),
+        ({"list_display": ["name", "tax_id"]}, []),
         ({"search_fields": ["name"], "list_filter": ["tax_id_index"]}, []),
     ],
     ids=str,
@@ -449,25 +438,3 @@ def test_an_admin_class_that_would_compare_tokens(options: dict[str, Any], expec
 
 
 # Stored values.
-
-
-def test_values_that_the_index_does_not_find_are_reported(
-    database: Any, monkeypatch: pytest.MonkeyPatch
-):
-    unindexed = Customer.objects.create(tax_id="1 2")
-    assert check_stored(databases=["default"]) == []
-    with monkeypatch.context() as patched:
-        patched.setattr(Customer._meta.get_field("tax_id_index"), "normalisers", ())
-        Customer.objects.create(tax_id="3 4")
-    assert ids(check_stored(databases=["default"])) == ["E032"]
-    Customer.objects.exclude(pk=unindexed.pk).delete()
-
-    with monkeypatch.context() as patched:
-        patched.setitem(Customer._meta.get_field("tax_id").__dict__, "blind_indexes", {})
-        Customer.objects.filter(pk=unindexed.pk).update(tax_id="1 2")
-    (warning,) = check_stored(databases=["default"])
-    assert ids([warning]) == ["W031"]
-    assert warning.hint == "Run: manage.py outbox_reencrypt --index"
-    call_command(*str(warning.hint).removeprefix("Run: manage.py ").split(), stdout=StringIO())
-    assert check_stored(databases=["default"]) == []
-    assert Customer.objects.get(tax_id="12") == unindexed

@@ -49,15 +49,27 @@ def changed(what, where):
         ("django.db.models.QuerySet", "bulk_update", "objs fields batch_size", "overwrites"),
         (
             "django.contrib.admin.views.main.ChangeList",
-            "get_ordering_field",
-            "field_name",
+            "get_ordering",
+            "request queryset",
             "ordering",
         ),
         (
             "rest_framework.filters.OrderingFilter",
-            "get_valid_fields",
-            "queryset view context",
+            "get_ordering",
+            "request queryset view",
             "ordering",
+        ),
+        (
+            "rest_framework.filters.OrderingFilter",
+            "get_template_context",
+            "request queryset view",
+            "ordering",
+        ),
+        (
+            "django.contrib.admin.options.ModelAdmin",
+            "construct_change_message",
+            "request form formsets add",
+            "admin_log",
         ),
         (AUTOCOMPLETE_VIEW, "get", "request args kwargs", "autocomplete"),
         (AUTOCOMPLETE_VIEW, "serialize_result", "obj to_field_name", "autocomplete"),
@@ -223,3 +235,7 @@ def test_an_insert_of_several_rows_is_one_statement(database):
     with connection.cursor() as cursor:
         cursor.execute(sql, params)
     assert KeyMove.objects.count() == 2
+
+
+def test_the_test_environment_is_recognised():
+    assert compat.is_under_test()

@@ -62,7 +62,7 @@ def test_saving_a_stolen_token_does_not_decrypt_it(rings):
 def test_lookups_apply_the_normalisers_to_both_forms(rings, setting):
     for model, name, saved, searched in [
         (Everything, "email", " Noor+1@Example.com\n", "noor+1@example.COM"),
-        (Everything, "email", "Straße@\uff45xample.com", "STRASSE@example.com"),
+        (Everything, "email", "Straße@\uff45xample.com", "STRAßE@example.com"),
         (Everything, "email", "E\u0301mile@example.com", "émile@example.com"),
         (Customer, "surname", "ILIK", "\u0131l\u0131k"),
         (Customer, "surname", "İpek" * 30, "ipek" * 30),
@@ -132,13 +132,13 @@ def test_a_text_without_digits_does_not_find_a_blank_number(rings, listed):
     assert rows.get(tax_id__in=iter(["undefined", "1"])) == other
     assert rows.get(tax_id="") == rows.get(tax_id__in=["undefined", ""]) == blank
     with pytest.raises(ValidationError):  # The unique index still treats the two as equal.
-        Customer(tax_id="n/a").full_clean()
-    rows.filter(pk=blank.pk).update(tax_id="n/a")
-    assert rows.get(tax_id="n/a") == blank
+        Customer(tax_id="-").full_clean()
+    rows.filter(pk=blank.pk).update(tax_id="-")
+    assert rows.get(tax_id="-") == blank
 
 
 @pytest.mark.parametrize("listed", [[], COLUMNS])
-@pytest.mark.parametrize("value", [" \t ", "n/a"])
+@pytest.mark.parametrize("value", [" \t ", "?"])
 def test_a_text_without_digits_does_not_find_another_such_text(rings, listed, value):
     rings(WRITE_PLAINTEXT=listed)
     rows = Customer.objects

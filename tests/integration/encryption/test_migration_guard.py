@@ -3,7 +3,7 @@
 from datetime import UTC, datetime
 
 import pytest
-from django.db import migrations, models
+from django.db import connection, migrations, models
 
 from django_outbox.encryption import (
     BlindIndexField,
@@ -35,7 +35,44 @@ pytestmark = [
 
 PLAIN = models.CharField(max_length=20, null=True)
 ENCRYPTED = EncryptedCharField(max_length=20, null=True, context=CONTEXT)
-ENCRYPT = [*alter(ENCRYPTED), migrations.AddField("Card", "index", BlindIndexField("value"))]
+
+
+def encrypt(*normalisers):
+    index = BlindIndexField("value", normalisers=normalisers)
+    return [*alter(ENCRYPTED), migrations.AddField("Card", "index", index)]
+
+
+ENCRYPT = encrypt("case_sensitive")
+
+
+@pytest.mark.parametrize("earlier", [[], [migrations.RunPython(lambda *args: None)]])
+@pytest.mark.parametrize("normalisers", [(), ("strip",)])
+def test_a_column_that_ignores_case_needs_an_index_that_says_how_to_compare(earlier, normalisers):
+    collation = {"mysql": "utf8mb4_general_ci", "sqlite": "NOCASE"}.get(connection.vendor)
+    if collation is None:
+        collation = "ignoring_case"
+        with connection.cursor() as cursor:
+            cursor.execute(
+                "CREATE COLLATION IF NOT EXISTS ignoring_case"
+                " (provider = icu, locale = 'und-u-ks-level2', deterministic = false)"
+            )
+    plain = models.CharField(max_length=20, null=True, db_collation=collation)
+    with history(create(plain), earlier, encrypt(*normalisers)):
+        migrate(1)
+        cards(1).create(value="Ada")
+        with pytest.raises(AlterationRefused, match="case_sensitive"):
+            migrate(3)
+        assert cards(1).get(value="ADA").value == "Ada"
+
+
+@pytest.mark.parametrize("normaliser", ["casefold", "digits", "case_sensitive", None])
+def test_a_column_is_encrypted_if_its_way_to_compare_is_clear(normaliser):
+    collation = "utf8mb4_bin" if connection.vendor == "mysql" and not normaliser else None
+    plain = models.CharField(max_length=20, null=True, db_collation=collation)
+    with history(create(plain), encrypt(normaliser or "strip")):
+        migrate(1)
+        cards(1).create(value="1")
+        assert "step2... OK" in migrate(2)
 
 
 def test_a_rollback_is_refused_before_its_first_step_even_across_renames():
@@ -199,7 +236,7 @@ def test_a_rollback_that_replaces_the_ciphertext_itself_is_judged_by_its_result(
         cards(3).create(id=2, value="456")
         with pytest.raises(AlterationRefused):
             migrate(1)
-        cards(2).get(value="456").delete()
+        cards(2).get(id=2).delete()
         migrate(3)
         cards(3).update(value="123")
         migrate(1)

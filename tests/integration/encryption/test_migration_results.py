@@ -205,13 +205,14 @@ def test_a_run_without_the_keys_warns_that_it_could_not_verify_another_context(s
         assert "check --database" in migrate(2)
 
 
-def test_a_new_field_and_its_index_warn_of_the_rows_that_lookups_miss():
+def test_a_new_field_and_its_index_find_the_existing_rows():
     add = migrations.AddField("Card", "phone", EncryptedCharField(max_length=9, blank=True))
     with history(CREATE, [add, migrations.AddField("Card", "index", BlindIndexField("phone"))]):
         assert "Warning" not in migrate(2)
         migrate(1)
         cards(1).create()
-        assert "outbox_reencrypt --index" in migrate(2)
+        assert "Warning" not in migrate(2)
+        assert cards(2).filter(index__isnull=False, phone="").count() == 1
 
 
 def test_plaintext_that_is_left_gets_a_warning_unless_a_setting_allows_it(rings):

@@ -25,13 +25,13 @@ pytestmark = [
 
 
 def test_a_literal_in_an_expression_is_encrypted_or_refused() -> None:
-    row = Customer.objects.create(tax_id=Value("no. 1"))
+    row = Customer.objects.create(tax_id=Value("# 1"))
     assert Customer.objects.get(tax_id="1").tax_id_index == row.tax_id_index
-    Customer.objects.update(tax_id=Cast(Value("no. 2"), models.TextField()))
-    assert Customer.objects.get(tax_id="2").tax_id == "no. 2"
-    assert "no. 2" not in (stored(row, "tax_id") or "")
+    Customer.objects.update(tax_id=Cast(Value("# 2"), models.TextField()))
+    assert Customer.objects.get(tax_id="2").tax_id == "# 2"
+    assert "# 2" not in (stored(row, "tax_id") or "")
     with pytest.raises(FieldError, match=r"MongoDB.*Coalesce"):
-        Customer.objects.create(tax_id=Coalesce(Value(None), Value("no. 3")))
+        Customer.objects.create(tax_id=Coalesce(Value(None), Value("# 3")))
 
 
 @pytest.mark.parametrize("name", ["tax_id", "surname"])

@@ -22,7 +22,6 @@ from django_outbox.encryption import (
     rotation,
     untagged,
 )
-from django_outbox.encryption.conversion.stored_checks import check_tags
 from django_outbox.encryption.exceptions import DecryptionFailed
 from tests.encryptionapp.models import Customer, Order
 from tests.integration.encryption.conftest import entry, put_stored, stored
@@ -83,6 +82,9 @@ def test_a_lookup_works_across_relations_and_beside_aggregates(members):
 @on_every_database
 def test_lookups_use_the_index_of_the_database(members):
     Member.objects.bulk_create(Member(tax_id=f"7{n:04}" if n % 2 else None) for n in range(400))
+    assert Member.objects.filter(
+        tax_id__last4="0123"
+    ).exists()  # The first lookup surveys the tags.
     with CaptureQueriesContext(connection) as queries:
         assert Member.objects.filter(tax_id__last4="0123").get().tax_id == "70123"
     explain = connection.ops.explain_query_prefix()
@@ -127,9 +129,6 @@ def test_values_without_a_tag_are_found_and_then_indexed(members):
     assert cities(tax_id__last4="6789") == {"old", "new"}
     assert cities(~Q(tax_id__last4="6789")) == {"other"}
     assert source_of("tax_id").census("default").untagged == 2
-    source = source_of("tax_id")
-    found = check_tags(source.field, source.stored("default"), "default")
-    assert [each.id[-4:] for each in found] == ["W031", "W031"]
     with pytest.raises(ValidationError, match="phone"):
         Member(phone="1").validate_unique()
 

@@ -13,7 +13,7 @@ from django.forms import modelform_factory
 from django_outbox.encryption.masking import MASK
 from tests.encryptionapp.models import Everything
 from tests.integration.encryption.conftest import entry
-from tests.support.small_project import small_project
+from tests.support.small_project import SETTINGS, small_project
 
 pytestmark = pytest.mark.slow
 
@@ -208,5 +208,8 @@ def test_history_packages_record_a_row_with_unreadable_values(tmp_path):
     apps = ["django.contrib.contenttypes", "django.contrib.auth", "simple_history", "reversion"]
     with small_project(tmp_path, "sqlite", *apps, "crm") as project:
         project.write("crm/models.py", HISTORY_MODELS)
+        # This project has accepted that reversion copies the values that it can read.
+        silenced = 'SILENCED_SYSTEM_CHECKS = ["django_outbox_encryption.E106"]'
+        project.write("settings.py", f"{SETTINGS}{silenced}")
         steps = f"new = {entry('b')!r}\n{HISTORY_STEPS}"
         project.run("$ makemigrations crm", "$ migrate -v0", steps)

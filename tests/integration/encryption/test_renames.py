@@ -306,18 +306,16 @@ class Migration(migrations.Migration):
 
 
 @with_every_project_database
-def test_changed_normalisers_fail_migrate_until_the_advised_reencrypt_has_run(
+def test_migrate_alone_applies_changed_normalisers_to_a_small_table(
     project: SmallProject,
 ):
     project.write("crm/models.py", HEAD + CUSTOMER.replace("digits", "strip"))
     project.run("$ makemigrations crm", "$ migrate", STORE.format(model="Customer", field="tax_id"))
     project.write("crm/models.py", HEAD + CUSTOMER)
-    told = project.run("$ makemigrations crm", "$ migrate", fails=True)
-    command = re.search(r"Run: manage.py (outbox_reencrypt .+)", told)
-    assert command, told
     read = OPEN.format(model="Customer", field="tax_id")
-    ran = project.run(f"$ {command[1]}", "$ migrate", CHANGED, read)
-    assert "1 re-encrypted, 0 left" in ran
+    quickly = "from django_outbox.encryption.indexing import state; state.REMEMBERED_FOR = 0"
+    ran = project.run("$ makemigrations crm", quickly, "$ migrate", CHANGED, read)
+    assert "Warning" not in ran
 
 
 @pytest.mark.parametrize("project", ["postgresql"], indirect=True)

@@ -153,13 +153,13 @@ def test_reencrypt_does_not_overwrite_a_concurrent_write(rings: Any):
 
     def somebody_writes(update: int) -> None:
         if update == 1:
-            Customer.objects.filter(pk=rows[1].pk).update(tax_id="written meanwhile 77")
+            Customer.objects.filter(pk=rows[1].pk).update(tax_id="77-77")
 
     with before_each_update(somebody_writes):
         outcome = rotation.reencrypt(source(), Task())
     assert (outcome.changed, outcome.raced) == (2, 1)
     assert outcome.left == 0
-    assert Customer.objects.only("tax_id").get(pk=rows[1].pk).tax_id == "written meanwhile 77"
+    assert Customer.objects.only("tax_id").get(pk=rows[1].pk).tax_id == "77-77"
 
 
 @pytest.mark.parametrize("now", ["ALI 1", "ali 1 "])
@@ -339,7 +339,7 @@ def test_values_are_counted_by_key_and_by_index_key(rings: Any):
     put_stored(clear, "tax_id", "clear")
     counted = source().census("default")
     assert counted.kids == {"a": 3, "b": 1}
-    assert counted.index_kids == {"i1": 3, "i2": 1}
+    assert counted.index_kids == {"i1": 4}
     assert (counted.keyless, counted.untagged, counted.total) == (1, 0, 5)
     assert source(name="notes").census("default").kids == {"a": 3, "b": 2}
 

@@ -108,7 +108,17 @@ def test_the_separators_of_dates_and_decimals_count_and_no_word_spans_two_fields
     assert {text: search_encrypted(rows, fields, text).exists() for text in expected} == expected
 
 
-def test_erased_and_unreadable_values_are_skipped(customers, caplog):
+def test_a_search_is_refused_if_a_value_is_unreadable(customers):
+    isik = Customer.objects.get(name="isik")
+    put_stored(isik, "notes", "ob1.g.lost." + "A" * 40)
+    with pytest.raises(SearchRefused, match="key 'lost'") as refused:
+        found("monday")
+    assert refused.value.pk == isik.pk
+    assert found("monday", rows=Customer.objects.exclude(name="isik")) == {"jose"}
+
+
+def test_erased_values_and_sentinels_are_skipped(customers, rings, caplog):
+    rings(ON_ERROR="sentinel")
     Customer.objects.filter(name="null").update(notes=Erased())
     put_stored(Customer.objects.get(name="isik"), "notes", "ob1.g.lost." + "A" * 40)
     assert found("monday") == {"jose"}

@@ -1,7 +1,5 @@
 """Ciphertext is followed into statements that name no encrypted column themselves."""
 
-import pickle
-
 import pytest
 from django.core.exceptions import FieldError
 from django.db import connection, models
@@ -185,25 +183,6 @@ def test_a_unique_column_determines_the_row_unless_it_is_nullable():
     assert "SELECT DISTINCT" in str(accounts.values("code", "n").distinct().query)
     with pytest.raises(FieldError, match="is encrypted"):
         str(accounts.values("former_code", "n").distinct().query)
-
-
-@on_postgresql
-def test_a_query_that_a_release_has_pickled_still_loads():
-    ada = customers.create(name="Ada", notes="n")
-    query = customers.filter(name="Ada", name__in=["Ada"]).values_list("pk", "notes").query
-    pickled = pickle.dumps(query, protocol=0)
-    for module, name, released in (
-        ("lookups", "Exact", "ClearExact"),
-        ("lookups", "In", "ClearIn"),
-        ("expressions", "Col", "EncryptedCol"),
-    ):
-        current = f"django.db.models.{module}\n{name}\n".encode()
-        assert current in pickled
-        old = f"django_outbox.encryption.guards.queries\n{released}\n".encode()
-        pickled = pickled.replace(current, old)
-    rows = customers.all()
-    rows.query = pickle.loads(pickled)
-    assert [*rows] == [{"pk": ada.pk, "notes": "n"}]
 
 
 @on_every_database

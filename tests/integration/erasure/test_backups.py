@@ -10,6 +10,7 @@ from django.db import connection
 from django_outbox.encryption import Erased, begin_anew, erase, is_erased, keyring, rotation
 from django_outbox.encryption.crypto import SubjectSecret, open_for_subject, open_stored, parse
 from django_outbox.encryption.erasure import subject_erased
+from django_outbox.encryption.erasure.restored_keys import erasing
 from django_outbox.encryption.erasure.rotation import pending_erasures
 from django_outbox.encryption.exceptions import (
     EncryptionError,
@@ -158,7 +159,8 @@ def test_a_person_who_was_stored_again_after_a_restore_is_erased():
     ada = patient()
     erase(subject(ada))
     SubjectKey.objects.all().delete()
-    ada.save()
+    with erasing():  # As a data migration may.
+        ada.save()
     assert problems() == ["E086"]
     run("outbox_erase", "--again")
     assert (problems(), stored(ada, "name"), is_erased(subject(ada))) == ([], "ob1.x", True)
@@ -168,7 +170,8 @@ def test_a_number_that_is_in_use_again_after_a_restore_is_reported_and_not_erase
     erase(subject(nurse()))
     for model in (Nurse, SubjectKey):
         model.objects.all().delete()
-    nurse()
+    with erasing():
+        nurse()
     assert problems() == ["E086"]
     with pytest.raises(CommandError, match="nurse:7"):
         run("outbox_erase", "--again")
@@ -288,9 +291,14 @@ def test_an_erasure_in_a_renamed_tenant_names_the_key_that_it_leaves(settings):
         assert "nurse:7 of the tenant acme (retired " in erase("nurse:7").not_reached["other keys"]
 
 
-def test_an_erasure_that_missed_the_journal_is_reported_and_added(tmp_path):
+def test_an_erasure_that_missed_the_journal_is_reported_and_added(tmp_path, connect):
     ada = patient()
-    (tmp_path / "journal").write_text("not a directory")
+
+    @connect(subject_erased)
+    def break_the_journal(**kwargs):
+        shutil.rmtree(tmp_path / "journal")
+        (tmp_path / "journal").write_text("not a directory")
+
     with pytest.raises(CommandError, match="--again"):
         run("outbox_erase", subject(ada), "--noinput")
     assert (is_erased(subject(ada)), problems()) == (True, ["E087"])

@@ -10,6 +10,7 @@ from django.db import connection, connections, models, transaction
 from django_outbox.encryption import Erased, erase, export_subject, is_erased
 from django_outbox.encryption.erasure.checks import check_subjects
 from django_outbox.encryption.erasure.columns import OTHER_KEYS
+from django_outbox.encryption.erasure.restored_keys import erasing
 from django_outbox.encryption.exceptions import ErasureRefused, InvalidSubject, SubjectErased
 from django_outbox.encryption.models import SubjectKey
 from tests.integration.erasure.columns import text_of, texts
@@ -134,7 +135,8 @@ def test_repeating_an_erasure_spares_a_restored_row_of_somebody_else():
     key = SubjectKey.objects.get(subject=subject(ada))
     erase(subject(ada))
     key.save()  # As a backup from the middle of a merge has it.
-    Visit.objects.create(patient=ada, notes="now Bob's")
+    with erasing():
+        Visit.objects.create(patient=ada, notes="now Bob's")
     Visit.objects.update(patient=bob)
     run("outbox_erase", "--again")
     assert (is_erased(subject(ada)), Visit.objects.get().notes) == (True, "now Bob's")

@@ -87,9 +87,8 @@ def test_columns_history_and_messages_in_every_state_are_erased():
         "clinic.HistoricalVisit.notes": 2,
         "django_outbox.OutboxMessage": 8,
     }
-    assert {"mail", "incoming webhooks", "stored errors", "tasks", "older values", "backups"} < set(
-        report.not_reached
-    )
+    assert {"headers and ids", "older values", "backups"} < set(report.not_reached)
+    assert not {"other mail", "incoming webhooks", "stored responses"} & set(report.not_reached)
     assert list(Patient.objects.filter(email_index=None)) == [ada]
     assert sorted(map(repr, Visit.history.values_list("notes", flat=True))) == [
         *["'Bob'"] * 2,
@@ -296,7 +295,7 @@ def test_the_command_asks_first(monkeypatch):
     monkeypatch.setattr("builtins.input", lambda prompt: "yes")
     printed = run("outbox_erase", subject(ada))
     assert is_erased(subject(ada))
-    assert "incoming webhooks" in printed
+    assert "backups" in printed
     assert "Lovelace" not in printed
 
 

@@ -20,7 +20,7 @@ from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.consumers import consumer, process_once
 from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.batches import deliver_batch
-from django_outbox.consumers.policy import Ack, Processed
+from django_outbox.consumers.policy import Ack, GiveUp, Processed
 from django_outbox.consumers.registry import consumer_named
 from django_outbox.contrib import prometheus
 from django_outbox.deliveries.destinations import store_consumers
@@ -53,7 +53,9 @@ from tests.support.plans import queries
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clinic", "topics")]
 
-ACKED_AS_ERASED = Ack(Processed.ERASED)
+
+def is_dead(disposition):
+    return isinstance(disposition, GiveUp) and disposition.cause == "erased"
 
 
 @on_every_database
@@ -93,12 +95,34 @@ def test_nothing_personal_is_enqueued_for_an_erased_person(topic):
             lambda: enqueue(topic, {**payload_of(ada), "born": Erased()}),
             lambda: enqueue_many([Event(topic, payload_of(each)) for each in (bob, ada)]),
         ):
-            with pytest.raises(SubjectErased):
+            with pytest.raises(SubjectErased, match="Pass None or leave the field out"):
                 write()
         enqueue(topic, {"uid": str(ada.uid)})
         with pytest.raises(InvalidPayload):
             enqueue(topic, {"name": "Nobody"})
     assert OutboxMessage.objects.get().payload == {"uid": str(ada.uid)}
+
+
+@on_every_database
+@pytest.mark.parametrize("encrypt_with", ["subject", "topic"])
+def test_an_event_with_empty_personal_fields_is_enqueued_for_an_erased_person(encrypt_with):
+    @event_type(TYPED, subject=("patient", "/uid"), index_by="/uid", encrypt_with=encrypt_with)
+    class Noted(pydantic.BaseModel):
+        uid: str
+        name: str | None = pydantic.Field(json_schema_extra=PERSONAL)
+
+    ada, bob = patient(), patient("Bob")
+    erase(f"patient:{ada.uid}")
+    of_ada, of_bob = (Noted(uid=str(each.uid), name=None) for each in (ada, bob))
+    with transaction.atomic():
+        first = enqueue(TYPED, of_ada)
+        enqueue(TYPED, of_ada, message_id=first.message_id, on_conflict="ignore")
+        enqueue_many(Event(TYPED, each) for each in (of_ada, of_bob))
+    rows = list(OutboxMessage.objects.filter(topic=TYPED).order_by("pk"))
+    names = [read_message(received(row)).payload["name"] for row in rows]
+    assert list(map(repr, names)) == ["<erased>", "<erased>", "None"]
+    assert [bool(row.index_tag) for row in rows] == [False, False, True]
+    assert all(row.size == byte_length(write_json(row.payload)) + 2 for row in rows)
 
 
 @pytest.mark.parametrize(
@@ -142,7 +166,7 @@ def test_markers_survive_an_upcaster():
 
 def store_name(message):
     Patient.objects.update(ward="changed")
-    Visit.objects.create(patient_id=message.payload["uid"], notes=message.payload["name"])
+    Visit.objects.create(patient_id=message.payload["uid"], notes=message.payload["name"].title())
 
 
 def store_text(message):
@@ -156,17 +180,17 @@ def store_in_plaintext(message):
 
 @on_every_database
 @pytest.mark.parametrize("handler", [store_name, store_text, store_in_plaintext])
-def test_a_handler_that_stores_data_is_rolled_back_and_acknowledged(handler):
+def test_a_handler_that_stores_data_is_rolled_back_and_dead_lettered(handler):
     ada = patient()
     message = received(admit(ada))
     destroy_key(ada)
     consumer(OWN, name="clinic.store")(handler)
-    assert deliver(consumer_named("clinic.store"), message) == ACKED_AS_ERASED
+    assert is_dead(deliver(consumer_named("clinic.store"), message))
     assert (Patient.objects.get().ward, Visit.objects.count()) == ("", 0)
-    assert deliver(consumer_named("clinic.store"), message) == Ack(Processed.DUPLICATE)
+    assert not ProcessedMessage.objects.exists()
 
 
-def test_the_metrics_count_the_message_as_erased():
+def test_the_metrics_count_the_message_as_failed():
     ada = patient()
     message = received(admit(ada))
     destroy_key(ada)
@@ -175,7 +199,7 @@ def test_the_metrics_count_the_message_as_erased():
     prometheus.install(registry)
     try:
         deliver(consumer_named("clinic.store"), message)
-        labels = {"consumer": "clinic.store", "outcome": "erased"}
+        labels = {"consumer": "clinic.store", "outcome": "failed"}
         assert registry.get_sample_value("django_outbox_consumed_total", labels) == 1
     finally:
         prometheus.uninstall(registry)
@@ -190,7 +214,7 @@ def test_a_dead_delivery_is_unreadable_when_it_is_requeued(outbox_settings):
         seen.append(repr(message.payload["name"]))
         if len(seen) == 1:
             raise RejectMessage("not now")
-        store_name(message)
+        Visit.objects.create(patient_id=message.payload["uid"], notes=message.payload["name"])
 
     store_consumers()
     ada = patient()
@@ -202,16 +226,17 @@ def test_a_dead_delivery_is_unreadable_when_it_is_requeued(outbox_settings):
     store_for().requeue(Delivery.objects.all())
     deliveries.consume("--skip-checks")
     assert seen == ["'Ada'", "<erased>"]
-    assert (deliveries.states("clinic.store")[0][0], Visit.objects.count()) == ("done", 0)
+    assert deliveries.states("clinic.store")[0][0] == "done"
+    assert isinstance(Visit.objects.get().notes, Erased)
 
 
-def test_a_consumer_without_a_transaction_acknowledges_too():
+def test_a_consumer_without_a_transaction_gets_a_dead_letter_too():
     ada = patient()
     message = received(admit(ada))
     destroy_key(ada)
     consumer(OWN, name="clinic.store", mode="seen")(store_in_plaintext)
-    assert deliver(consumer_named("clinic.store"), message) == ACKED_AS_ERASED
-    assert ProcessedMessage.objects.count() == 1
+    assert is_dead(deliver(consumer_named("clinic.store"), message))
+    assert ProcessedMessage.objects.count() == 0
 
 
 def test_the_rest_of_a_batch_is_handled():
@@ -220,8 +245,9 @@ def test_the_rest_of_a_batch_is_handled():
     destroy_key(people[1])
     consumer(OWN, name="clinic.store", batch=10)(lambda batch: [*map(store_name, batch)])
     handled = Ack(Processed.HANDLED)
-    dispositions = deliver_batch(consumer_named("clinic.store"), messages, in_order=True)
-    assert dispositions == [handled, ACKED_AS_ERASED, handled]
+    dispositions = deliver_batch(consumer_named("clinic.store"), messages)
+    assert dispositions[::2] == [handled, handled]
+    assert is_dead(dispositions[1])
     assert sorted(each.notes for each in Visit.objects.all()) == ["Ada", "Cem"]
 
 
@@ -308,7 +334,9 @@ def test_a_typed_consumer_gets_an_instance_with_markers(define, declared, kin):
     assert (type(event), event.day) == (kind, day)
     for each in (event.kin[0], event.by_id[1]):
         born, share = (each["born"], each["share"]) if kin is DictKin else (each.born, each.share)
-        assert (isinstance(each, type(one)), type(born), share) == (True, Erased, Decimal("0.5"))
+        assert isinstance(each, type(one))
+        assert isinstance(born, Erased)
+        assert share == Decimal("0.5")
     assert "<erased>" in repr(seen[0].payload)
 
 

@@ -196,9 +196,10 @@ def test_the_marker_is_false_and_empty_but_is_not_stored_in_plaintext():
     assert isinstance(
         Customer.objects.get(pk=Customer.objects.create(notes=marker).pk).notes, Erased
     )
+    ada = patient()
     for use in (
         lambda: Customer.objects.create(name=marker),
-        lambda: Patient.objects.create(name=of_message),
+        lambda: Patient(pk=ada.pk, uid=ada.uid, name=of_message).save(),
         lambda: Patient.objects.filter(email=marker).exists(),
     ):
         with pytest.raises(SubjectErased):

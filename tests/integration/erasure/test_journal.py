@@ -11,6 +11,7 @@ from django.db import OperationalError, connection, transaction
 
 from django_outbox.encryption import addresses, begin_anew, erase, erasure, is_erased
 from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.erasure.restored_keys import erasing
 from django_outbox.encryption.erasure.rotation import pending_erasures
 from django_outbox.encryption.exceptions import ErasureRefused, KeyDestroyed
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
@@ -221,7 +222,8 @@ def test_one_failing_erasure_does_not_stop_the_others():
 
     with receiving(erasure.subject_erased, fail), pytest.raises(CommandError, match="ZeroDivision"):
         run("outbox_erase", "--again")
-    assert names() == ["", "Bob", ""]
+    with erasing():  # Bob's key is refused otherwise.
+        assert names() == ["", "Bob", ""]
 
 
 def test_a_failing_commit_callback_does_not_keep_erasures_out_of_the_journal(tmp_path):

@@ -146,7 +146,8 @@ def test_the_action_needs_its_own_permission_and_a_confirmation(browse):
     browse().post(LIST, {**data, "erase": "yes"})
     client = browse("erase_subject")
     page = client.post(LIST, data).content.decode()
-    assert all(text in page for text in ("nurse:7", "clinic.Nurse.text", "Incoming webhooks"))
+    assert all(text in page for text in ("nurse:7", "clinic.Nurse.text", "Copies in plaintext"))
+    assert "Incoming webhooks" not in page  # None are stored.
     assert not is_erased("nurse:7")
     assert client.post(LIST, {**data, "erase": "yes"}).status_code == 200
     assert (is_erased("nurse:7"), is_erased("nurse:8")) == (True, False)

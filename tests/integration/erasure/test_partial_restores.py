@@ -255,6 +255,8 @@ def test_a_restore_does_not_repeat_a_purge_whose_keys_are_in_use_again(restored_
     restore()
     with pytest.raises(CommandError, match="outbox_reencrypt"):
         run("outbox_erase", "--again")
+    reencrypt_in_acme()
+    run("outbox_erase", "--again")
     assert Patient.objects.get().name == "Ada"
 
 

@@ -109,6 +109,8 @@ def test_the_first_erasure_of_a_process_includes_the_outbox(project: Project) ->
     project.run(MIGRATE, SAVE, result="None")
     erased, not_reached, places = project.run(
         "from django_outbox.encryption import erase, erasure",
+        "from django_outbox.models import OutboxMessage",
+        "OutboxMessage.objects.create(message_id='1' * 32, topic='a.b', payload={}, size=2)",
         "report = erase('customer:7')",
         result="[report.erased, report.not_reached, [*erasure.registered_places.by_name()]]",
     )

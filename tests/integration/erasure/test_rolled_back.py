@@ -1,20 +1,22 @@
-"""A message is skipped as erased only if the handler's own erasures are still in effect."""
+"""A handler that erases a person and then saves their data leaves a dead letter, on every way in."""
+
+from contextlib import suppress
 
 import pytest
 from celery import Celery
+from django.core.management import CommandError
 from django.db import transaction
 
 from django_outbox.consumers import consumer, process_once
 from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.batches import deliver_batch
-from django_outbox.consumers.celery import ConsumerTask
-from django_outbox.consumers.policy import Ack, Processed, RetryLater
+from django_outbox.consumers.policy import Ack, GiveUp
 from django_outbox.consumers.registry import consumer_named
+from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.django_tasks import non_atomic
 from django_outbox.django_tasks.running import register_consumer
-from django_outbox.encryption import erase, is_erased
-from django_outbox.exceptions import TransactionMisused
+from django_outbox.encryption import SubjectErased, erase, is_erased
 from django_outbox.models import ProcessedMessage
 from tests.integration.erasure.conftest import patient, subject
 from tests.integration.erasure.models import Patient
@@ -53,8 +55,8 @@ def delivered(handler, **options):
 def test_an_erasure_that_is_rolled_back_fails_the_attempt(handler):
     ada = patient()
     disposition = delivered(handler)
-    assert isinstance(disposition, RetryLater)
-    assert "erase()" in disposition.reason
+    assert isinstance(disposition, GiveUp)
+    assert disposition.cause == "erased"
     assert not is_erased(subject(ada))
     assert not ProcessedMessage.objects.exists()
 
@@ -62,18 +64,18 @@ def test_an_erasure_that_is_rolled_back_fails_the_attempt(handler):
 def test_it_fails_too_if_the_error_is_about_somebody_else():
     ada, bob = patient(), patient("Bob")
     erase(subject(bob))
-    assert isinstance(delivered(lambda _: (erase(subject(ada)), bob.save())), RetryLater)
+    assert isinstance(delivered(lambda _: (erase(subject(ada)), bob.save())), GiveUp)
 
 
-def test_without_a_transaction_the_erasure_stays_and_the_message_is_skipped():
+def test_without_a_transaction_the_erasure_stays_and_the_message_is_dead():
     ada = patient()
-    assert delivered(erase_and_save, mode="seen") == Ack(Processed.ERASED)
+    assert isinstance(delivered(erase_and_save, mode="seen"), GiveUp)
     assert is_erased(subject(ada))
 
 
 def test_the_handlers_own_transaction_counts_too():
     patient()
-    assert isinstance(delivered(transaction.atomic(erase_and_save), mode="seen"), RetryLater)
+    assert isinstance(delivered(transaction.atomic(erase_and_save), mode="seen"), GiveUp)
 
 
 def test_in_a_batch_only_that_message_fails():
@@ -86,7 +88,7 @@ def test_in_a_batch_only_that_message_fails():
             erase_and_save()
 
     dispositions = deliver_batch(consumer_named("close"), messages)
-    assert [type(each) for each in dispositions] == [Ack, RetryLater, Ack]
+    assert [type(each) for each in dispositions] == [Ack, GiveUp, Ack]
 
 
 @task
@@ -102,17 +104,18 @@ def close_account_in_own_transaction():
 
 
 @pytest.mark.parametrize("close", [close_account, close_account_in_own_transaction])
-def test_a_django_task_is_retried(close, settings, outbox_settings):
+def test_a_django_task_is_dead(close, settings, outbox_settings):
     settings.TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend"}}
     outbox_settings(**deliveries.SETTINGS, CONSUMERS={"BACKOFF_BASE": 10**6, "BACKOFF_CAP": 10**6})
     register_consumer()
     store_consumers()
     patient()
     result = close.enqueue()
-    deliveries.consume("--skip-checks")
+    with suppress(CommandError):
+        deliveries.consume("--skip-checks")
     result.refresh()
-    assert deliveries.states("django-tasks") == [("pending", 1)]
-    assert (result.status, result.errors[0].exception_class) == ("READY", TransactionMisused)
+    assert deliveries.states("django-tasks") == [("dead", 1)]
+    assert (result.status, result.errors[0].exception_class) == ("FAILED", SubjectErased)
 
 
 @pytest.mark.parametrize("options", [{}, {"autoretry_for": (Exception,)}])
@@ -124,5 +127,5 @@ def test_a_celery_task_fails(options):
     def close(message):
         erase_and_save()
 
-    assert isinstance(close.apply(({},)).result, TransactionMisused)
+    assert isinstance(close.apply(({},)).result, SubjectErased)
     assert not ProcessedMessage.objects.exists()

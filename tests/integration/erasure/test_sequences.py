@@ -48,7 +48,6 @@ from django_outbox.encryption.exceptions import (
 )
 from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.event_types.reading import read_message
-from django_outbox.exceptions import TransactionMisused
 from tests.integration.encryption.conftest import entry
 from tests.integration.erasure.conftest import OWN, SHARED, received, run
 from tests.support.aliases import point_default_at
@@ -233,14 +232,14 @@ class Clinic(RuleBasedStateMachine):
         message = Message(id=uuid4(), topic="account.closed", body="{}", source="/")
         try:
             process_once("closer", message, handler)
-        except (ErasureRefused, TransactionMisused, ZeroDivisionError):
+        except (ErasureRefused, SubjectErased, ZeroDivisionError):
             is_handled = False
         else:
             is_handled = True
         if then == "return":
             assert is_handled is not self.is_refused(uid)
         else:
-            assert is_handled is (then == "write" and uid in self.erased)
+            assert not is_handled
         if is_handled:
             self.erased.add(uid)
             self.expect_erasures()

@@ -16,6 +16,7 @@ from django.test import Client
 from django.urls import path
 
 from django_outbox import current_outbox, enqueue, using_outbox
+from django_outbox.consumers import process_once
 from django_outbox.encryption import (
     Erased,
     addresses,
@@ -36,6 +37,7 @@ from django_outbox.models import OutboxMessage
 from tests.integration.erasure.conftest import patient, receiving, run, subject
 from tests.integration.erasure.models import Patient
 from tests.support.celery_apps import no_app_stays  # noqa: F401 - a fixture
+from tests.support.messages import received
 from tests.support.tables import empty_tables
 
 pytestmark = pytest.mark.slow
@@ -276,3 +278,18 @@ def test_the_manuals_recipe_moves_a_customer_with_their_key_and_delayed_events(r
         assert Patient.objects.get().name == "Ada"
     erase(subject(ada))
     assert [SubjectKey.objects.using(each).get().wrapped for each in SHARDS] == ["", ""]
+
+
+def test_a_handler_may_erase_a_person_in_another_shard():
+    uid = uuid4()
+    row = patient_in(NORTH, uid)
+    written = []
+
+    def note(execute, sql, *arguments):
+        written.append(sql)
+        return execute(sql, *arguments)
+
+    with connections[NORTH].execute_wrapper(note):
+        process_once("erases", received(), lambda message: erase(subject(row)))
+    assert any(sql.startswith(f'UPDATE "{Patient._meta.db_table}"') for sql in written)
+    assert is_erased(subject(row))

@@ -13,7 +13,7 @@ from django.utils import timezone
 
 from django_outbox import enqueue
 from django_outbox.databases import database_for
-from django_outbox.encryption import keyring
+from django_outbox.encryption import IndexIncomplete, keyring
 from django_outbox.encryption.checks import check_fingerprints
 from django_outbox.encryption.exceptions import StillInUse
 from django_outbox.encryption.jwe import open_member, seal_member, wrap
@@ -354,7 +354,29 @@ def test_messages_are_indexed_again_after_the_normalisers_have_changed(database)
     pending, published = enqueued("AB-12").pk, enqueued("AB-12").pk
     OutboxMessage.objects.filter(pk=published).update(status=Status.PUBLISHED, published_at=Now())
     event_type(TOPIC, index_by="/person/tax_id", index_normalisers=["casefold"])(PersonRegistered)
-    assert found("ab-12") == set()
+    with pytest.raises(IndexIncomplete):
+        found("ab-12")
     call_command("outbox_reencrypt", "--index", "django_outbox", stdout=StringIO())
     assert found("ab-12") == {pending, published}
     assert PayloadSource().remaining(Task(index=True)) == 0
+
+
+def index_with(normaliser):
+    event_type(TOPIC, index_by="/person/tax_id", index_normalisers=[normaliser])(PersonRegistered)
+
+
+def test_a_message_with_the_tag_of_an_earlier_version_is_still_found(database):
+    name = "I\u015f\u0131l"
+    index_with("casefold@1")
+    old = enqueued(name).pk
+    index_with("casefold")
+    new = enqueued(name).pk
+    assert found(name) == {old, new}
+    assert found(name.upper()) == {new}
+
+
+def test_an_address_does_not_find_the_messages_of_a_similar_one(database):
+    index_with("email")
+    plain, sharp = enqueued("a@gross.example").pk, enqueued("a@groß.example").pk
+    assert found("a@gross.example") == {plain}
+    assert found("A@groß.example") == {sharp}

@@ -4,26 +4,30 @@ import json
 import os
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from functools import partial
 from io import StringIO
 from typing import Any
 from uuid import uuid4
 
+import kombu.serialization
 import msgspec
 import pydantic
 import pytest
 from celery.utils.saferepr import saferepr
 from django.db import transaction
+from django.http import JsonResponse
+from django.utils.module_loading import import_string
 
 from django_outbox import Message, enqueue
 from django_outbox.checks.settings import check_personal_members
 from django_outbox.consumers import Consumer, process_once
 from django_outbox.consumers.inbox import failure_of
-from django_outbox.encryption import reload_keyrings
+from django_outbox.encryption import Erased, reload_keyrings
 from django_outbox.encryption.checks import check_keyrings
 from django_outbox.encryption.exceptions import KeyringError, UnknownKey
-from django_outbox.encryption.jwe import exported_jwk, is_wrapper, seal_member, wrap
+from django_outbox.encryption.jwe import erased_member, exported_jwk, is_wrapper, seal_member, wrap
 from django_outbox.encryption.keys.keyrings import Key, Keyring, entry_of
-from django_outbox.event_types import event_type, upcasts
+from django_outbox.event_types import event_type, typed_message, upcasts
 from django_outbox.exceptions import InvalidPayload, InvalidReceivedPayload
 from django_outbox.models import OutboxMessage
 from tests.support.registries import forget_event_type, forget_upcaster
@@ -103,6 +107,7 @@ def test_without_the_key_the_handler_runs_and_the_member_stays_sealed(database, 
         lambda member: "Dear " + member,
         lambda member: member == "x",
         lambda member: member != "x",
+        lambda member: member == {"street": "x"},
         lambda member: "x" in member,
         lambda member: member["street"],
         lambda member: member.get("street"),
@@ -117,22 +122,38 @@ def test_reading_it_says_which_key_of_whom_is_missing(database, any_ring, read):
     assert "'2026a' belongs to '/billing'" in failure_of(error.value, "default").reason
 
 
-def test_the_payload_can_be_kept_whole(database, any_ring):
+def test_the_event_can_be_kept_whole(database, any_ring):
     message = received()
-    payload = handled(message)
-    assert json.loads(json.dumps(payload)) == json.loads(message.body) == payload
+    seen = []
+    process_once(Consumer(name="archive", handler=seen.append), message)
+    payload = seen[0].payload
+    assert json.loads(seen[0].body) == json.loads(message.body) == payload
     assert is_wrapper(payload["customer"])
     assert repr(deepcopy(payload)) == repr(payload)
+    assert "sealed under" in saferepr((payload,))
 
 
-def test_the_payload_can_be_written_to_a_file_and_given_to_a_celery_task(database, any_ring):
-    """Python's own encoder, and Celery's log of arguments, ask a dictionary for its length."""
-    message = received()
-    payload = handled(message)
-    json.dump(payload, file := StringIO())
-    assert json.loads(file.getvalue()) == json.loads(message.body)
-    assert json.loads(json.dumps(payload, indent=2)) == json.loads(message.body)
-    assert "$jwe" in saferepr((payload,))
+@pytest.mark.parametrize(
+    "write",
+    [
+        json.dumps,
+        partial(json.dumps, default=str),
+        partial(json.dump, fp=StringIO(), indent=2),
+        JsonResponse,
+        lambda payload: OutboxMessage.objects.update(payload=payload),
+        lambda payload: OutboxMessage.objects.update(payload=payload["customer"]),
+        lambda payload: import_string("rest_framework.renderers.JSONRenderer")().render(payload),
+        partial(kombu.serialization.dumps, serializer="json"),
+        msgspec.json.encode,
+        pydantic.TypeAdapter(Any).dump_json,
+        lambda payload: {**payload["customer"]},
+    ],
+)
+def test_a_sealed_member_is_not_written_as_ciphertext(database, settings, write):
+    settings.OUTBOX_ENCRYPTION = {}
+    payload = handled(received())
+    with pytest.raises(Exception, match=r"SealedMember|'/billing'"), transaction.atomic():
+        write(payload)
 
 
 def test_programs_that_open_members_themselves_find_the_token(database, settings):
@@ -159,7 +180,7 @@ class Copied:
 
 
 class CopiedByPydantic(pydantic.BaseModel):
-    anything: pydantic.JsonValue
+    anything: Any
 
 
 CopiedByMsgspec = msgspec.defstruct("CopiedByMsgspec", [("anything", dict)])
@@ -167,7 +188,6 @@ CopiedByMsgspec = msgspec.defstruct("CopiedByMsgspec", [("anything", dict)])
 
 @pytest.mark.parametrize("copied", [Copied, CopiedByPydantic, CopiedByMsgspec])
 def test_a_sealed_member_is_not_passed_on_within_an_instance(database, any_ring, copied):
-    """The classes make a plain dictionary of it."""
     event_type("invoice.copied")(copied)
     payload = handled(received())
     try:
@@ -179,6 +199,19 @@ def test_a_sealed_member_is_not_passed_on_within_an_instance(database, any_ring,
                 enqueue("invoice.copied", copied(anything=anything))
     finally:
         forget_event_type("invoice.copied", 1)
+
+
+def test_an_instance_holds_no_ciphertext_in_a_field_that_is_not_marked(database, settings):
+    settings.OUTBOX_ENCRYPTION = {}
+    seen = []
+    for fields in ([("number", str)], [("number", str), ("customer", dict)]):
+        forget_event_type(TOPIC, 1)
+        issued = event_type(TOPIC)(msgspec.defstruct("Issued", fields))
+        process_once(Consumer(name="reader", handler=seen.append), received())
+        if len(fields) == 1:
+            assert typed_message(seen[-1], issued).event.number == "A-1"
+    with pytest.raises(UnknownKey, match="'/billing'"):
+        typed_message(seen[-1], issued)
 
 
 def test_a_body_with_sealed_members_is_handed_on_as_the_same_event_alone(database, settings):
@@ -203,6 +236,18 @@ def test_a_topic_that_nobody_registered_here_is_no_other(database, settings, any
     assert handled(received(body=json.dumps(theirs))) == theirs
 
 
+def test_a_member_stays_sealed_beside_an_erased_one(database, settings):
+    forget_event_type(TOPIC, 1)
+    settings.OUTBOX_ENCRYPTION = {"TOPIC_KEYS": {TOPIC: EXPORTED}}
+    message = received(Keyring.of("default", [Key.of("2026b", os.urandom(32))]))
+    erased = erased_member(keyring=THEIRS, topic=TOPIC, message_id=message.id, pointer="/buyer")
+    body = json.dumps({**message.payload, "buyer": wrap(erased)})
+    payload = handled(replace(message, body=body))
+    assert isinstance(payload["buyer"], Erased)
+    with pytest.raises(UnknownKey):
+        str(payload["customer"])
+
+
 def test_an_imported_key_is_used_although_the_sender_has_our_source(
     database, settings, outbox_settings
 ):
@@ -210,6 +255,13 @@ def test_an_imported_key_is_used_although_the_sender_has_our_source(
     outbox_settings(SOURCE="/billing")
     settings.OUTBOX_ENCRYPTION = {"TOPIC_KEYS": {TOPIC: EXPORTED}}
     assert handled(received())["customer"] == PERSON
+
+
+def test_a_member_is_sealed_although_the_sender_has_our_source(database, outbox_settings):
+    forget_event_type(TOPIC, 1)
+    outbox_settings(SOURCE="/billing")
+    message = received()
+    assert "sealed under" in repr(handled(replace(message, event_id=str(message.id)))["customer"])
 
 
 def test_a_keyring_that_services_share_opens_no_topic_that_nobody_registered(database, settings):
@@ -375,6 +427,10 @@ def test_an_upcaster_may_move_a_sealed_member_and_not_read_it(database, settings
     schema = {**SCHEMA, "properties": properties, "required": ["number", "buyer"]}
     event_type(TOPIC, version=2)(type("Second", (), {"schema": schema}))
     upcasts(TOPIC, 1)(lambda old: {"number": old["number"], "buyer": old["customer"]})
+    assert "sealed under" in repr(handled(received())["buyer"])
+    forget_upcaster(TOPIC, 1)
+    second = msgspec.defstruct("Second", ["number", "buyer"])
+    upcasts(TOPIC, 1)(lambda old: second(old["number"], old["customer"]))
     assert "sealed under" in repr(handled(received())["buyer"])
     forget_upcaster(TOPIC, 1)
     upcasts(TOPIC, 1)(lambda old: {"number": old["number"], "buyer": old["customer"].title()})

@@ -333,8 +333,9 @@ class WithPartner(Contact):
     partner: Contact
 
 
-class WithCountry(Contact):
-    country: str
+class WithGreeting(Contact):
+    def greeting(self):
+        return f"Dear {self.name}"
 
 
 @pytest.mark.parametrize(
@@ -354,7 +355,7 @@ def test_an_unregistered_subclass_that_annotates_more_personal_fields_is_refused
         enqueued(definition(id=1, name=RARE, **more))
     assert RARE not in str(caught.value)
     assert not OutboxMessage.objects.exists()
-    enqueued(WithCountry(id=1, name=RARE, country="TR"))
+    enqueued(WithGreeting(id=1, name=RARE))
     assert RARE not in stored_text()
 
 

@@ -64,8 +64,8 @@ def test_ids_must_be_in_the_outboxs_database(configure, settings):
 @pytest.mark.parametrize(
     ("pattern", "expected"),
     [
-        ("strpie.#", {"W023"}),
-        ("stripe", {"W023"}),
+        ("strpie.#", {"E023"}),
+        ("stripe", {"E023"}),
         ("stripe.#", set()),
         ("#", set()),
         ("*.a", set()),

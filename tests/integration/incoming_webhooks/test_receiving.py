@@ -260,6 +260,18 @@ def test_a_new_consumer_can_be_given_earlier_webhooks(client):
     assert seen == ["1"]
 
 
+def test_a_web_process_stores_no_renamed_consumer_and_loses_no_webhook(client, outside_tests):
+    Destination.objects.create(
+        kind="consumer", name="former", patterns=["incoming-webhook.stripe.a"]
+    )
+    consumer("incoming-webhook.stripe.*", name="renamed")(print)
+    assert post_webhook(client, "/stripe/", "a", event_id="1").status_code == 200
+    client.raise_request_exception = False
+    assert post_webhook(client, "/stripe/", "b", event_id="2").status_code >= 500
+    run("outbox_relay", "--once")
+    assert Delivery.objects.get().destination == Destination.objects.get(kind="consumer")
+
+
 def test_ids_outlive_their_messages_and_are_then_pruned(client):
     post_webhook(client, "/stripe/", "a", event_id="1")
     assert ReceivedWebhook.objects.get().expires_at > timezone.now() + timedelta(days=30)

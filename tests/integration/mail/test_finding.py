@@ -13,10 +13,11 @@ from django.urls import reverse
 from django.utils import timezone
 
 from django_outbox import enqueue
-from django_outbox.encryption.exceptions import KeyringError
+from django_outbox.encryption.exceptions import IndexIncomplete, KeyringError
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.encryption.rotation import Task, reencrypt
 from django_outbox.mail import find_mail, forget_recipient
+from django_outbox.mail.recipients import normalised
 from django_outbox.operations.archive import ArchiveInUse
 from django_outbox.operations.personal_data.reencryption import PayloadSource
 from django_outbox.operations.prune import prune
@@ -150,6 +151,9 @@ def test_a_lost_index_key_holds_up_no_rotation(smtp, settings):
     send(ADA, BOB)
     keyrings = {"default": f"{NEW_KEY} {OLD_KEY}", "index": NEW_INDEX_KEY}
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS": keyrings}
+    for refused in (find_mail, forget_recipient):
+        with pytest.raises(IndexIncomplete):
+            refused(ADA)
     assert reencrypt(PayloadSource(), Task(index=True)).left == 0
     assert (rows.get().index_tag, rows.get().headers) == ("", {})
     assert relay().published == 1
@@ -208,3 +212,19 @@ def test_a_process_without_the_index_variable_refuses_to_forget(smtp, settings, 
     leave_out_index_keyring(settings, monkeypatch)
     with pytest.raises(KeyringError, match="OUTBOX_INDEX_KEYRING"):
         forget_recipient(ADA)
+
+
+def test_addresses_that_differ_in_a_sharp_s_are_kept_apart(smtp, database):
+    send("info@gross.example")
+    assert found("info@groß.example") == []
+    send("info@groß.example")
+    assert found("info@gross.example") == [0]
+    assert found("INFO@groß.example") == found("info@xn--gro-7ka.example") == [1]
+
+
+def test_mail_with_the_tag_of_the_looser_spelling_is_still_found(smtp, database, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("django_outbox.mail.recipients._indexed", normalised)
+        send("info@groß.example", BOB)
+    assert forget_recipient("info@groß.example") == 1
+    assert found("info@groß.example") == []

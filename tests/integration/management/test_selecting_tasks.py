@@ -7,17 +7,16 @@ from django.core.management import CommandError, call_command
 from django.db import transaction
 
 from django_outbox import enqueue
-from django_outbox.consumers.celery import ConsumerTask
+from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.exceptions import RejectMessage
-from django_outbox.models import Delivery, Pause, Status
+from django_outbox.models import Delivery, Pause
 from tests.support.celery_messages import call_of, send
 from tests.support.celery_shop import shop
 from tests.support.databases import on_postgresql_and_mysql
 from tests.support.dead_letters import give_up, move, plant
 from tests.support.durable_shop import durable
 from tests.support.publishing import make_message
-from tests.support.stored import stored
 
 pytestmark = pytest.mark.slow
 
@@ -72,16 +71,29 @@ def test_a_deleted_consumer_tasks_dead_deliveries_are_selected(failed, durable):
     assert dead_consumers() == {"books", "celery-tasks"}
 
 
-def test_task_and_topic_add_up_and_the_dry_run_says_so(failed):
-    stored(Status.DEAD, topic="sale.made")
-    filters, words = "--task shop.pay --topic sale.*", "task shop.pay or topic sale.*"
-    said = run(f"outbox_discard {filters} --dry-run")
-    assert f"Would discard 2 messages (dead, {words})" in said
-    assert "not included: 2 messages among the dead letters" in said
-    said = run(f"outbox_dead_letters --requeue {filters} --dry-run")
-    assert words in said
-    assert said.count("Would requeue 1 message") == 3
-    assert "Discarded 2 messages" in run(f"outbox_discard {filters}")
+@pytest.mark.parametrize(
+    "command",
+    [
+        "outbox_discard",
+        "outbox_requeue",
+        "outbox_replay",
+        "outbox_dead_letters --discard --reason x",
+    ],
+)
+def test_task_cannot_be_combined_with_topic(failed, command):
+    with pytest.raises(CommandError, match="--task cannot be combined with --topic"):
+        run(f"{command} --task shop.book --topic sale.*")
+    assert dead_consumers() == {"books", "shop.ship", "celery-tasks"}
+
+
+@pytest.mark.parametrize(
+    "command", ["outbox_discard --consumer", "outbox_dead_letters --discard --reason x --queue"]
+)
+def test_a_topic_narrows_the_dead_letters_of_one_consumer(failed, command):
+    run(f"{command} books --topic refund.*")
+    assert "books" in dead_consumers()
+    run(f"{command} books --topic sale.*")
+    assert dead_consumers() == {"shop.ship", "celery-tasks"}
 
 
 def test_every_named_task_is_paused_and_resumed(failed):
@@ -108,7 +120,7 @@ def test_a_tasks_dead_letters_are_selected_on_the_broker_and_in_the_table(plant,
     if is_moved:
         move(plant)
     discard = "outbox_dead_letters --discard --reason done"
-    assert "Would discard 5 " in run(f"{discard} --task shop_book --topic shop.* --dry-run")
+    assert "Would discard 2 " in run(f"{discard} --task shop_book --dry-run")
     assert "Discarded 2 " in run(f"{discard} --task shop.book")
     assert "Discarded 6 " in run(discard, task=tasks[1:])
 

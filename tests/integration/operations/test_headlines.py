@@ -48,20 +48,18 @@ def test_all_front_ends_say_why_the_relay_task_does_not_run(busy, cause):
         worker(**busy)
         deliver(number=busy.get("running", 0), **running(3))
     [check] = [it for it in check_operation(databases=["default"]) if it.id.endswith("W020")]
-    for text in (sentence(), health()["no_relay"], check.msg):
+    for text in (sentence(), health(whole_flow=False)["no_relay"], check.msg):
         assert cause in text
 
 
 def test_busy_workers_are_not_told_to_start_beat():
     worker(busy_for=3)
-    assert "beat" not in health()["no_relay"]
+    assert "beat" not in health(whole_flow=False)["no_relay"]
 
 
 @pytest.mark.parametrize("has_relay", [False, True])
 def test_the_consumer_that_occupies_the_workers_is_named(has_relay):
-    RelayProcess.objects.create(
-        name=BEAT_RELAY, seen_at=ago(0 if has_relay else 3), features="deliveries"
-    )
+    RelayProcess.objects.create(name=BEAT_RELAY, seen_at=ago(0 if has_relay else 3))
     worker(busy_for=200, busy_with={"quick": 2})
     deliver(**running(3))
     deliver(available_at=ago(2))
@@ -83,7 +81,7 @@ def test_workers_that_handle_a_backlog_too_slowly_are_overloaded_and_beat_is_not
     shop, report, options, is_overloaded
 ):
     shop.task(**options)(lambda message: None)
-    RelayProcess.objects.create(name=BEAT_RELAY, features="deliveries")
+    RelayProcess.objects.create(name=BEAT_RELAY)
     worker(**{"handled": 60, "recently_handled": 60, "last_result_ago": 0.1, **report})
     deliver(number=20, available_at=ago(2))
     [found] = [each for each in diagnose(collect_status()) if each.code == "consumer_behind"]
@@ -94,7 +92,7 @@ def test_a_long_tick_is_not_taken_for_a_stopped_beat(outbox_settings):
     outbox_settings(CELERY={"APP": "tests.support.celery_shop:app", "TICK": 600})
     worker()
     assert problems() == [("no_relay", "info", "")]
-    RelayProcess.objects.create(name=BEAT_RELAY, seen_at=ago(10), features="deliveries")
+    RelayProcess.objects.create(name=BEAT_RELAY, seen_at=ago(10))
     assert problems() == []
     deliver(available_at=ago(2))
     assert "TICK" in diagnose(collect_status())[0].advice

@@ -16,12 +16,12 @@ from django.utils import timezone
 from django_outbox.brokers.rabbitmq.subscription import Subscription
 from django_outbox.brokers.rabbitmq.topology import declare, read_topology
 from django_outbox.consumers import consumer
-from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.registry import isolated_registry
+from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.exceptions import NoQueueOfConsumer, ReplayStopped
 from django_outbox.messages.amqp import from_amqp
 from django_outbox.messages.routing import Kind
-from django_outbox.models import AuditEntry, OutboxMessage, Status
+from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.messages.replay_to_consumer import replay_to_consumer
 from django_outbox.operations.messages.selection import every_message
 from tests.support.databases import on_every_database
@@ -131,30 +131,21 @@ def test_a_dry_run_promises_no_call_of_a_task_to_a_consumer(
 
 
 @on_every_database
-def test_a_replay_after_a_restore_lists_the_earlier_replays_to_that_queue(
+def test_a_replay_after_a_loss_includes_what_an_earlier_one_has_sent_to_that_queue(
     database, plant, outbox_settings
 ):
-    def warned_of(*arguments):
-        lines = run("outbox_replay", "--since", "1h", "--dry-run", *arguments).splitlines()
-        return [line.partition("Z: ")[2] for line in lines if "only to" in line]
+    def recent(*arguments):
+        return run("outbox_replay", "--since", "1h", "--dry-run", *arguments)
 
     outbox_settings(**plant.outbox)
     long_ago = timezone.now() - timedelta(hours=5)
     stored(Status.PUBLISHED, topic="invoice.issued", created_at=long_ago, published_at=long_ago)
-    run("outbox_replay", "--topic", "invoice.paid", "--new-consumer", plant.queue)
-    assert warned_of() == []  # That replay has sent nothing.
+    assert "Nothing to replay" in recent()
 
     run("outbox_replay", "--topic", "invoice.issued", "--new-consumer", plant.queue)
     received(plant, 1)
-    [listed] = warned_of()
-    assert "invoice.issued" in listed
-    assert warned_of("--consumer", plant.queue) == [listed]
-    declare_consumer()
-    assert warned_of("--consumer", "ledger") == []
-
-    AuditEntry.objects.update(updated_at=long_ago)
-    run("outbox_replay", "--all", "--new-consumer", "ledger")  # Its inbox is in this project.
-    assert warned_of() == []
+    assert "Would replay 1 " in recent()
+    assert "Would replay 1 " in recent("--consumer", plant.queue)
 
 
 @pytest.mark.slow

@@ -14,6 +14,7 @@ from django_outbox.models import (
     ConsumerProcess,
     Delivery,
     Destination,
+    OutboxMessage,
     RelayProcess,
     Status,
 )
@@ -46,7 +47,7 @@ def billing(database, settings, monkeypatch):
 
 def relay(name="relay:1", down=()):
     breakers = {alias: {"reason": REFUSED} for alias in down}
-    RelayProcess.objects.create(name=name, features="deliveries", breakers=breakers)
+    RelayProcess.objects.create(name=name, breakers=breakers)
 
 
 def wait_for(*publishers):
@@ -287,3 +288,14 @@ def test_the_dashboard_leaves_out_what_says_nothing(browse):
     assert "Published per minute" in page
     assert "<dt>Publisher replies</dt>" in page
     assert "Publisher invoices" not in page
+
+
+@pytest.mark.parametrize(("topic", "is_late"), [("invoice.issued", True), ("page.viewed", False)])
+def test_a_returned_event_is_too_old_only_if_send_to_names_its_queue(settings, topic, is_late):
+    celery = {"APP": f"{__name__}:app", "SEND_TO": {"ledger": ["invoice.*"]}}
+    settings.OUTBOX = {"SOURCE": "/shop", "CELERY": celery}
+    relay()
+    failed = {"attempts": 2, "last_cause": "returned", "last_error": "no queue"}
+    stored(available_at=ago(-1), **failed)
+    OutboxMessage.objects.update(topic=topic, created_at=ago(60))
+    assert ("too_old" in {each.code for each in diagnose(status())}) is is_late

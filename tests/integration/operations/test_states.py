@@ -45,12 +45,12 @@ def test_a_message_is_blocked_while_another_of_its_aggregate_is_tried(database):
     assert set(OutboxMessage.objects.blocked()) == set(behind)
 
 
-def test_a_dead_message_blocks_where_its_route_says_so(database, outbox_settings):
+def test_a_dead_message_blocks_unless_its_route_lets_others_pass(database, outbox_settings):
     stored(Status.DEAD, aggregate=A)
     behind = stored(aggregate=A)
-    assert not OutboxMessage.objects.blocked().exists()
-    outbox_settings(ROUTES=[("invoice.*", {"on_dead": "block"})])
     assert list(OutboxMessage.objects.blocked()) == [behind]
+    outbox_settings(ROUTES=[("invoice.*", {"on_dead": "pass"})])
+    assert not OutboxMessage.objects.blocked().exists()
 
 
 def test_nothing_is_blocked_where_order_is_not_kept(database, outbox_settings):
@@ -64,8 +64,8 @@ def test_blocked_is_what_a_claim_leaves(database, outbox_settings):
     outbox_settings(
         ROUTES=[
             ("audit.#", {"ordering": "none"}),
-            ("invoice.*", {"on_dead": "block"}),
-            ("#", {}),
+            ("invoice.*", {}),
+            ("#", {"on_dead": "pass"}),
         ]
     )
     lapsed(aggregate=A)

@@ -149,12 +149,12 @@ def test_a_killed_process_is_missing_until_it_is_replaced_but_a_stopped_one_is_n
     assert problems() == []
 
 
-def test_the_health_view_reports_consumers_only_on_request_and_names_no_host_or_error():
+def test_the_health_view_reports_consumers_and_names_no_host_or_error():
     deliver(status="dead")
     process("secret-host:1", recently_failed=5, streak=5, error="secret error")
-    assert health() == {}
-    assert list(health(whole_flow=True)) == ["consumer_failing"]
-    assert list(health(whole_flow=True, max_dead=0)) == ["consumer_failing", "dead_letters"]
+    assert health(whole_flow=False) == {}
+    assert list(health(max_dead=None)) == ["consumer_failing"]
+    assert list(health()) == ["consumer_failing", "dead_letters"]
     assert "secret" not in str(health(whole_flow=True))
 
 
@@ -237,7 +237,6 @@ def test_a_delivery_that_one_of_several_publishers_keeps_refusing_fails_the_heal
         ROUTES=[("#", {"publisher": ["default", "other"]})],
         BACKOFF_BASE=60,
     )
-    RelayProcess.objects.update(features="deliveries pauses")
     make("pending")
     Relay().drain()
     refused = Delivery.objects.filter(status="pending")

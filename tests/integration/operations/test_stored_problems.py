@@ -54,7 +54,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 def project(database, outbox_settings):
     """Limits that are so long that the speed of the machine does not matter."""
     outbox_settings(ALERT_LAG=10 * MINUTE, ALERT_AGE=30 * MINUTE)
-    RelayProcess.objects.create(name="relay:1", features="deliveries pauses")
+    RelayProcess.objects.create(name="relay:1")
     with isolated_registry():
         yield
 

@@ -1,5 +1,7 @@
 """The admin pages for endpoints and attempts."""
 
+import re
+
 import pytest
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission, User
@@ -59,6 +61,39 @@ def test_an_endpoint_is_added_changed_and_deleted(database, receiver, monkeypatc
     client.post(page("endpoint_delete", made.pk), {"post": "yes"})
     assert [each.objects.count() for each in (Endpoint, Destination, Attempt)] == [0, 0, 0]
     assert "private" not in str(list(LogEntry.objects.values()))
+
+
+def test_reading_a_response_needs_a_permission_and_is_audited(endpoint):
+    endpoint()
+    place()
+    assert send() == 1
+    Attempt.objects.update(response="Lovelace is unknown")
+    address = page("attempt_change", Attempt.objects.get().pk)
+    entries = AuditEntry.objects.filter(action="webhooks.response")
+    assert "Lovelace" not in staff("view_attempt").get(address).text
+    assert not entries.exists()
+    assert "Lovelace" in staff("view_attempt", "reveal_endpoint").get(address).text
+    assert entries.count() == 1
+
+
+def test_a_page_that_was_open_does_not_undo_the_changes_of_others(endpoint, receiver):
+    made = endpoint(topics=["order.*", "person.added"], personal_fields=["/email"], ordered=True)
+    client = staff()
+    address = page("endpoint_change", made.pk)
+    html = client.get(address).text
+    hidden = re.findall(r'name="initial-(\w+)"(?: value="([^"]*)")?', html)
+    shown = {prefix + name: value for name, value in hidden for prefix in ("", "initial-")}
+    changes = {
+        "url": receiver.url("/new"),
+        "topics": ["#"],
+        "personal_fields": [],
+        "ordered": False,
+    }
+    webhooks.update_endpoint(made, **changes)
+    assert client.post(address, {**shown, "description": "new"}).status_code == 302
+    made.refresh_from_db()
+    assert made.description == "new"
+    assert {name: getattr(made, name) for name in changes} == changes
 
 
 def test_the_model_of_the_owner_is_chosen_once(database, receiver, model_owners):

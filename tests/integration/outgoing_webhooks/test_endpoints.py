@@ -12,13 +12,14 @@ import pytest
 from django.contrib.auth.models import Group, Permission, User
 from django.core.exceptions import ValidationError
 from django.core.management import call_command
-from django.db import connection, transaction
+from django.db import DatabaseError, connection, transaction
 from django.utils.functional import SimpleLazyObject
 
-from django_outbox import Replace, Unique, cancel, webhooks
+from django_outbox import Replace, Unique, cancel, enqueue, webhooks
 from django_outbox.event_types.registry import InvalidEventType, event_type, find_event_type
 from django_outbox.models import Destination, OutboxMessage
 from django_outbox.relay.loop import Relay
+from django_outbox.testing import Outbox
 from django_outbox.webhooks.checks import check_setup
 from django_outbox.webhooks.models import Endpoint
 from django_outbox.webhooks.outgoing.checks import (
@@ -26,6 +27,7 @@ from django_outbox.webhooks.outgoing.checks import (
     check_endpoints,
     check_sending,
 )
+from django_outbox.webhooks.outgoing.publisher import store_declarations
 from tests.support.databases import on_every_database
 from tests.support.registries import forget_event_type, forget_webhook_event
 from tests.support.tenants import HOOK, tenant
@@ -119,22 +121,130 @@ def test_the_owner_model_must_be_the_model_of_a_field(owner, model):
         webhooks.webhook_event(owner=owner, owner_model=model)(definition)
 
 
-def test_plain_ids_from_different_fields_get_a_warning():
+def test_plain_ids_from_different_fields_are_refused():
     definition = find_event_type("order.paid", 1).definition
     webhooks.webhook_event(owner="/n")(definition)
-    assert ids(check_sending()) == ["W006"]
+    assert ids(check_sending()) == ["E006"]
     webhooks.webhook_event(owner="/n", owner_model=User)(definition)
     assert check_sending() == []
 
 
-def test_a_newer_version_without_the_decorator_gets_a_warning():
+@pytest.mark.parametrize(
+    ("topic", "owner", "schema", "expected"),
+    [
+        ("loan.refused", "/account_id", {}, []),
+        ("loan.refused", "/accountId", {}, []),
+        ("loan.refused", "/loan/account/id", {}, []),
+        ("account.closed", "/id", {}, []),
+        ("user.joined", "/id", {}, ["E006"]),
+        ("loan.refused", "/bank_account_id", {}, ["E006"]),
+        ("loan.refused", "/user_id", {"type": "string", "format": "uuid"}, []),
+    ],
+)
+def test_only_plain_ids_that_may_collide_are_refused(topic, owner, schema, expected):
+    for step in reversed(owner.split("/")[1:]):
+        schema = {"type": "object", "properties": {step: schema}}
+    webhooks.webhook_event(owner=owner)(event_type(topic)(type("Event", (), {"schema": schema})))
+    try:
+        assert [each.id[-4:] for each in check_sending() if each.is_serious()] == expected
+    finally:
+        forget_event_type(topic, 1)
+        forget_webhook_event(topic, 1)
+
+
+def test_an_event_waits_for_an_endpoint_that_lacks_the_new_owner_model(endpoint):
+    endpoint(owner=7)
+    for topic in webhooks.webhook_topics():
+        definition = find_event_type(topic, 1).definition
+        webhooks.webhook_event(owner="/account", owner_model=User)(definition)
+    place(account=7)
+    assert send() == 0
+    assert "set its Endpoint.owner_model" in OutboxMessage.objects.get().last_error
+    Endpoint.objects.update(owner_model="auth.User")
+    Outbox().make_due()
+    assert send() == 0
+    assert "run migrate" in OutboxMessage.objects.get().last_error
+    store_declarations(using="default")  # As at the end of migrate.
+    assert Endpoint.objects.get().owner_model == "auth.user"
+    Outbox().make_due()
+    assert send() == 1
+
+
+@on_every_database
+@pytest.mark.parametrize("was_plain", [True, False])
+def test_beside_a_plain_kind_of_owner_only_a_former_receiver_needs_the_model(endpoint, was_plain):
+    endpoint(owner=7, topics=["order.*"])
+    if was_plain:
+        place(account=7)
+        assert send() == 1
+    definition = find_event_type("order.placed", 1).definition
+    webhooks.webhook_event(owner="/account", owner_model=User)(definition)
+    place(account=7)
+    with transaction.atomic():
+        enqueue("order.paid", {"account": 7, "n": 1})
+    assert send() == (0 if was_plain else 1)
+    waiting = OutboxMessage.objects.filter(last_error__contains="Endpoint.owner_model")
+    assert waiting.count() == (2 if was_plain else 0)
+
+
+@on_every_database
+@pytest.mark.parametrize("origin", ["created", "loaded", "deferred", "refreshed", "rotated"])
+def test_saving_does_not_undo_the_changes_of_others(endpoint, origin):
+    stale = endpoint(personal_fields=["/email"])
+    if origin == "loaded":
+        stale = Endpoint.objects.get()
+    elif origin == "deferred":
+        stale = Endpoint.objects.defer("secret").get()
+        assert stale.secret
+    elif origin == "refreshed":
+        webhooks.rotate_secret(Endpoint.objects.get())
+        stale.refresh_from_db()
+    elif origin == "rotated":
+        webhooks.rotate_secret(stale)
+    stale.max_concurrency = 2
+    stale.save()
+    other = Endpoint.objects.get()
+    secret = webhooks.rotate_secret(other, overlap=timedelta(0))
+    webhooks.update_endpoint(other, personal_fields=[], max_concurrency=3)
+    webhooks.disable_endpoint(other)
+    Endpoint.objects.update(failures=4)
+    stale.description = "new"
+    stale.topics.append("order.*")
+    stale.save()
+    row = Endpoint.objects.get()
+    assert (row.secret, row.old_secrets, row.personal_fields) == (secret, [], [])
+    assert (row.state, row.failures, row.max_concurrency) == ("disabled", 4, 3)
+    assert (row.description, row.topics) == ("new", ["#", "order.*"])
+    assert row.revision == other.revision + 1
+
+
+def test_a_change_is_saved_again_after_a_rollback(endpoint):
+    made = endpoint()
+    made.description = "new"
+    with transaction.atomic():
+        made.save()
+        transaction.set_rollback(True)
+    made.save()
+    assert Endpoint.objects.get().description == "new"
+
+
+def test_saving_does_not_bring_a_deleted_endpoint_back(endpoint):
+    made = endpoint()
+    webhooks.delete_endpoint(made)
+    made.description = "new"
+    with pytest.raises(DatabaseError):
+        made.save()
+    assert not Endpoint.objects.exists()
+
+
+def test_a_newer_version_without_the_decorator_is_refused():
     definition = event_type("order.paid", version=2)(
         type("V2", (), {"schema": find_event_type("order.paid", 1).definition.schema})
     )
     try:
-        assert ids(check_sending()) == ["W007"]
+        assert ids(check_sending()) == ["E007"]
         webhooks.webhook_event(owner="/account", owner_model=User)(definition)
-        assert ids(check_sending()) == ["W010"]
+        assert ids(check_sending()) == ["E010"]
         webhooks.webhook_event(owner="/account")(definition)
         assert check_sending() == []
     finally:
@@ -300,7 +410,7 @@ def test_the_checks_find_what_would_keep_webhooks_from_being_sent(
         type("Router", (), {"allow_migrate": lambda _, db, app, **kw: app == "django_outbox"})()
     ]
     with event_types(with_tenant=True):
-        assert ids(check_sending()) == ["E003", "E004", "W001", "W002", "W005"]
+        assert ids(check_sending()) == ["E003", "E004", "E005", "W002", "W005"]
         assert check_address_policy() == []
 
 

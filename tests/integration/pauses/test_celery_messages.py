@@ -100,7 +100,7 @@ def test_a_pause_that_holds_stored_events_is_not_said_to_have_no_effect():
 
 def test_the_workers_of_a_received_queue_are_not_blamed_for_a_pause():
     assert "in the project that sends them" in ignored_on_queue("invoices").advice
-    assert "Stop or upgrade" in ignored_on_queue("stock").advice
+    assert "Stop it" in ignored_on_queue("stock").advice
 
 
 def test_the_pause_of_a_topic_warns_of_the_received_queues():
@@ -151,7 +151,7 @@ def test_a_stored_pause_is_reported_as_ignored_and_can_be_resumed():
     assert codes() == {"pause_ignored"}
     call_command("outbox_pause", stdout=(output := StringIO()))
     assert "has no effect" in output.getvalue()
-    call_command("outbox_resume", "--task", "ledger.book", stdout=StringIO())
+    call_command("outbox_resume", "--task", "ledger.book", "--by", "ada", stdout=StringIO())
     assert not codes()
 
 

@@ -12,12 +12,12 @@ from django.urls import reverse
 
 from django_outbox.contrib.prometheus.gauges import gauges
 from django_outbox.exceptions import PauseRefused
-from django_outbox.models import AuditEntry, OutboxMessage, Pause, RelayProcess
+from django_outbox.models import AuditEntry, OutboxMessage, Pause
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.pauses import active_pauses, pause
 from django_outbox.relay.loop import Relay
-from tests.integration.admin.conftest import make
+from tests.integration.admin.conftest import LIST, hidden
 from tests.support.deliveries import send
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
@@ -95,7 +95,9 @@ def test_the_commands_pause_list_and_resume():
     [shown] = json.loads(command("outbox_stats", "--json")[0])["pauses"]
     assert (shown["kind"], shown["name"], shown["reason"]) == ("topic", "order.#", "new prices")
     assert "order.#" in command("outbox_resume", "--topic", "order.placed")[0]
-    command("outbox_resume", "--topic", "order.#", "--by", "bob")
+    with pytest.raises(CommandError, match=r"\(new prices\).*--paused-by"):
+        command("outbox_resume", "--topic", "order.#", "--by", "bob")
+    command("outbox_resume", "--topic", "order.#", "--by", "bob", "--paused-by", stored.paused_by)
     assert active_pauses() == []
     assert list(AuditEntry.objects.order_by("id").values_list("action", "actor", "count")) == [
         ("pause", stored.paused_by, 1),
@@ -104,14 +106,46 @@ def test_the_commands_pause_list_and_resume():
     ]
 
 
-def test_an_older_relay_is_reported():
-    Relay().drain()
-    make("published", topic="order.placed")
-    assert command("outbox_pause", "--topic", "order.#", "--reason", "why")[1] == ""
-    RelayProcess.objects.create(name="old-host:1")
-    assert "old-host:1" in command("outbox_pause", "--topic", "order.#", "--reason", "why")[1]
-    found = {each.code: each for each in diagnose(collect_status())}
-    assert found["pause_ignored"].details == "old-host:1"
+def test_under_one_account_a_pause_is_shortened_only_with_the_same_reason():
+    target = ("outbox_pause", "--topic", "order.#")
+    command(*target, "--reason", "wrong prices")
+    assert "(wrong prices)" in command(*target, "--reason", "a deployment", "--for", "1m")[0]
+    assert [each.ends_at is None for each in active_pauses()] == [True, False]
+    command(*target, "--reason", "wrong prices", "--for", "1h")
+    assert [each.ends_at is None for each in active_pauses()] == [False, False]
+
+
+def test_under_one_account_a_resume_ends_only_the_pause_with_its_reason():
+    target = ("--topic", "order.#")
+    command("outbox_pause", *target, "--reason", "a deployment", "--for", "10m")
+    command("outbox_pause", *target, "--reason", "wrong prices")
+    with pytest.raises(CommandError, match=r"\(wrong prices\).*--reason"):
+        command("outbox_resume", *target)
+    command("outbox_resume", *target, "--reason", "a deployment")
+    assert [each.reason for each in active_pauses()] == ["wrong prices"]
+
+
+def test_a_pause_in_the_admin_keeps_and_shows_that_of_another_operator():
+    earlier = pause(topic="order.#", **WHO)
+    form = {"kind": "topic", "name": "order.#", "reason": "a deployment", "minutes": 1}
+    answer = operator("operate_pause").post(page("new"), form, follow=True)
+    assert "stays paused by ada" in answer.text
+    assert earlier in active_pauses()
+
+
+def test_a_resume_form_ends_only_the_pauses_that_it_has_shown():
+    client = operator("operate_pause", "view_outboxmessage")
+    address = f"{LIST}selected/resume/"
+    topic = "django-task.*.shop.pay"
+    Pause.objects.create(kind="topic", name=topic, paused_by="ada", reason="old prices")
+    shown = client.post(address, {"selected": "task:shop.pay"})
+    assert "old prices" in shown.text
+    newer = Pause.objects.create(kind="topic", name=topic, paused_by="bob", reason="fraud")
+    answer = client.post(address, hidden(shown), follow=True)
+    assert active_pauses() == [newer]
+    assert "stays paused by bob" in answer.text
+    client.post(address, hidden(shown))
+    assert active_pauses() == [newer]
 
 
 def test_who_and_why_stay_out_of_public_texts_and_metrics():

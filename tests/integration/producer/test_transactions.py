@@ -15,7 +15,7 @@ from django.test import Client, override_settings
 from django.urls import path
 
 from django_outbox import Event, enqueue, enqueue_many
-from django_outbox.exceptions import NotInTransaction
+from django_outbox.exceptions import NotInTransaction, WrongDatabase
 from django_outbox.models import OutboxMessage
 from tests.support.databases import on_every_database, on_postgresql
 from tests.support.transactions import managed_by_hand
@@ -257,7 +257,7 @@ def routed(database, django_db_blocker):
 
 @on_postgresql
 def test_the_transaction_must_be_that_of_the_routed_database(routed):
-    with transaction.atomic(), pytest.raises(NotInTransaction, match="'sqlite'"):
+    with transaction.atomic(), pytest.raises(WrongDatabase, match="'sqlite'"):
         enqueue("invoice.issued", {})
     with transaction.atomic(using="sqlite"):
         issue()
@@ -273,7 +273,7 @@ def test_the_database_setting_chooses_the_outboxs_database_if_no_router_does(
     database, outbox_settings
 ):
     outbox_settings(DATABASE="sqlite")
-    with transaction.atomic(), pytest.raises(NotInTransaction, match="'sqlite'"):
+    with transaction.atomic(), pytest.raises(WrongDatabase, match="'sqlite'"):
         enqueue("invoice.issued", {})
     with transaction.atomic(using="sqlite"):
         written = enqueue("invoice.issued", {})

@@ -32,7 +32,7 @@ from kombu.transport.native_delayed_delivery import (
 
 from django_outbox import conf, enqueue
 from django_outbox.brokers.rabbitmq.subscription import Subscription
-from django_outbox.contrib.celery import send_through_outbox, use_topology_queues
+from django_outbox.contrib.celery import send_through_outbox
 from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption.jwe import WRAPPER
@@ -52,6 +52,7 @@ from tests.support.key_service import key_provider_down
 from tests.support.plants import Plant
 from tests.support.rabbitmq import Broker, Node
 from tests.support.stories import page_of
+from tests.support.threads import wait_until
 from tests.support.workers import Workers, workers
 from tests.transports.callsapp import make_app
 
@@ -108,8 +109,12 @@ def test_every_kind_of_call_inside_a_transaction_is_run_after_its_commit(app: An
         }
         sent = OutboxMessage.objects.count()
         assert sent == 12
-    while OutboxMessage.objects.pending().exists():
-        relay()
+
+    def have_all_run() -> bool:
+        relay()  # The worker stores the next steps of the chain and the chord.
+        return all(result.ready() for result, _ in found.values())
+
+    wait_until(have_all_run, "all calls have run", patience=PATIENCE)
     for kind, (result, value) in found.items():
         assert result.get(timeout=PATIENCE) == value, kind
 
@@ -141,6 +146,9 @@ def test_a_setting_against_calls_outside_of_transactions_lets_workers_tell_of_ki
     app = make_app(rabbitmq.url, queue, results)
     told = app.tasks["calls.total"].si([20, 3]).set(task_id=uuid4().hex)
     app.tasks["calls.sleep"].apply_async((PATIENCE,), time_limit=1, link_error=told)
+    relay()
+    wait_until(lambda: len(calls_in_table()) > 1, "the error callback is stored")
+    relay()
     assert app.AsyncResult(told.options["task_id"]).get(timeout=PATIENCE) == 23
 
 
@@ -166,8 +174,12 @@ def app_on(database: Database) -> Callable[..., Any]:
     indirect=["database"],
 )
 def test_the_worker_gets_the_message_that_celery_would_have_sent(
-    rabbitmq: Broker, app_on: Callable[..., Any], protocol: int
+    rabbitmq: Broker,
+    app_on: Callable[..., Any],
+    protocol: int,
+    outbox_settings: Callable[..., None],
 ) -> None:
+    outbox_settings(CELERY={"OUTSIDE_TRANSACTION": "send"})
     queue = rabbitmq.queue(rabbitmq.exchange(), "calls")
     app = app_on(rabbitmq.url, queue, task_protocol=protocol)
     add = app.tasks["calls.add"]
@@ -478,13 +490,13 @@ def test_outside_of_a_transaction_a_setting_chooses(
 ) -> None:
     app = app_on(broker_connection_retry=False, task_publish_retry=False)
     add = app.tasks["calls.add"]
-    with pytest.raises(OperationalError):  # Celery's own way needs the broker
-        add.delay(1, 2)
-    outbox_settings(CELERY={"OUTSIDE_TRANSACTION": "enqueue"})
     add.delay(1, 2)
     with transaction.atomic():
         transaction.on_commit(lambda: add.delay(3, 4))
     assert len(calls_in_table()) == 2
+    outbox_settings(CELERY={"OUTSIDE_TRANSACTION": "send"})
+    with pytest.raises(OperationalError):  # Celery's own way needs the broker
+        add.delay(1, 2)
     outbox_settings(CELERY={"OUTSIDE_TRANSACTION": "error"})
     with pytest.raises(NotInTransaction, match=r"celery-task\.calls\.add"):
         add.delay(1, 2)
@@ -665,20 +677,6 @@ def test_what_rabbitmq_was_to_delay_waits_in_the_table(
     OutboxMessage.objects.update(available_at=DatabaseNow())
     relay()
     assert len(rabbitmq.take(exchange)) == 1
-
-
-def test_celery_is_told_the_queues_of_the_topology(
-    app_on: Callable[..., Any], outbox_settings: Callable[..., None]
-) -> None:
-    outbox_settings(TOPOLOGY={"URL": NOBODY, "QUEUES": {"ledger": {}, "old": {"TYPE": "classic"}}})
-    app = Celery("told", broker=NOBODY, set_as_current=False)
-    use_topology_queues(app, default="ledger")
-    queues = app.amqp.queues
-    assert {name: each.queue_arguments["x-queue-type"] for name, each in queues.items()} == {
-        "ledger": "quorum",
-        "old": "classic",
-    }
-    assert app.amqp.default_queue.name == "ledger"
 
 
 class Traced(Observer):

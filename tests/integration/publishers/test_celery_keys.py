@@ -107,9 +107,10 @@ def test_a_call_that_replaces_an_expiring_one_is_not_due_later(add):
 
 
 def test_reencryption_covers_a_call_from_before_seal(add, outbox_settings):
+    outbox_settings(CELERY={"SEAL": False})
     call = send_with_key(add.s(1, 1), Unique("k"))
     assert reencrypt(PayloadSource(), Task()).changed == 0
-    outbox_settings(CELERY={"SEAL": True})
+    outbox_settings(CELERY={})
     assert reencrypt(PayloadSource(), Task()).changed == 1
     assert PayloadSource().census("default").kids == {"2026a": 1}
     assert [each["id"] for each in sent(add)] == [call.result.id]

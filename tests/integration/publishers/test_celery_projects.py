@@ -16,9 +16,8 @@ from django.db import transaction
 from prometheus_client import CollectorRegistry
 
 from django_outbox.brokers.celery import state
-from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.contrib import prometheus
-from django_outbox.contrib.celery import OutboxCelery, OutboxTask, send_through_outbox
+from django_outbox.contrib.celery import ConsumerTask, OutboxCelery, OutboxTask, send_through_outbox
 from django_outbox.durable.calls import bypass, once
 from django_outbox.models import OutboxMessage
 from tests.support.celery_apps import no_app_stays
@@ -151,7 +150,7 @@ def test_beat_may_call_outside_a_transaction(outbox_settings, monkeypatch):
     task = make_task(make_app())
     signals.beat_init.send(sender=None)
     task.delay()
-    assert sent(task.app) == ["shop.mail"]
+    assert (sent(task.app), OutboxMessage.objects.count()) == ([], 1)
 
 
 @pytest.fixture
@@ -173,7 +172,7 @@ def bypassed(monkeypatch):
 def test_bypassing_calls_are_counted_and_the_first_of_each_task_is_logged(
     bypassed, caplog, outbox_settings
 ):
-    outbox_settings(CELERY={"EXCLUDE": ["shop.report"]})
+    outbox_settings(CELERY={"EXCLUDE": ["shop.report"], "OUTSIDE_TRANSACTION": "send"})
     app = make_app()
     mail, report = make_task(app), make_task(app, "shop.report")
     with caplog.at_level(logging.INFO, "django_outbox"), transaction.atomic():
@@ -185,12 +184,13 @@ def test_bypassing_calls_are_counted_and_the_first_of_each_task_is_logged(
     logged = [each for each in caplog.records if getattr(each, "event", "") == "task_bypassed"]
     assert [(each.task, each.levelname) for each in logged] == [
         ("shop.report", "INFO"),
-        ("shop.mail", "WARNING"),
+        ("shop.mail", "INFO"),
     ]
     assert "Lovelace" not in caplog.text
 
 
-def test_the_number_of_task_labels_is_bounded(bypassed, monkeypatch):
+def test_the_number_of_task_labels_is_bounded(bypassed, monkeypatch, outbox_settings):
+    outbox_settings(CELERY={"EXCLUDE": ["#"]})
     monkeypatch.setattr(bypass, "_MAX_NAMES", 2)
     app = make_app()
     for name in "abcda":

@@ -96,7 +96,7 @@ def test_a_postponed_message_blocks_its_aggregate_and_keeps_all_its_attempts(dat
     assert mailer == []
     relay()
     assert attempts == [1, 1, 1, 1, 2]
-    assert states() == [(Status.DEAD, 2), (Status.PUBLISHED, 1)]
+    assert states() == [(Status.DEAD, 2), (Status.PENDING, 0)]
 
 
 def test_a_failing_consumer_counts_no_attempt_while_another_consumer_postpones_the_message(

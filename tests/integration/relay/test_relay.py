@@ -15,6 +15,7 @@ from django.db.models.functions import Now
 from django.utils import timezone
 
 from django_outbox import enqueue, signals
+from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings as settings_in_force
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.databases.lifecycle import ALONE
@@ -194,12 +195,13 @@ def test_without_strict_ordering_a_failed_message_does_not_block_its_aggregate(
 
 
 @on_every_database
-def test_a_dead_message_blocks_its_aggregate_only_if_the_route_has_on_dead_block(
-    database, outbox_settings
+@pytest.mark.parametrize("options", [{"on_dead": "pass"}, {"ordering": "none"}])
+def test_a_dead_message_blocks_its_aggregate_unless_the_route_says_otherwise(
+    database, outbox_settings, options
 ):
     outbox_settings(
         MAX_ATTEMPTS=1,
-        ROUTES=[("account.*", {"on_dead": "block"}), ("#", {})],
+        ROUTES=[("invoice.*", options), ("#", {})],
     )
     for topic in ("account.closed", "invoice.issued"):
         enqueued(2, aggregate=topic, topic=topic)
@@ -445,10 +447,10 @@ def test_an_unroutable_message_blocks_only_its_own_topic_in_its_aggregate(
 
 
 @on_every_database
-def test_with_on_dead_block_a_dead_unroutable_message_blocks_its_whole_aggregate(
+def test_a_dead_unroutable_message_that_somebody_needs_blocks_its_whole_aggregate(
     database, outbox_settings
 ):
-    outbox_settings(ROUTES=[("#", {"on_dead": "block"})], UNROUTABLE_TIMEOUT=3600)
+    outbox_settings(UNROUTABLE_TIMEOUT=3600)
     enqueued(1, aggregate="a", topic="invoice.issued")
     enqueued(1, aggregate="b", topic="invoice.issued")
     publisher = Unbound("invoice.issued")
@@ -466,6 +468,22 @@ def test_with_on_dead_block_a_dead_unroutable_message_blocks_its_whole_aggregate
     assert passed == ["b"]
     assert list(OutboxMessage.objects.blocked()) == [behind]
     assert blocked_by(behind, every_message()) == dead
+
+
+@on_every_database
+def test_a_dead_message_of_a_topic_without_a_reader_blocks_only_that_topic(database):
+    [dead] = enqueued(1, aggregate="a", topic="invoice.viewed")
+    rows().update(
+        status="dead", attempts=1, last_cause=Cause.UNHANDLED, unroutable_since=DatabaseNow()
+    )
+    [behind] = enqueued(1, aggregate="a", topic="invoice.viewed")
+    [paid] = enqueued(1, aggregate="a", topic="invoice.paid")
+    assert list(OutboxMessage.objects.blocked()) == [behind]
+    assert blocked_by(behind, every_message()) == dead
+    assert blocked_by(paid, every_message()) is None
+    publisher = Unbound()
+    relay_to(publisher).drain()
+    assert [m.id for m in publisher.received] == [paid.message_id]
 
 
 @on_every_database

@@ -1,5 +1,7 @@
 """What test_tenant_layouts.py runs inside its projects, which have the tenants "acme" and "beta"."""
 
+from datetime import UTC, datetime
+
 from django.apps import apps
 from django.db import connection, connections
 
@@ -23,9 +25,10 @@ def _relays(*names):
 
 
 def _miss_an_occurrence(*names):
+    new_year = datetime(datetime.now(UTC).year, 1, 1, tzinfo=UTC)
     for name in (None, *names):
         with tenant(name):
-            ScheduleTiming.objects.update(next_due=0)
+            ScheduleTiming.objects.update(next_due=new_year.timestamp() - 86400)
             Schedule.objects.update(handled_until=0)
 
 

@@ -17,6 +17,7 @@ from django_outbox.schedules import schedule
 from django_outbox.schedules.actions import pause, resume
 from django_outbox.schedules.registry import schedule_named
 from django_outbox.schedules.store import Store
+from django_outbox.schedules.timing import as_datetime
 from django_outbox.tenants import current_tenant
 from tests.integration.schedules.conftest import Process, at, enqueued, tick, times
 from tests.support import tenants
@@ -31,6 +32,11 @@ def relay_ran(first, last, schedules=None):
     RelayProcess.objects.create(
         name=first, started_at=at(first), seen_at=at(last), schedules=schedules
     )
+
+
+def gaps(tenant=""):
+    found = Schedule.objects.get(tenant=tenant).gaps or ()
+    return [[as_datetime(first), as_datetime(last)] for first, last, _dropped_at in found]
 
 
 @on_every_database_and_mongodb
@@ -57,27 +63,41 @@ def test_of_relays_that_have_all_found_an_occurrence_due_one_enqueues_it():
     tick(event=build)
     Process().check("09:30")
     second = int(at("10:00").timestamp())
-    work = lambda: Store("default").enqueue_due(schedule_named("tick"), second, None)  # noqa: E731
+    work = lambda: Store("default").enqueue_due(schedule_named("tick"), second, None, since=second)  # noqa: E731
     threads = [Worker(work) for _ in range(3)]
     assert sorted(each.result() for each in threads) == ["", "", "enqueued"]
     assert enqueued() == times("10:00")
 
 
 @on_every_database_and_mongodb
-def test_after_downtime_only_the_latest_missed_occurrence_runs():
-    tick()
-    Process().check("09:30")
-    Process().check("14:20", "14:21", "15:00")
-    assert enqueued() == times("14:00", "15:00")
+def test_after_downtime_each_missed_occurrence_runs_once():
+    tick(cron="@daily", timezone="UTC")
+    Process().check("2024-06-03 09:30")
+    Process().check("2024-06-06 14:20")
+    Process().check("2024-06-06 14:21", "2024-06-07 00:00")
+    assert enqueued() == times(*(f"2024-06-0{day} 00:00" for day in range(4, 8)))
+    assert gaps() == []
 
 
-def test_a_running_relay_that_is_briefly_late_skips_nothing():
-    tick(every=2)
-    relay = Process().check("10:00:00", "10:00:05")
-    assert enqueued() == times("10:00:02", "10:00:04")
-    relay.check("10:05:01")  # It was suspended, or the database was down.
-    Process().check("10:05:09")
-    assert enqueued()[2:] == times("10:05:00", "10:05:08")
+def test_a_running_relay_that_is_late_skips_nothing():
+    tick(every=120)
+    Process().check("10:00", "10:07")  # It was suspended, or the database was down.
+    assert enqueued() == times("10:02", "10:04", "10:06")
+
+
+@on_every_database_and_mongodb
+def test_missed_occurrences_beyond_the_limit_are_dropped_and_recorded():
+    tick(cron="* * * * *")
+    Process().check("2020-01-01 00:00", "10:00")
+    assert enqueued() == [at("10:00") - timedelta(minutes=back) for back in range(99, -1, -1)]
+    assert gaps() == [times("2020-01-01 00:01", "08:20")]
+
+
+def test_skip_if_unfinished_keeps_only_the_latest_missed_occurrence():
+    tick(skip_if_unfinished=True)
+    Process().check("09:30", "14:20")
+    assert enqueued() == times("14:00")
+    assert gaps() == []
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
@@ -148,6 +168,36 @@ def test_a_changed_schedule_starts_with_its_next_occurrence():
     assert enqueued() == times("2024-06-04 09:00")
 
 
+@on_every_database_and_mongodb
+@pytest.mark.parametrize(("hour", "is_rollback"), [(3, False), (5, False), (3, True)])
+def test_a_schedule_that_changes_during_downtime_loses_no_day(hour, is_rollback):
+    if is_rollback:
+        tick(cron=f"0 {hour} * * *", timezone="UTC")
+        Process().check("2024-06-01 12:00")
+    tick(cron="0 4 * * *", timezone="UTC")
+    Process().check("2024-06-01 13:00", "2024-06-02 04:00")
+    relay_ran("2024-06-01 13:00", "2024-06-03 02:00", [schedule_named("tick").version])
+    if is_rollback:
+        RelayProcess.objects.update(seen_at=at("2024-06-03 04:30"))
+        Process().check("2024-06-03 04:00")
+    tick(cron=f"0 {hour} * * *", timezone="UTC")
+    Process().check("2024-06-05 12:00")
+    third = "04" if is_rollback else f"0{hour}"
+    days = ["02 04", f"03 {third}", f"04 0{hour}", f"05 0{hour}"]
+    assert enqueued() == times(*(f"2024-06-{each}:00" for each in days))
+
+
+def test_a_timing_that_was_replaced_long_ago_has_missed_nothing():
+    tick()
+    Process().check("01:30")
+    tick(cron="0 23 * * *", timezone="UTC")
+    Process().check("01:40")
+    relay_ran("01:40", "09:00", [schedule_named("tick").version])
+    tick(cron="0 8 * * *", timezone="UTC")
+    Process().check("09:01")
+    assert enqueued() == []
+
+
 @pytest.mark.parametrize("order", [1, -1])
 def test_old_and_new_timings_side_by_side_share_their_common_occurrences(order):
     tick(every=1200)
@@ -193,7 +243,19 @@ def test_downtime_is_not_taken_for_a_removal(started, knows):
     Process().check("09:30")
     relay_ran(started, "14:20", [schedule_named("tick").version] if knows else None)
     Process().check("14:20")
-    assert enqueued() == times("14:00")
+    assert enqueued() == times("10:00", "11:00", "12:00", "13:00", "14:00")
+
+
+@on_every_database_and_mongodb
+@pytest.mark.parametrize("meanwhile", [None, ["tick every 86400 s"]])
+def test_a_schedule_that_was_briefly_removed_does_not_make_up_for_that_time(meanwhile):
+    tick(every=60)
+    Process().check("09:30")
+    relay_ran("09:35", "09:50:10", meanwhile)
+    relay_ran("09:50:05", "09:50:10", [schedule_named("tick").version])
+    Process().check("09:50:10")
+    assert enqueued() == times("09:50")
+    assert gaps() == []
 
 
 def test_a_relay_reports_its_schedules():
@@ -258,6 +320,68 @@ def test_a_failing_schedule_is_retried_and_does_not_stop_the_others(fault, caplo
     assert Schedule.objects.get(name="tick").last_error == ""
 
 
+def failing_at(broken):
+    def build(scheduled_for):
+        assert scheduled_for not in broken
+        return Event("clock.ticked", {})
+
+    return build
+
+
+def test_the_occurrences_of_a_failing_schedule_all_run_once_it_is_fixed():
+    broken = times("10:00", "11:00", "12:00")
+    tick(event=failing_at(broken))
+    relay = Process().check("09:30", "10:00", "11:00", "12:00")
+    broken.clear()
+    relay.check("12:01")
+    assert enqueued() == times("10:00", "11:00", "12:00")
+
+
+def test_a_missed_occurrence_that_fails_once_is_not_lost():
+    broken = times("11:00")
+    tick(event=failing_at(broken))
+    relay = Process().check("09:30", "12:00")
+    broken.clear()
+    relay.check("12:01")
+    assert enqueued() == times("10:00", "11:00", "12:00")
+
+
+def test_occurrences_that_keep_failing_do_not_block_the_schedule_and_are_recorded():
+    tick(event=failing_at(times("10:00", "11:00")))
+    Process().check("09:30", "10:00", "11:00", "12:00")
+    assert enqueued() == times("12:00")
+    assert gaps() == [times("10:00", "11:00")]
+    assert Schedule.objects.get().last_error == ""
+
+
+@on_every_database_and_mongodb
+def test_each_gap_is_recorded_whichever_relay_causes_it():
+    broken = times("10:00", "12:00", "14:00")
+    overtaking = []
+
+    def build(scheduled_for):
+        if scheduled_for == at("11:00") and overtaking:
+            overtaking.pop().check("13:00")
+        return failing_at(broken)(scheduled_for)
+
+    tick(event=build)
+    relay = Process().check("09:30", "15:00")
+    overtaking.append(Process())
+    relay.check("15:01")
+    assert enqueued() == times("11:00", "13:00", "15:00")
+    assert gaps() == [[each, each] for each in broken]
+
+
+def test_what_a_failing_schedule_has_missed_is_recorded_if_its_timing_changes():
+    tick(event=lambda time: 1 / 0)
+    Process().check("09:30", "10:00", "12:40")
+    relay_ran("09:30", "12:40", [schedule_named("tick").version])
+    tick(cron="30 * * * *")
+    Process().check("12:41")
+    assert enqueued() == times("12:30")
+    assert gaps() == [times("10:30", "11:30")]
+
+
 # Tenants that share the outbox.
 
 
@@ -316,8 +440,25 @@ def test_a_failing_tenant_neither_blocks_nor_repeats_the_others(names):
     relay = Process().check("09:30", "10:00", "10:01", "11:00")
     assert "'acme'" in Schedule.objects.get(tenant="").last_error
     broken.clear()
+    names.append("gamma")
     relay.check("11:01")
-    assert by_tenant() == [("beta", "10:00"), ("beta", "11:00"), ("acme", "11:00")]
+    assert by_tenant() == [
+        ("beta", "10:00"),
+        ("beta", "11:00"),
+        ("acme", "10:00"),
+        ("acme", "11:00"),
+        ("gamma", "11:00"),
+    ]
+
+
+def test_a_gap_belongs_to_the_tenant_that_has_it(names):
+    def build(scheduled_for):
+        assert (current_tenant(), scheduled_for) != ("acme", at("10:00"))
+        return Event("clock.ticked", {})
+
+    tick(event=build)
+    Process().check("09:30", "10:00", "11:00")
+    assert (gaps(), gaps("acme"), gaps("beta")) == ([], [times("10:00", "10:00")], [])
 
 
 def test_a_failing_tenant_does_not_delay_the_others_of_a_frequent_schedule(names):

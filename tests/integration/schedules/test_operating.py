@@ -45,7 +45,7 @@ def test_a_schedule_is_reported_until_a_relay_runs_it():
     Scheduler("default").run_due()
     assert problems() == []
     [seen] = collect_status().extra["schedules"]
-    assert seen.last_run < seen.next_run == enqueued()[0] + RARELY
+    assert seen.last_run < seen.next_run == enqueued()[-1] + RARELY
 
 
 @pytest.mark.slow
@@ -57,6 +57,18 @@ def test_a_failing_schedule_is_reported_with_its_error(browse):
     assert "ZeroDivisionError at test_operating.py" in client.get(LIST).text
     assert "could not be enqueued. ZeroDivisionError" in post(client, "run").text
     assert AuditEntry.objects.get().outcome == "partial"
+
+
+@pytest.mark.slow
+def test_dropped_occurrences_are_reported_for_a_day(monkeypatch):
+    monkeypatch.setattr("django_outbox.schedules.scheduler.MOST_MISSED", 2)
+    tick(every=RARELY)
+    Process().check("2020-01-01 00:00")
+    Scheduler("default").run_due()
+    assert problems() == [("schedule_missed", Level.WARNING)]
+    [(first, last, dropped_at)] = Schedule.objects.get().gaps
+    Schedule.objects.update(gaps=[[first, last, dropped_at - 2 * 86400]])
+    assert problems() == []
 
 
 @pytest.mark.slow
@@ -107,7 +119,9 @@ def test_a_pause_is_shown_instead_of_a_problem_and_is_audited(browse):
     assert "operator: &lt;b&gt;Audit" in post(client, "pause", reason="<b>Audit").text
     assert problems() == [("schedule_paused", Level.INFO)]
     assert [each.subject for each in other_pauses()] == ["tick"]
-    post(client, "resume")
+    post(client, "resume", shown="2020-01-01T00:00:00+00:00")  # The form of an earlier pause.
+    assert problems() == [("schedule_paused", Level.INFO)]
+    post(client, "resume", shown=client.get(f"{LIST}tick/resume/").context["shown"])
     Scheduler("default").run_due()
     assert (problems(), enqueued()) == ([], [])
     actions = AuditEntry.objects.order_by("id").values_list("action", "count")

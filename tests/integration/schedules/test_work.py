@@ -1,6 +1,6 @@
 """What tasks and handlers see of an occurrence, when one is unfinished, and the test helper."""
 
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -88,7 +88,7 @@ def test_the_worker_with_a_relay_runs_schedules(outbox_settings):
 def test_a_relay_that_runs_once_enqueues_what_is_due(outbox_settings):
     outbox_settings(**deliveries.SETTINGS)
     tick(task=tasks.report, args=["sales"], every=timedelta(days=366))
-    Process().check("2020-01-01 00:00")
+    Process().check(f"{datetime.now(UTC) - timedelta(days=366):%Y-%m-%d %H:%M:%S}")
     deliveries.consume()
     assert len(tasks.seen) == 1
 

@@ -7,9 +7,10 @@ label. A name that is used again gets a new label.
 import os
 import sqlite3
 import sys
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
+from unittest.mock import patch
 from uuid import UUID
 
 import pytest
@@ -27,6 +28,7 @@ from django_outbox.encryption import Subject
 from django_outbox.encryption.erasure.erasing import erase
 from django_outbox.encryption.erasure.keys import is_erased
 from django_outbox.encryption.keys.persons import key_rows
+from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.operations.tenants import retire_tenant
 from django_outbox.tenants import TENANT_HEADER, UnknownTenant
@@ -199,6 +201,8 @@ def live():
     persons()
     if IS_SHARED:
         kept_schema()
+    else:
+        kept_outbox()
 
 
 def persons():
@@ -235,3 +239,32 @@ def kept_schema():
         create("beta")
         with tenant("beta"):
             assert is_erased("customer:9") is not is_dropped
+
+
+def kept_outbox():
+    """An outbox that outlives its tenant gives no work to the next one, and does not block it."""
+
+    def send(text):
+        with tenant("beta"), transaction.atomic(using=outbox_alias()):
+            enqueue("order.placed", {"text": text}, aggregate=("order", 8) if HAS_SCHEMAS else None)
+
+    def serve():
+        with suppress(CommandError):  # It reports the messages that it has refused.
+            run("outbox_tenant", "--name", "beta", "outbox_consume", "--relay", "--once")
+
+    before = notes_when_idle("beta")
+    send("old delivery")
+    run("outbox_tenant", "--name", "beta", "outbox_relay", "--once")
+    send("old message")
+    if HAS_SCHEMAS:
+        apps.get_model("customers", "Client").objects.filter(schema_name="beta").delete()
+        create("beta")
+    else:
+        with patch.object(type(configured()), "names", lambda self: []):
+            retire_tenant("beta")
+    send("new")
+    serve()
+    assert notes_when_idle("beta") == sorted([*before, "new"])
+    hurry("beta")
+    serve()
+    assert notes_when_idle("beta") == sorted([*before, "new"])

@@ -218,6 +218,19 @@ def stored_topics():
         assert destinations.using(alias).get(name="notes").patterns == ["order.placed"]
 
 
+def adoption():
+    """Each tenant's outbox refuses another source, until one command has adopted them all."""
+    with override_settings(OUTBOX={**getattr(settings, "OUTBOX", {}), "SOURCE": "/staging"}):
+        for name in NAMES:
+            with tenant(name), pytest.raises(CommandError, match="--adopt-tables"):
+                run("outbox_relay", "--once")
+        run("outbox_consumers", "--adopt-tables")
+        for name in NAMES:
+            with tenant(name):
+                run("outbox_relay", "--once")
+    run("outbox_consumers", "--adopt-tables")
+
+
 def story():
     """Two tenants send the same id. Each message has its own story, whichever tenant is active."""
 
@@ -457,15 +470,16 @@ def dead_letters():
             of_beta = StoredDeadLetter.objects.get(message_id=ids["beta"])
             call_id = scoped_id(ids["beta"], "beta")
             ExternalCall.objects.create(consumer="notes", message_id=call_id, state="unknown")
-            run("outbox_calls", "--consumer", "notes", "--no-effect", "--requeue")
+            with tenant(None if is_shared else "beta"):
+                run("outbox_calls", "--consumer", "notes", "--no-effect", "--requeue")
             assert StoredDeadLetter.objects.get(status="requeued").message_id == ids["beta"]
         if not is_shared:  # A clone's copy of a dead letter is not sent back.
             with tenant("acme"):
                 StoredDeadLetter.objects.all().delete()
                 StoredDeadLetter.objects.bulk_create([of_beta])
                 with pytest.raises(CommandError, match="another tenant"):
-                    # Not --all, because the unknown tenant's letter may still be on the broker.
-                    run("outbox_dead_letters", "--requeue", "--id", str(ids["beta"]))
+                    # This leaves out the unknown tenant's letter, which may still be on the broker.
+                    run("outbox_dead_letters", "--requeue", "--all")
     assert (count := plant.broker.count(plant.queue)) == 1, count
     plant.remove()
     plant.broker.disconnect()

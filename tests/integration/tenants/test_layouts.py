@@ -46,14 +46,15 @@ def test_a_schema_for_each_tenant(schemas, outbox_in):
         *steps,
         *scenarios("create_schemas", "events", "tasks", "pruning", "deliveries"),
         *scenarios("database_transport", "received_events", "audit_log", "story", "history"),
-        *scenarios("decryption", "rotation", "wrong_key", "call_claims"),
+        *scenarios("decryption", "rotation", "wrong_key", "call_claims", "adoption"),
         *scenarios("dropped_schema", "schema_without_tenant"),
     )
 
 
 @pytest.mark.thorough
 def test_key_commands_cover_django_tenants_without_the_setting(schemas):
-    write_shop(schemas, EXAMPLES["settings.py, with django-tenants"] + "del OUTBOX_TENANTS\n")
+    without = "del OUTBOX_TENANTS\nSILENCED_SYSTEM_CHECKS = ['django_outbox.E051']\n"
+    write_shop(schemas, EXAMPLES["settings.py, with django-tenants"] + without)
     schemas.run(
         "$ makemigrations customers shop",
         "$ migrate_schemas",

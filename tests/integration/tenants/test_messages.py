@@ -18,10 +18,10 @@ from django_outbox.brokers.kafka.records import from_kafka, headers_of, to_kafka
 from django_outbox.consumers import consumer, process_once
 from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.batches import process_batch
-from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.crashes import AttemptRecord
 from django_outbox.consumers.policy import Failed, Failure, Processed
 from django_outbox.consumers.registry import consumer_named, isolated_registry
+from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.exceptions import DuplicateMessageId, InvalidIdentifier
 from django_outbox.idempotency.calls import once_outside
 from django_outbox.idempotency.http import idempotent_request

@@ -8,8 +8,8 @@ from django.db import transaction
 
 from django_outbox import enqueue
 from django_outbox.consumers import consumer
-from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.registry import isolated_registry
+from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.testing import Outbox, ScriptedPublisher

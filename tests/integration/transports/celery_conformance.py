@@ -12,7 +12,7 @@ from celery.signals import task_postrun
 from django.db import connections
 from kombu import Exchange, Queue
 
-from django_outbox.consumers.celery import ConsumerTask
+from django_outbox.contrib.celery import ConsumerTask
 from tests.integration.transports.on_rabbitmq import OnRabbitMQ
 from tests.support.threads import PATIENCE, wait_until
 

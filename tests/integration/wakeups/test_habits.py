@@ -10,7 +10,7 @@ from celery.exceptions import Ignore, MaxRetriesExceededError, Reject, WorkerLos
 from django.db import DatabaseError, close_old_connections, connection, connections, transaction
 from django.utils import translation
 
-from django_outbox.consumers.celery import ConsumerMixin, ConsumerTask
+from django_outbox.contrib.celery import ConsumerMixin, ConsumerTask
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import Delivery
 from tests.support.databases import on_postgresql

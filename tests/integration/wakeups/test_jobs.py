@@ -281,17 +281,6 @@ all_consumers()
     assert (ran.stdout.split(), ran.stderr) == (["enqueued", "imported"], "")
 
 
-def test_a_wake_up_of_the_previous_release_is_answered_and_counted(shop):
-    shop.task()(book)
-    shop.tick()
-    send(1)
-    Relay().drain()
-    count = WakeUpCount.objects.create(job="django_outbox.consumers.ledger", sent=2)
-    job = {"work": "consumer", "database": "default", "tenant": None, "name": "ledger", "queue": ""}
-    shop.app.tasks[WAKE_UP].apply([], {**job, "number": 2, "sent_at": 0}, throw=True)
-    assert (booked(), WakeUpCount.objects.get(pk=count.pk).arrived) == ([1], 2)
-
-
 def test_only_one_process_gets_each_turn_for_housekeeping(database):
     job, interval = Job(Work.RUNNER, "default", name="webhooks"), timedelta(hours=1)
     for _ in range(2):

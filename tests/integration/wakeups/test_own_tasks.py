@@ -8,7 +8,7 @@ from django_outbox.brokers.celery import state
 from django_outbox.brokers.celery.names import PRUNE_TASK, RELAY_TASK, WAKE_UP_TASK
 from django_outbox.brokers.celery.wakeups.other_apps import warn_of_second_app
 from django_outbox.celery_workers import installing, periodic
-from django_outbox.consumers.celery import ConsumerTask
+from django_outbox.contrib.celery import ConsumerTask
 from tests.support.deliveries import book
 from tests.support.small_project import small_project
 from tests.support.woken import woken

@@ -39,6 +39,10 @@ from django_outbox.encryption.normalisers import (
             ],
         ),
         (["email"], ["ayse@example.com", " Ayse@EXAMPLE.com ", "ａｙｓｅ@example.com"]),
+        (["email"], ["émile@Bücher.example", "E\u0301MILE@BÜCHER.example"]),
+        (["email@1"], ["groß@example.com", "gross@example.com"]),
+        (["casefold"], ["IŞIL İLKER SMITH", "Işıl İlker Smith", "işil i\u0307lker smıth"]),
+        (["identifier"], ["DE 100.200-300", "de100200300", "ＤＥ100/200\u2013٣٠٠"]),
         (["strip", "casefold"], ["ali veli", "  ALI VELI "]),
     ],
 )
@@ -51,7 +55,18 @@ def test_equivalent_spellings_normalise_to_the_same_value(names: list[str], valu
     [
         ([], "Ali", "ali"),
         (["strip"], "ali", "Ali"),
-        (["casefold"], "ısı", "isi"),
+        (["casefold@1"], "ısı", "isi"),
+        (["email"], "a@groß.example", "a@gross.example"),
+        (["email"], "a@GROẞ.example", "a@gross.example"),
+        (["email"], "a@οδος.example", "a@οδοσ.example"),
+        (["email"], "mıke@example.com", "mike@example.com"),
+        (["email"], "mİke@example.com", "mike@example.com"),
+        (["email"], "mi\u212ae@example.com", "mike@example.com"),
+        (["email"], "ſam@example.com", "sam@example.com"),
+        (["email"], "ﬁn@example.com", "fin@example.com"),
+        (["identifier"], "DE100", "PT100"),
+        (["identifier"], "A&B1", "AB1"),
+        (["case_sensitive"], "Ali", "ali"),
         (["turkish_casefold"], "ILIK", "İLİK"),
         (["digits"], "123", "124"),
         (["nfc"], "²", "2"),
@@ -67,7 +82,14 @@ def test_normalising_twice_changes_nothing(value: str, name: str):
     assert normalise(once, [name]) == once
 
 
-def test_a_normaliser_without_a_version_is_always_version_one():
+@given(st.text(st.characters(codec="ascii")), st.sampled_from(["casefold", "email"]))
+def test_an_ascii_value_has_the_same_tag_under_both_versions(value: str, name: str):
+    assert normalise(value, [f"{name}@1"]) == normalise(value, [f"{name}@2"])
+
+
+def test_a_normaliser_without_a_version_is_the_newest():
+    assert pinned("email") == "email@2"
+    assert pinned("casefold") == "casefold@2"
     assert pinned("digits") == "digits@1"
     assert pinned("digits@2") == "digits@2"
     assert normalise("a1", ["digits@1"]) == "1"

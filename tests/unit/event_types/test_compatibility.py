@@ -28,6 +28,7 @@ def changed(change):
         lambda s: s.update(title="Another", description="text"),
         lambda s: s["properties"].update(note={"type": "string"}),
         lambda s: s["properties"]["id"].update(examples=[1]),
+        lambda s: s.update(additionalProperties=True),
     ],
 )
 def test_texts_and_new_optional_members_break_nobody(change):

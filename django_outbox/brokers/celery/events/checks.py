@@ -1,7 +1,7 @@
 """System checks for events that would never reach their Celery task, or that its broker can lose.
 
-Importing this module does not import Celery. Only deployment checks may load the task modules, because
-loading them makes Celery run the other checks.
+Importing this module does not import Celery. Only deployment checks load the task modules, because a
+project without ``APP`` may be able to import them only in its workers.
 """
 
 from __future__ import annotations
@@ -103,8 +103,10 @@ def _current_app() -> Any:
 
 def _loaded_tasks(app: Any) -> Mapping[str, Any]:
     """Return the tasks that a worker of this app would have, or {} if they cannot be imported."""
+    from django_outbox.brokers.celery import compat
+
     try:
-        app.loader.import_default_modules()
+        compat.import_task_modules(app)
     except Exception:  # A worker reports this error.
         return {}
     return dict(app.tasks)
@@ -178,7 +180,7 @@ def _mistaken_entries(alias: str, queue: str, tasks: Mapping[str, str]) -> Itera
         elif pattern == "*":
             if not is_used or any("." in topic for topic in topics):
                 yield star_misses_topics(alias)
-        elif not is_used and (meant := [each for each in topics if _resembles(pattern, each)]):
+        elif not is_used and (meant := [each for each in topics if resembles(pattern, each)]):
             yield pattern_misses_topic(alias, pattern, meant[0])
 
 
@@ -186,7 +188,7 @@ def _has_wildcard(name: str) -> bool:
     return not {"*", "#"}.isdisjoint(name.split("."))
 
 
-def _resembles(pattern: str, topic: str) -> bool:
+def resembles(pattern: str, topic: str) -> bool:
     """Return whether the pattern would match if ``*`` crossed dots, or if a typo were corrected."""
     if fnmatchcase(topic, pattern):
         return True
@@ -199,7 +201,7 @@ def _resembles(pattern: str, topic: str) -> bool:
 
 
 def check_consumers(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn about each ``@consumer`` whose topics are published only to Celery tasks."""
+    """Report each ``@consumer`` whose topics are published only to Celery tasks."""
     publishers = {each.alias: each for each in _publishers()}
     if not publishers or celery_app_path() or registry_problems() or not all_consumers():
         return
@@ -279,7 +281,7 @@ def _called_twice(publisher: _Publisher, tasks: Mapping[str, Any]) -> Iterator[C
 
 
 def check_task_options(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn about consumer tasks whose options make every event fail, or have no effect."""
+    """Report consumer tasks whose options make every event fail, or have no effect."""
     called = {name for each in _publishers() for name in each.tasks.values()}
     for app in _apps():
         for name, task in sorted(_loaded_tasks(app).items()):
@@ -292,8 +294,9 @@ def check_task_options(**kwargs: Any) -> Iterator[CheckMessage]:
                     yield invalid_task(name, error.problem)
                 except (ImproperlyConfiguredOutbox, ValueError) as error:
                     yield invalid_task(name, str(error))
-                if task.max_concurrency or task.max_rate:
-                    yield limit_ignored(name)
+                for option in ("max_concurrency", "max_rate", "on_give_up"):
+                    if getattr(task, option):
+                        yield option_needs_deliveries(name, option)
                 if not celery_app_path():
                     yield from check_task(task)
 
@@ -369,15 +372,15 @@ def _tasks_setting(alias: str) -> str:
     return f"TASKS of the publisher {alias!r}"
 
 
-def pattern_never_used(alias: str, pattern: str, task: str, earlier: str) -> checks.Warning:
+def pattern_never_used(alias: str, pattern: str, task: str, earlier: str) -> checks.Error:
     cure = _CURE
     if alias in outbox_settings().celery.send_to:
         cure = "give each task a queue of its own."
-    return checks.Warning(
+    return checks.Error(
         f"The pattern {pattern!r} in {_tasks_setting(alias)} never sends an event to {task!r},"
         f" because only the first matching pattern is used, and {earlier!r} comes before it.",
         hint=f"If only {task!r} should get these events, move its pattern up. If both tasks should, {cure}",
-        id="django_outbox.W191",
+        id="django_outbox.E191",
     )
 
 
@@ -425,7 +428,7 @@ def not_a_consumer_task(alias: str, task: str) -> checks.Warning:
     return checks.Warning(
         f"The publisher {alias!r} sends events to the task {task!r}, which does not use ConsumerMixin."
         " An event is lost if the task fails, and duplicates are not skipped.",
-        hint="Declare the task with base=ConsumerTask, from django_outbox.consumers.celery.",
+        hint="Declare the task with base=ConsumerTask, from django_outbox.contrib.celery.",
         id="django_outbox.W193",
     )
 
@@ -439,11 +442,11 @@ def called_twice(alias: str, task: str, route: str) -> checks.Warning:
     )
 
 
-def consumer_never_called(name: str) -> checks.Warning:
-    return checks.Warning(
+def consumer_never_called(name: str) -> checks.Error:
+    return checks.Error(
         f"Nothing calls the consumer {name!r}, because its topics are published only to Celery tasks.",
         hint=f"Make it a consumer task and name it in TASKS. Or, to let Celery's workers run it, {_CURE}",
-        id="django_outbox.W194",
+        id="django_outbox.E194",
     )
 
 
@@ -512,20 +515,20 @@ def repeated_on_sqs(task: str, others: int) -> checks.Warning:
     )
 
 
-def invalid_task(task: str, problem: str) -> checks.Warning:
-    return checks.Warning(
+def invalid_task(task: str, problem: str) -> checks.Error:
+    return checks.Error(
         f"The consumer task {task!r} cannot handle any event, because an option is invalid: {problem}",
         hint="Correct the task's options. See docs/consumers.md.",
-        id="django_outbox.W201",
+        id="django_outbox.E201",
     )
 
 
-def limit_ignored(task: str) -> checks.Warning:
-    return checks.Warning(
-        f"The task {task!r} has max_concurrency or max_rate, which do not apply to events that"
+def option_needs_deliveries(task: str, option: str) -> checks.Error:
+    return checks.Error(
+        f"The task {task!r} has {option}, which does not apply to events that"
         " Celery's messages carry.",
-        hint=f"Remove the limit, or {_CURE}",
-        id="django_outbox.W231",
+        hint=f"Remove the option, or {_CURE}",
+        id="django_outbox.E222",
     )
 
 

@@ -8,8 +8,6 @@ countdown can block any worker. ``add_consumer_queue()`` therefore keeps the def
 hides a quorum queue from all workers except those that name it with ``-Q``.
 
 The events' queue cannot be the default queue, because expired tasks would become dead letters.
-``use_topology_queues()`` cannot keep the default queue, because a worker that was set up only for
-events would take other services' tasks. Celery's delayed delivery would need topic exchanges.
 """
 
 from __future__ import annotations
@@ -51,10 +49,6 @@ class AddedQueues:
     """The queues of the durable inbox that the worker in this process reads. Celery does not consume them."""
     reads_default: bool = False
     """Whether the workers read the app's default queue before any queue was added."""
-    imposed_quorum: list[str] = field(default_factory=list)
-    """The quorum queues that ``use_topology_queues`` has added to an app that had none."""
-    former_default: str = ""
-    """The default queue that ``use_topology_queues`` has replaced."""
 
 
 #: The changes to each app. They are made when the app loads its configuration.
@@ -106,49 +100,6 @@ def add_received_queues() -> None:
     with suppress(ImproperlyConfiguredOutbox):  # The system checks report it.
         for name in outbox_settings().celery.receive_from:
             add_consumer_queue(project_app(), name)
-
-
-def use_topology_queues(app: Celery, *, default: str = "") -> None:
-    """Add all queues in ``OUTBOX["TOPOLOGY"]`` to the app's ``task_queues`` setting.
-
-    Prefer ``add_consumer_queue``, because this function affects the app's other tasks. Workers stop
-    reading the default queue unless ``task_queues`` lists it, and a quorum queue lets tasks with a
-    ``countdown`` block a worker. System checks report these effects.
-
-    :param app: The project's Celery app.
-    :param default: The name of the queue for tasks that have no route. If it is empty, the app's
-        default queue is not changed.
-    :raises ImproperlyConfiguredOutbox: ``default`` is not a queue in ``OUTBOX["TOPOLOGY"]``. If the
-        app is not configured yet, the error is raised when it loads its configuration.
-    """
-
-    def add() -> None:
-        queues = {
-            # Celery must know the queue type, because quorum queues do not support a global
-            # prefetch count.
-            name: _existing(name, Exchange(""), queue.kind)
-            for queue in _topology().queues
-            for name in queue.names
-        }
-        if default and default not in queues:
-            raise ImproperlyConfiguredOutbox(
-                f"use_topology_queues(default={default!r}): OUTBOX['TOPOLOGY'] has no such queue."
-                " Add the queue there, or correct the name."
-            )
-        changes, conf = _changes_of(app), app.conf
-        changes.needed.update(queues)
-        if not quorum_queues(configured_queues(app).values()):
-            changes.imposed_quorum += quorum_queues(queues.values())
-        known = conf.task_queues or ()
-        if isinstance(known, Mapping):
-            conf.task_queues = {**known, **queues}
-        else:
-            conf.task_queues = [*known, *queues.values()]
-        if default:
-            changes.former_default = conf.task_default_queue
-            conf.task_default_queue = default
-
-    _when_configured(app, add)
 
 
 def configured_queues(app: Celery) -> dict[str, Any]:

@@ -182,7 +182,8 @@ class TaskMessage:
                 return attempt.without_handler(), None, message
             if early:
                 raise early
-            if may_be_poison(self._task.request):
+            request = self._task.request
+            if may_be_poison(request) or (is_from_broker(request) and attempt.is_only_chance):
                 return attempt.apply_outage_on(self._process_recorded(attempt)), None, message
             return attempt.apply_outage_on(self._process(attempt)), None, message
         # Celery logs these exceptions with their causes, whose texts may contain personal data.
@@ -260,7 +261,7 @@ class TaskMessage:
             )
 
     def _process_recorded(self, attempt: CeleryAttempt) -> Result:
-        """Process a redelivered message, and record the attempt so that a crash can be detected.
+        """Process the message, and record the attempt so that a crash can be detected.
 
         If an earlier attempt started but did not finish, the handler is not run. The result is then
         a duplicate if the message was processed after all, a postponement if another worker may
@@ -268,7 +269,9 @@ class TaskMessage:
         """
         # In every pool except prefork, a crash stops the whole worker, and its unsent
         # acknowledgements are lost.
-        is_kept, message = not compat.is_pool_process(), attempt.message
+        # An only attempt is recorded after a requeue too, which must not find the old record.
+        is_kept = not (compat.is_pool_process() or attempt.is_only_chance)
+        message = attempt.message
         # The record's name is stored in the inbox, so it must not change.
         record = AttemptRecord(
             message, (self._consumer,), f"at work: {self._consumer.name}", is_kept

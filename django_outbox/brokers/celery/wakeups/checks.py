@@ -10,11 +10,9 @@ from typing import Any
 from django.core import checks
 from django.core.checks import CheckMessage
 
-from django_outbox.brokers.celery.ignored_options import check_task
+from django_outbox.brokers.celery.ignored_options import check_task, is_read_by
 from django_outbox.brokers.celery.names import RELAY_TASK
-from django_outbox.conf import DATABASE_PUBLISHER, celery_app_path, outbox_settings
-from django_outbox.consumers.registry import registry_problems
-from django_outbox.deliveries.destinations import routed_consumers
+from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.parts import (
     has_celery_publisher,
@@ -47,45 +45,50 @@ def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
     celery = outbox_settings().celery
     if app.conf.task_default_queue in (*celery.send_to, *celery.receive_from):
         yield events_in_default_queue(app.conf.task_default_queue)
-    yield from map(tasks_not_loaded, found.problems)
+    if not found.needs_database:  # An error would keep migrate from creating the tables.
+        yield from map(tasks_not_loaded, found.problems)
     yield from map(invalid_task, found.invalid)
     tasks = dict(sorted(app.tasks.items()))
     for name, task in tasks.items():
         if isinstance(task, ConsumerMixin):
             yield from check_task(task)
-        elif getattr(task, "topics", None):
+        elif _has_topics(task):
             yield no_events(
                 name, "names topics, but is not a consumer task", "Add base=ConsumerTask."
             )
     if has_events_in_celery() or app in receiving_apps:
         return  # The broker may bring events to the other tasks.
-    routed = set() if registry_problems() else {consumer.name for consumer in routed_consumers()}
     for name, task in tasks.items():
         if isinstance(task, ConsumerMixin) and not task.topics:
             hint = (
                 'Add them, as in topics=["invoice.*"]. If another service sends the events, list'
-                " their queue in OUTBOX['CELERY']['RECEIVE_FROM'] instead."
+                " their queue in OUTBOX['CELERY']['RECEIVE_FROM'] instead. If your own code calls"
+                " the task with events, silence this check."
             )
             yield no_events(name, "names no topics", hint)
-    if registry_problems():
-        return
-    for name, task in found.by_consumer.items():
-        if name not in routed:
-            hint = f"Route them to a publisher with the backend {DATABASE_PUBLISHER!r}."
-            yield no_events(task.name, "has topics that are not routed to the database", hint)
+
+
+def _has_topics(task: Any) -> bool:
+    """Return whether the task has the option ``topics``, and not an attribute of its own with that name."""
+    from django_outbox.brokers.celery.task import ConsumerMixin
+
+    if not getattr(task, "topics", None):
+        return False
+    return isinstance(task, ConsumerMixin) or not is_read_by(task, "topics")
 
 
 def check_without_setting(app: Any) -> Iterator[CheckMessage]:
-    """Warn about tasks with ``topics`` if the app calls ``add_periodic_tasks()``, but ``APP`` is not set."""
+    """Report tasks with ``topics`` if the app calls ``add_periodic_tasks()``, but ``APP`` is not set."""
     from django_outbox.brokers.celery import compat
+    from django_outbox.brokers.celery.state import receiving_apps
 
     yield from check_ticks(app)
-    if has_celery_publisher():
+    if has_celery_publisher() or app in receiving_apps:
         return
     with suppress(Exception):  # A worker reports a task module that cannot be imported.
         compat.import_task_modules(app)
     for name, task in sorted(app.tasks.items()):
-        if getattr(task, "topics", None):
+        if _has_topics(task):
             problem = "has topics, but OUTBOX['CELERY']['APP'] is not set"
             yield no_events(name, problem, 'Add "CELERY": {"APP": "shop.celery:app"} to OUTBOX.')
 
@@ -139,11 +142,12 @@ def no_ticks(loss: str) -> checks.Warning:
     )
 
 
-def tasks_not_loaded(problem: str) -> checks.Warning:
-    return checks.Warning(
+def tasks_not_loaded(problem: str) -> checks.Error:
+    return checks.Error(
         f"Some Celery tasks get no events. {problem}",
-        hint="Fix the module, and run manage.py migrate.",
-        id="django_outbox.W212",
+        hint="Fix the module, or install what it imports. migrate and the relay need the task modules to"
+        " find the consumers.",
+        id="django_outbox.E212",
     )
 
 
@@ -155,9 +159,9 @@ def invalid_task(problem: str) -> checks.Error:
     )
 
 
-def no_events(task: str, problem: str, hint: str) -> checks.Warning:
-    return checks.Warning(
+def no_events(task: str, problem: str, hint: str) -> checks.Error:
+    return checks.Error(
         f"The Celery task {task!r} gets no events, because it {problem}.",
         hint=hint,
-        id="django_outbox.W213",
+        id="django_outbox.E213",
     )

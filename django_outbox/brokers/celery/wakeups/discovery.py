@@ -11,6 +11,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from django.core.exceptions import ObjectDoesNotExist
+from django.db import Error as DatabaseError
+
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.project import project_app
@@ -32,6 +35,8 @@ class ProjectTasks:
     """The tasks without topics while the durable inbox is off. They still handle what it has stored."""
     problems: list[str] = field(default_factory=list)
     """Why the task modules could not be imported. The system checks report it."""
+    needs_database: bool = False
+    """Whether the import has failed at a query, as it does before ``migrate`` or while the database is down."""
     invalid: list[str] = field(default_factory=list)
     """What is wrong with each task that cannot get deliveries."""
     is_imported: bool = False
@@ -58,6 +63,7 @@ def project_tasks() -> ProjectTasks:
     except Exception as error:  # It may work later, for example after migrate.
         problem = f"Importing the task modules raised {class_name(error)} at {raised_at(error)}."
         current.problems.append(problem)
+        current.needs_database = isinstance(error, DatabaseError | ObjectDoesNotExist)
     finally:
         _importing.is_on = False
     tasks = list(app.tasks.values())

@@ -43,8 +43,6 @@ class Work(StrEnum):
     RUNNER = auto()
     """A loop that was passed to ``register_runner``, such as the webhook sender."""
     CONSUMER = auto()
-    START = auto()
-    """A search for all due work. Workers of earlier releases ask for it when they connect."""
     TICK = auto()
     """The part of a tick that runs the project's code: other publishers, and perhaps the schedules."""
 
@@ -176,15 +174,13 @@ def _lowest(*numbers: int | None) -> int | None:
 
 @dataclass(frozen=True, slots=True)
 class WakeUp:
-    """The message that tells a worker to run a job. Workers of other releases read it too."""
+    """The message that tells a worker to run a job."""
 
     job: Job
     sent_at: float
     route: Sequence[Any] = ()
     """The route that it has taken. During a deployment, the worker may have another one for the job."""
     hints: Hints = NO_HINTS
-    number: int = 0
-    """Release 0.4 numbers its wake-ups, and needs this argument."""
     call_id: str = ""
     """Celery's id for the call, once a worker has received it."""
 
@@ -204,14 +200,13 @@ class WakeUp:
             calls=[NamedCall(*call[:4]) for call in kwargs.get("calls", ())],
         )
         route = tuple(kwargs.get("route", ()))
-        return cls(job, kwargs["sent_at"], route, hints.for_job(job), kwargs["number"], call_id)
+        return cls(job, kwargs["sent_at"], route, hints.for_job(job), call_id)
 
     @property
     def kwargs(self) -> dict[str, Any]:
         """The keyword arguments of the task message."""
         return {
             **self.job.address,
-            "number": self.number,
             "sent_at": self.sent_at,
             "route": list(self.route),
             "since": self.hints.since,

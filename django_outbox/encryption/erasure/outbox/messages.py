@@ -14,13 +14,12 @@ from copy import deepcopy
 from typing import Any, TypeVar
 from uuid import UUID
 
-from django.apps import apps
 from django.db.models import Model, Q, QuerySet, TextField
 from django.db.models.functions import Cast
 from django.db.models.lookups import Contains, IContains
-from django.utils.functional import Promise
-from django.utils.translation import gettext, gettext_lazy, gettext_noop
+from django.utils.translation import gettext
 
+from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import forget_tracebacks
 from django_outbox.databases import main_alias, outbox_alias
 from django_outbox.encryption.conf import keyring, keyring_if_configured
@@ -34,11 +33,18 @@ from django_outbox.encryption.erasure.outbox.uncovered_events import (
     uncovered_received_topics,
 )
 from django_outbox.encryption.erasure.places import Erasure, Person, Place
-from django_outbox.encryption.exceptions import KeyDestroyed, KeyDisabled, UnknownKey
+from django_outbox.encryption.exceptions import (
+    EncryptionError,
+    KeyDestroyed,
+    KeyDisabled,
+    KeyringError,
+    UnknownKey,
+)
 from django_outbox.encryption.jwe import (
     WRAPPER,
     erased_member,
     is_erased_member,
+    is_wrapper,
     member_prefix,
     member_subject_key,
     wrap,
@@ -71,59 +77,16 @@ _LABEL = "django_outbox.OutboxMessage"
 _DEAD_LETTERS = "django_outbox.StoredDeadLetter"
 _CHUNK = 200
 _Row = TypeVar("_Row", OutboxMessage, StoredDeadLetter)
-_UNREACHED: dict[str, str | Promise] = {
-    gettext_noop("events without a subject"): gettext_lazy(
-        "Personal fields of event types that name no subject stay readable."
-    ),
-    gettext_noop("events under a topic key"): gettext_lazy(
-        'Events with encrypt_with="topic", and events from before their'
-        " subject was declared, stay readable with the topic's key in brokers, their dead-letter queues,"
-        " archives and backups."
-    ),
-    gettext_noop("other services"): gettext_lazy(
-        "Consumers and webhook endpoints keep what they have received."
-    ),
-    gettext_noop("headers and ids"): gettext_lazy(
-        "Headers, aggregate ids, correlation ids and message keys are in plaintext."
-    ),
-    gettext_noop("mail"): gettext_lazy(
-        "E-mails stay in the outbox until they are pruned, and dead ones until they are discarded."
-    ),
-    gettext_noop("incoming webhooks"): gettext_lazy(
-        "Their bodies stay in the outbox until they are pruned or discarded."
-    ),
-    gettext_noop("tasks"): gettext_lazy(
-        "The arguments and results of Celery tasks and Django tasks stay in the outbox, in"
-        " brokers and in result stores until they are deleted there."
-    ),
-    gettext_noop("unreadable dead letters"): gettext_lazy(
-        "A dead letter in the table is not searched if it is no valid event,"
-        " if it cannot be decrypted, or if its queue is no longer in the settings."
-    ),
-    gettext_noop("stored errors"): gettext_lazy(
-        "Error texts of messages, deliveries, dead letters and tasks may quote values."
-        " Tracebacks are deleted only for the person's messages in this outbox. The others stay until"
-        " they are pruned, even if they are encrypted."
-    ),
-    gettext_noop("stored responses"): gettext_lazy(
-        "Stored HTTP responses and the outcomes of once_outside() stay until they"
-        " are pruned, even if they are encrypted."
-    ),
-}
 
 
 def places() -> dict[str, Place]:
     """Return the outbox's stores of personal data, for ``erase()`` and ``export_subject()``."""
-    return {"outbox": Messages(), "dead letters": DeadLetters()}
+    found: dict[str, Place] = {"outbox": Messages(), "dead letters": DeadLetters()}
+    if outbox_settings().routes.of_kind(Kind.MAIL).routes:
+        from django_outbox.encryption.erasure.outbox.mail import Mail
 
-
-def unreached() -> dict[str, str | Promise]:
-    """Return the stores of the outbox that an erasure cannot clean, each with an explanation."""
-    explanations = dict(_UNREACHED)
-    if apps.is_installed("django_outbox.webhooks"):
-        text = gettext_lazy("The start of an endpoint's response is stored with each attempt.")
-        explanations[gettext_noop("webhook responses")] = text
-    return explanations
+        found["mail"] = Mail(_personal_texts)
+    return found
 
 
 def sources() -> dict[str, Source]:
@@ -178,6 +141,31 @@ def _exported(message: OutboxMessage) -> dict[str, Any]:
         decrypt_fields(own, keyring(), *place)
     null_erased(payload)
     return {**{name: getattr(message, name) for name in names}, "payload": payload}
+
+
+def _personal_texts(person: Person) -> Iterator[str]:
+    """Yield the readable personal fields of the person's messages that are texts."""
+    __traceback_hide__ = True
+    for message in _messages_of(person):
+        place = message.topic, _bound_id(message)
+        for member in find_personal_fields(message.topic, [message.payload]):
+            try:
+                if is_wrapper(member.value):
+                    decrypt_fields([member], keyring_if_configured(), *place)
+            except KeyringError:
+                raise  # After the erasure, nothing could find the person's mail any more.
+            except EncryptionError:
+                continue
+            yield from _texts_in(member.value)
+
+
+def _texts_in(value: Any) -> Iterator[str]:
+    __traceback_hide__ = True
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, dict | list):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _texts_in(item)
 
 
 def _bound_id(message: OutboxMessage) -> UUID | str:

@@ -11,7 +11,7 @@ from django.core.management.base import CommandError
 
 from django_outbox.encryption.audit import AuditReport, audited
 from django_outbox.encryption.erasure import deleted_tenants, journal, leftovers, restores
-from django_outbox.encryption.erasure.erasing import NOT_FOUND, erase
+from django_outbox.encryption.erasure.erasing import NOT_FOUND, erase, is_known, never_reached
 from django_outbox.encryption.erasure.keys import databases_with_keys
 from django_outbox.encryption.erasure.left_out import ADVICE, left_out
 from django_outbox.encryption.erasure.places import Erasure
@@ -104,6 +104,7 @@ class Command(StrictCommand):
         if again == (subject is not None or deleted is not None):
             raise CommandError("Pass either a person, such as customer:7, or --again.")
         self.shows_traceback = options["traceback"]
+        self.shown_notes = set[tuple[str, str]]()
         if deleted is not None and (options["tenant"] is not None or options["no_tenant"]):
             raise CommandError("--deleted-tenant cannot be combined with --tenant or --no-tenant.")
         apply, dismiss = set(options["apply_from"]), set(options["dismiss_from"])
@@ -124,6 +125,13 @@ class Command(StrictCommand):
         person = Subject.of(subject)
         with chosen_tenant(options):
             others = left_out(person)
+            if not (any(others.values()) or is_known(person)):
+                unsearched = f" Not searched: {', '.join(others)}. {ADVICE}" if others else ""
+                raise CommandError(
+                    f"{person} was NOT found, so nothing was erased. Check the id"
+                    f"{' and the tenant' if detected() else ''}. To block an id that has no data yet,"
+                    f" call erase().{unsearched}"
+                )
             if options["interactive"] and not dry_run:
                 confirm(f"This erases {person} permanently.")
             with audited("persons.erase", f"one {person.kind}", dry_run=dry_run) as action:
@@ -175,7 +183,11 @@ class Command(StrictCommand):
         """Print what was erased, and which stores may still hold the person's data."""
         verb = "would be erased" if report.dry_run else "is erased"
         is_found = report.had_key or report.erased
-        note = "" if is_found else " The person had no key: unknown, or erased before."
+        note = (
+            ""
+            if is_found
+            else " The person had no key: nothing was encrypted, or they were erased before."
+        )
         if ID_IN_USE in report.not_reached:
             verb, note = "is NOT erased", ""
         elif NOT_FOUND in report.not_reached:
@@ -183,9 +195,13 @@ class Command(StrictCommand):
         self.stdout.write(f"{report.subject} {verb}.{note}")
         for place, count in report.erased.items():
             self.stdout.write(f"  {place}: {count:,}")
-        if report.not_reached:
+        # What applies to everybody is said only for the first person.
+        general = never_reached([])
+        notes = [it for it in report.not_reached.items() if it not in self.shown_notes]
+        self.shown_notes.update(it for it in notes if it[0] in general)
+        if notes:
             self.stdout.write("Not reached:")
-        for place, explanation in report.not_reached.items():
+        for place, explanation in notes:
             self.stdout.write(f"  {place}: {explanation}")
 
     def again_everywhere(

@@ -105,6 +105,12 @@ class Command(RewritingCommand):
         with audited(
             "keys.reencrypt", ", ".join(sources) or "all sources", dry_run=task.dry_run
         ) as action:
+            # Announced for all columns at once, so that the command waits for other processes once.
+            for source, location in tasks:
+                with location.entered(), suppress(EncryptionError):  # Rewriting reports the error.
+                    there = replace(task, using=location.alias)
+                    for build in rotation.index_builds([source], there).values():
+                        build.announce()
             unfinished = []
             for work in (_conversions(tasks, converters, task), tasks):
                 unfinished += self.rewrite(work, task, options["verbosity"], action)

@@ -21,6 +21,7 @@ from django_outbox.management.process import (
     metrics_port,
     recording_history,
 )
+from django_outbox.operations.deploying import refuse_to_start
 from django_outbox.relay.health import LivenessFile
 from django_outbox.runtime.stop import stop_on_signals
 from django_outbox.webhooks.outgoing.publisher import has_webhook_tables
@@ -76,6 +77,7 @@ class Command(ProcessCommand):
             for alias in senders:
                 database_for(alias).notice_lost_server()
             stop = stack.enter_context(stop_on_signals())
+            refuse_to_start(aliases)
             runners = outboxes.runners(lambda alias: [senders[alias]])
             if options["once"]:
                 for each in runners:

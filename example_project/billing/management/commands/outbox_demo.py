@@ -19,7 +19,7 @@ NEXT = """
                  If the server is already running, restart it, so that it gets the new key.
    Requeue       The books are open again. Select the message of step 7, and requeue it at
                  http://127.0.0.1:8000/admin/django_outbox/outboxmessage/?state=dead
-                 Then run the relay, and find the invoice under "Entries":
+                 Then run the relay, and find the invoice and then its payment under "Entries":
                  {run} outbox_relay --once
    RabbitMQ      example_project/README.md runs billing and the ledger as two services.
    PostgreSQL    put DATABASE_URL=postgres://user:password@127.0.0.1:5432/name into .env, then
@@ -50,7 +50,7 @@ class Command(BaseCommand):
                 demo.duplicate(self.say, message)
         self.title("6. Read what was written, without the keys and with them")
         demo.sealed(self.say, enqueued)
-        self.title("7. Let a message fail")
+        self.title("7. Let a message fail, and see that the next one waits")
         dead = demo.fail(self.say)
         self.title("8. Rotate the key, and run outbox_reencrypt")
         demo.rotate(self.say, dead)

@@ -49,7 +49,7 @@ class Migration(migrations.Migration):
                 (
                     "tax_id_index",
                     django_outbox.encryption.BlindIndexField(
-                        "tax_id", normalisers=["digits@1"], unique=True
+                        "tax_id", normalisers=["identifier@1"], unique=True
                     ),
                 ),
             ],

@@ -2,7 +2,7 @@
 
 1. No action repeats a committed effect, unless the operator asks for that.
 2. What the application has withdrawn stays withdrawn, and never stands in for new work.
-3. A restore undoes a discard.
+3. Only a restore undoes a discard.
 4. A reason is only a note, so the specification never hears of it.
 5. A report is true: a dry run agrees with the action, and what it counts will be attempted.
    Discarding a replay does not hide that the first run has succeeded.
@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 WAITING, DONE, DEAD, DISCARDED = "waiting", "done", "dead", "discarded"
 WITHDRAWN, STOPPED, EXPIRED, PRUNED = "withdrawn", "stopped", "expired", "pruned"
+TAKEN_BACK = (DISCARDED, STOPPED, WITHDRAWN, PRUNED)
 #: What the handler does with number 0. A crash comes after the effect. Later work always succeeds.
 SUCCEED, RETRY, FAIL, CRASH = "succeed", "retry", "fail", "crash"
 #: The handlers that write to the ledger. Only the first one ever fails.
@@ -197,10 +198,10 @@ class Work:
         self.become(STOPPED)
 
     def force(self, report):
-        """A forced replay to one consumer asks for a repeat of whatever has ended, unless it was withdrawn."""
+        """A forced replay to one consumer asks for a repeat of whatever has ended, unless it was taken back."""
         if self.state == WAITING:
             counted(report, must=False, may=self.has_left_outbox)
-        elif counted(report, must=self.has_left_outbox and self.state not in (WITHDRAWN, PRUNED)):
+        elif counted(report, must=self.has_left_outbox and self.state not in TAKEN_BACK):
             self.start_again()
 
     # What holds after each action.
@@ -272,12 +273,8 @@ class Delivered(Work):
     """An event for a consumer on the database transport."""
 
     is_in_inbox: bool = False
-    has_run: bool = False
-    was_sent_again: bool = False
-    """Whether that has happened since its last attempt. A discard may then count as one of untried work."""
 
     def attempt(self, behaviour):
-        self.has_run, self.was_sent_again = True, False
         if self.is_in_inbox:
             self.become(DONE)
         else:
@@ -290,17 +287,11 @@ class Delivered(Work):
 
     def replay(self, report, *, by_id=False):
         """The message is published again, which reaches the consumer unless an operator has kept it away."""
-        is_discarded = self.state == DISCARDED and self.has_run
-        must = self.state in (DONE, DEAD) or (is_discarded and not self.was_sent_again)
-        may = is_discarded or (self.state == WAITING and self.has_left_outbox)
-        if counted(report, must=must, may=may):
+        may = self.state == WAITING and self.has_left_outbox
+        if counted(report, must=self.state in (DONE, DEAD), may=may):
             self.was_attempted = True  # A message that was published twice cannot be cancelled.
             if self.state != WAITING:
                 self.start_again()
-
-    def start_again(self):
-        super().start_again()
-        self.was_sent_again = True
 
     def force(self, report):
         self.was_attempted |= bool(report.count) and self.state != WAITING  # As after any replay.
@@ -325,6 +316,8 @@ class Queued(Work):
 
     is_in_queue: bool = False
     has_dead_letter: bool = False
+    was_discarded: bool = False
+    """Whether the last change of a dead letter was its discard."""
 
     def attempt(self, behaviour):
         self.was_attempted = self.is_in_queue = True
@@ -343,15 +336,21 @@ class Queued(Work):
             self.has_dead_letter = not self.ledger[BOOKS, 0]
 
     def replay(self, report, *, by_id=False):
-        is_published = self.state == DONE
+        is_kept_away = self.was_discarded and not self.ledger[BOOKS, 0]
+        is_published = self.state == DONE and not is_kept_away
         if counted(report, must=is_published and self.age < KEEPS_DONE, may=is_published):
             self.start_again()
 
     def requeue_dead_letter(self, report):
         self.is_in_queue |= self.has_dead_letter
-        self.discard_dead_letter(report)
+        self.was_discarded &= not self.has_dead_letter
+        self._end_dead_letter(report)
 
     def discard_dead_letter(self, report):
+        self.was_discarded |= self.has_dead_letter
+        self._end_dead_letter(report)
+
+    def _end_dead_letter(self, report):
         expect(report.count > 0, self.has_dead_letter)  # Each copy that has failed may have a row.
         self.has_dead_letter = False
 

@@ -40,16 +40,19 @@ KNOWN = {
         "send discard_with_reason cancel restore",
         "send_with_deadline work wait force",
         "send_with_deadline wait work force unique",
+        "send fail discard force",
         "send fail revoke requeue",
         "send fail revoke requeue_by_id work",
     ],
     Deliveries: [
         "send publish discard_with_reason restore replace",
         "send work replay force discard",
+        "send fail discard replay force restore",
     ],
     Broker: [
         "send fail replay work wait_and_prune requeue_dead_letter",
         "send fail wait_and_prune requeue_dead_letter",
+        "send fail discard_dead_letter replay",
     ],
     OtherService: ["send work wait replay"],
 }

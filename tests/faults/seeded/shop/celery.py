@@ -7,8 +7,10 @@ from kombu import Exchange, Queue
 
 django.setup()
 
-from django_outbox.consumers.celery import ConsumerTask  # noqa: E402 - it needs Django
-from django_outbox.contrib.celery import add_periodic_tasks  # noqa: E402 - it needs Django
+from django_outbox.contrib.celery import (  # noqa: E402 - it needs Django
+    ConsumerTask,
+    add_periodic_tasks,
+)
 from tests.faults.seeded.shop.handling import handle  # noqa: E402 - it needs Django
 
 app = Celery("shop", broker=settings.BROKER)

@@ -53,10 +53,12 @@ if SHOP.broker and SHOP.on_database:
     _used["broker"] = _publishers["broker"]
 if SHOP.webhooks:
     _used["webhooks"] = _publishers["webhooks"]
-_routes = [("order.*", {"publisher": list(_used)}), ("#", {})]
+# Some events fail at every attempt, and the later ones of their aggregates must still be handled.
+PASSING = {"on_dead": "pass"}
+_routes = [("order.*", {"publisher": list(_used), **PASSING}), ("#", PASSING)]
 if SHOP.celery:
     _used["celery"] = _publishers["celery"]
-    _routes.insert(0, ("charge.*", {"publisher": "celery"}))
+    _routes.insert(0, ("charge.*", {"publisher": "celery", **PASSING}))
 
 OUTBOX = {
     "SOURCE": "/shop",

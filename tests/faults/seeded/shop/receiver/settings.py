@@ -1,8 +1,16 @@
 from tests.faults.seeded.options import ALERT_LAG, SENT_TOPICS
 from tests.faults.seeded.shop.settings import *  # noqa: F403 - only the differences follow
-from tests.faults.seeded.shop.settings import CONNECTION, FOLDER, OUTBOX, OUTBOX_ENCRYPTION, SHOP
+from tests.faults.seeded.shop.settings import (
+    CONNECTION,
+    FOLDER,
+    OUTBOX,
+    OUTBOX_ENCRYPTION,
+    PASSING,
+    SHOP,
+)
 
-del OUTBOX["PUBLISHERS"], OUTBOX["ROUTES"]
+del OUTBOX["PUBLISHERS"]
+OUTBOX["ROUTES"] = [("#", PASSING)]
 OUTBOX["SOURCE"] = "/ledger"
 OUTBOX["CELERY"] = {
     "APP": f"{__package__}.celery:app",

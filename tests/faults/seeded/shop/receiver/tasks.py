@@ -1,6 +1,6 @@
 from django.conf import settings
 
-from django_outbox.consumers.celery import ConsumerTask
+from django_outbox.contrib.celery import ConsumerTask
 from tests.faults.seeded.shop.handling import handle, work
 from tests.faults.seeded.shop.receiver.celery import app
 from tests.faults.seeded.shop.receiver.holding import allow_transactions
