@@ -423,15 +423,16 @@ class Database(Transactions):
     def dialect(self) -> Dialect:
         """Return the pieces of SQL that are specific to this database."""
 
-    def blocked(self) -> Fragment:
+    def blocked(self, row: str) -> Fragment:
         """Return a SQL condition that matches blocked messages, together with its parameters.
 
-        A message is blocked while it waits for an earlier message of its aggregate.
+        A message is blocked while it waits for an earlier message of its aggregate. ``row`` is the
+        name or alias that the outbox table has in the query.
         """
         routes = outbox_settings().routes
         unordered = routes.topics_by_ordering(Ordering.NONE)
         blocking = routes.topics_blocked_by_dead()
-        return blocked(self.dialect, self.table, unordered, blocking, routes.kinds)
+        return blocked(self.dialect, self.table, row, unordered, blocking, routes.kinds)
 
     def seconds_until_due(self, limits: Limits) -> float | None:
         """Return the number of seconds until the next message that matches ``limits`` is due.
@@ -590,6 +591,7 @@ class Database(Transactions):
         *,
         newest_first: bool,
         limit: int | None,
+        sorts_first: bool = False,
     ) -> list[tuple[Any, ...]]:
         """Return the messages that are in one of ``parts`` and match the filter of ``wanted``.
 
@@ -598,9 +600,18 @@ class Database(Transactions):
         The result has up to ``limit`` tuples (all if ``limit`` is None), ordered by id. Each has the
         id, the status, the topic, the first ``head`` characters of the last error, and whether the
         message is in flight.
+
+        Set ``sorts_first`` if the filter costs more than sorting, so that it is applied only until
+        ``limit`` rows have matched.
         """
         return bounded.search(
-            self.connection, parts, wanted, head, newest_first=newest_first, limit=limit
+            self.connection,
+            parts,
+            wanted,
+            head,
+            newest_first=newest_first,
+            limit=limit,
+            sorts_first=sorts_first,
         )
 
     def reading_by_index(self) -> AbstractContextManager[None]:

@@ -164,6 +164,9 @@ def oldest_of_groups(
         return list(cursor.fetchall())
 
 
+_ALL_ROWS = 2**31 - 1
+
+
 def search(
     connection: BaseDatabaseWrapper,
     parts: Sequence[QuerySet[Any, Any]],
@@ -172,6 +175,7 @@ def search(
     *,
     newest_first: bool,
     limit: int | None,
+    sorts_first: bool,
 ) -> list[tuple[Any, ...]]:
     """Search only the messages in the sliced querysets ``parts`` for those that match ``wanted``.
 
@@ -191,14 +195,19 @@ def search(
         sql, part_params = compat.sql_of(part)
         tables.append(f"SELECT * FROM ({sql}) AS part{number}")
         params += part_params
+    rows = " UNION ALL ".join(tables)
+    order = f"ORDER BY {quote('id')} {'DESC' if newest_first else 'ASC'}"
+    if sorts_first:
+        # The LIMIT keeps the database from moving the condition before the sort.
+        rows = f"SELECT * FROM ({rows}) AS parts {order} LIMIT {_ALL_ROWS}"
     condition, its_params = compat.condition_of(wanted)
     with connection.cursor() as cursor:
         cursor.execute(
             f"SELECT {quote('id')}, {quote('status')}, {quote('topic')},"
             f" SUBSTR({quote('last_error')}, 1, {head:d}),"
             f" CASE WHEN {quote('lease_expires_at')} > {now} THEN 1 ELSE 0 END"
-            f" FROM ({' UNION ALL '.join(tables)}) AS {quote(wanted.model._meta.db_table)}"
-            f" WHERE {condition} ORDER BY {quote('id')} {'DESC' if newest_first else 'ASC'}"
+            f" FROM ({rows}) AS {quote(wanted.model._meta.db_table)}"
+            f" WHERE {condition} {order}"
             f"{'' if limit is None else f' LIMIT {limit:d}'}",
             [*params, *its_params],
         )

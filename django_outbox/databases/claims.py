@@ -78,7 +78,7 @@ class Dialect:
     """A SQL condition that is true if the row's id is in the JSON list that is its only parameter.
     """
     indexes_busy_aggregates: bool = False
-    """Whether the database can look up an aggregate's attempted, pending rows in an index.
+    """Whether the database can look up an aggregate's busy rows and its dead rows in indexes.
 
     This needs support for partial indexes.
     """
@@ -120,7 +120,7 @@ _UNROUTABLE = """
 """
 # The opposite of the claim's rule: it selects the blocked rows, for statistics and searches.
 _BLOCKED = """
-(status = 'pending' AND {relayed} AND aggregate_id <> '' AND NOT {unordered} AND CASE
+(status = 'pending' AND {relayed} AND aggregate_id <> '' AND NOT {unordered} AND coalesce(NOT {search}, CASE
     WHEN attempts > 0 THEN id NOT IN (
         SELECT {hint} min(id) FROM ({blockers}) AS held GROUP BY aggregate_type, aggregate_id)
     AND id NOT IN (
@@ -130,7 +130,7 @@ _BLOCKED = """
         IN (SELECT {hint} aggregate_type, aggregate_id FROM ({blockers}) AS held)
     OR (aggregate_type, aggregate_id, topic)
         IN (SELECT {hint} aggregate_type, aggregate_id, topic FROM ({unroutable}) AS held)
-END)
+END))
 """
 # Rows of every kind count here. Order is guaranteed within an aggregate, and a relay that does not
 # know a kind cannot tell whether the next event may overtake it. Messages that need no order have
@@ -191,7 +191,7 @@ coalesce((
 ) > concat(available_at, lpad(id, 19, '0')), TRUE)
 """
 
-# Computing the sets above reads every busy row, which is slow when many messages are backing off.
+# Computing the sets above reads every busy row and every dead row, which is slow if there are many.
 # In that case the first candidates of a claim are checked by searching the index for their own
 # aggregate. The database computes a set only when a row needs it, so most claims never compute
 # one. A claim that has to skip many blocked rows still uses the sets for the later rows, because
@@ -201,11 +201,17 @@ coalesce((
 #: candidate's aggregate in the index instead of reading all busy rows. Reading fewer rows is cheap,
 #: and the batches that a few relays have in flight do not reach this number.
 MANY_BUSY_ROWS = 4000
+#: The same limit for dead rows.
+MANY_DEAD_ROWS = 2000
+#: The limit for dead rows in ``blocked()``, whose sets read each of them five times, often for one page.
+MANY_DEAD_ROWS_FOR_LISTS = 200
 #: The number of due rows, in addition to the batch size, for which a claim looks up the aggregate
-#: in the index when there are more than ``MANY_BUSY_ROWS`` busy rows.
+#: in the index when there are many busy or dead rows.
 SEARCHED_CANDIDATES = 2000
-#: The maximum number of busy rows that are read to decide whether one candidate is blocked.
+#: The maximum number of busy rows, and of dead rows, that are read to decide whether one candidate is blocked.
 ROWS_PER_SEARCH = 20
+#: Without partial indexes, a search reads all rows of an aggregate, and only if it has at most this many.
+LONGEST_HISTORY = 50
 
 _ARE_MANY_BUSY = """
 EXISTS (
@@ -216,39 +222,74 @@ EXISTS (
     ) AS beyond
 )
 """
+_ARE_MANY_DEAD = """
+(SELECT 1 FROM {table} {index} WHERE status = 'dead' ORDER BY {order} LIMIT 1 OFFSET {many}) IS NOT NULL
+"""
 _FRONT = """
 , front {materialized} (
-    SELECT id FROM {table}
-    WHERE status = 'pending' AND {are_many_busy} AND {candidate}
+    SELECT id FROM {table} {index}
+    WHERE status = 'pending' AND ({are_many}) AND {candidate}
     ORDER BY {order}
     LIMIT {rows}
 )
 """
-# The result is NULL if the rows that were read do not decide the question. The aggregate id is
-# compared as a range, so that no other index has the requested order, whatever the statistics say.
-_SEARCH = """
-CASE WHEN id NOT IN (SELECT id FROM front) THEN NULL {when_dead} ELSE (
-    SELECT CASE
-        WHEN count(CASE WHEN NOT {unordered} AND {blocks} THEN 1 END) > 0 THEN FALSE
-        WHEN count(*) < {rows} OR ({table}.attempts > 0 AND max(other.id) >= {table}.id) THEN TRUE
+# In a search, {row} is the candidate, and ``other`` are the busy and dead rows of its aggregate. The
+# result is NULL if the rows that were read do not decide the question.
+_SEARCH = """(
+SELECT CASE
+    WHEN {is_blocked} THEN FALSE
+    WHEN count(*) < {rows} THEN TRUE
+    WHEN {row}.attempts > 0 AND max(CASE WHEN status = 'pending' THEN other.id END) >= {row}.id
+        AND count(CASE WHEN status = 'dead' THEN 1 END) < {rows} THEN TRUE
+END
+FROM ({others}) AS other
+)"""
+# The aggregate id is compared as a range, so that no other index has the requested order, whatever
+# the statistics say.
+_OF_AGGREGATE = """
+FROM {table} AS own
+WHERE {state} AND aggregate_type = {row}.aggregate_type
+    AND aggregate_id BETWEEN {row}.aggregate_id AND {row}.aggregate_id
+ORDER BY aggregate_id, id
+"""
+_OTHERS = """
+SELECT * FROM (
+    SELECT id, status, topic, unroutable_since, last_cause, {can_block} AS can_block {of_aggregate}
+    LIMIT {rows}
+) AS first_rows
+"""
+# This decides the usual case of a row behind a dead one by reading only that one.
+_UNLESS_BEHIND_DEAD = f"""
+CASE WHEN (
+    SELECT ({{row}}.attempts = 0 OR id < {{row}}.id) AND NOT {_HAS_NO_READER} AND {{blocking}}
+    {{of_aggregate}} LIMIT 1
+) THEN FALSE ELSE {{search}} END
+"""
+# An index of dead rows would have an entry for every row here, and so slow down every write.
+_SEARCH_IN_HISTORY = """
+CASE WHEN (
+    SELECT 1 FROM {table} AS own {index} WHERE aggregate_id = {row}.aggregate_id LIMIT 1 OFFSET {rows}
+) IS NULL THEN (
+    SELECT NOT ({is_blocked}) FROM {table} AS other {index}
+    WHERE aggregate_id = {row}.aggregate_id AND aggregate_type = {row}.aggregate_type AND CASE status
+        WHEN 'pending' THEN attempts > 0 AND NOT {unordered}
+        WHEN 'dead' THEN {blocking}
     END
-    FROM (
-        SELECT id, topic, unroutable_since FROM {table} AS tried
-        WHERE status = 'pending' AND attempts > 0 AND aggregate_type = {table}.aggregate_type
-            AND aggregate_id BETWEEN {table}.aggregate_id AND {table}.aggregate_id
-        ORDER BY aggregate_id, id
-        LIMIT {rows}
-    ) AS other
 ) END
 """
-_WHEN_DEAD = f"""
-WHEN (aggregate_type, aggregate_id) IN (SELECT aggregate_type, aggregate_id {_DEAD})
-THEN {{is_free}}
+_ANY_AHEAD = """
+count(CASE WHEN {can_block} AND ({row}.attempts = 0 OR other.id < {row}.id) {which} THEN 1 END) > 0
 """
-_BLOCKS = "({table}.attempts = 0 OR other.id < {table}.id)"
-_BLOCKS_APART = f"""
-{_BLOCKS} AND (other.unroutable_since IS NULL OR other.topic = {{table}}.topic)
-AND ({{table}}.attempts = 0 OR (other.unroutable_since IS NULL) = ({{table}}.unroutable_since IS NULL))
+_IS_APART = f"(CASE status WHEN 'dead' THEN {_HAS_NO_READER} ELSE {_APART} END)"
+_IN_SAME_SET = f"""
+AND (NOT {_IS_APART} OR other.topic = {{row}}.topic)
+AND ({{row}}.attempts = 0 OR {_IS_APART} = ({{row}}.{_APART}))
+"""
+# See _APART_FROM_DEAD.
+_IS_BLOCKED_APART = f"""
+CASE WHEN count(CASE WHEN {{can_block}} AND status = 'dead' AND NOT {_HAS_NO_READER} THEN 1 END) > 0
+    THEN {{by_any_topic}} ELSE {{in_same_set}}
+END
 """
 
 
@@ -279,24 +320,23 @@ def claimable(dialect: Dialect, table: str, limits: Limits, due: str = "") -> Cl
     busy, blocker_params = _with_busy(dialect, table, limits)
     is_free = _is_free(dialect, limits)
     search_params: tuple[Any, ...] = ()
-    if dialect.indexes_busy_aggregates:
-        # A relay starts from a due time after slow claims. The index of busy rows may then be full
-        # of old row versions, so even counting the live ones would be slow.
-        if has_due_since:
-            are_many_busy = "TRUE"
-        else:
-            are_many_busy = _ARE_MANY_BUSY.format(table=table, many=MANY_BUSY_ROWS)
+    if are_many := _when_to_search(dialect, table, limits, has_due_since=has_due_since):
+        index = "django_outbox_tasks" if limits.by_priority else "django_outbox_due"
         busy += _FRONT.format(
             materialized=dialect.materialized,
             table=table,
-            are_many_busy=are_many_busy,
+            index=dialect.force_index.format(index),
+            are_many=are_many,
             candidate=condition,
             order=", ".join(limits.order),
             rows=limits.rows + SEARCHED_CANDIDATES,
         )
         blocker_params += params
-        search, search_params = _search(dialect, table, limits)
-        is_free = f"coalesce({search}, {is_free})"
+        search, search_params = _search(
+            dialect, table, table, limits.unordered, limits.blocking, apart=limits.unroutable_apart
+        )
+        in_front = f"id IN (SELECT {dialect.hint} id FROM front)"
+        is_free = f"coalesce(CASE WHEN {in_front} THEN {search} END, {is_free})"
     if not limits.elsewhere.is_nothing:
         is_not_behind, behind_params = _is_not_behind(dialect, table, limits)
         is_free = f"({is_free} AND (attempts > 0 OR {is_not_behind}))"
@@ -342,34 +382,90 @@ def _is_free(dialect: Dialect, limits: Limits) -> str:
     )
 
 
-def _search(dialect: Dialect, table: str, limits: Limits) -> Fragment:
-    """Return a SQL expression that tests, with an index lookup, whether a message is free to claim.
+def _when_to_search(dialect: Dialect, table: str, limits: Limits, *, has_due_since: bool) -> str:
+    """Return the SQL condition under which a claim uses ``_search()``, or "" if it never does."""
+    conditions = []
+    if dialect.indexes_busy_aggregates:
+        # A relay starts from a due time after slow claims. The index of busy rows may then be full
+        # of old row versions, so even counting the live ones would be slow.
+        if has_due_since:
+            return "TRUE"
+        conditions.append(_ARE_MANY_BUSY.format(table=table, many=MANY_BUSY_ROWS))
+    if not limits.blocking.is_nothing:
+        conditions.append(_are_many_dead(dialect, table, MANY_DEAD_ROWS))
+    return " OR ".join(conditions)
 
-    The expression is TRUE if no other message of its aggregate blocks it, and FALSE if one does. It
-    is NULL if that is undecided, because the lookup is made only for the first candidates of a
-    claim and reads at most ``ROWS_PER_SEARCH`` attempted rows for each.
-    """
-    is_unordered, params = selected(limits.unordered, dialect)
-    dead, dead_params = selected(limits.blocking, dialect)
-    when_dead = ""
-    if (dead, dead_params) != NOTHING:
-        is_free = "NULL" if limits.unroutable_apart else "CASE WHEN attempts = 0 THEN FALSE END"
-        when_dead = _WHEN_DEAD.format(table=table, blocking=dead, is_free=is_free)
-    blocks = _BLOCKS_APART if limits.unroutable_apart else _BLOCKS
-    search = _SEARCH.format(
+
+def _are_many_dead(dialect: Dialect, table: str, many: int) -> str:
+    return _ARE_MANY_DEAD.format(
         table=table,
-        when_dead=when_dead,
-        unordered=is_unordered,
-        blocks=blocks.format(table=table),
-        rows=ROWS_PER_SEARCH,
+        index=dialect.force_index.format("django_outbox_settled"),
+        order="aggregate_type, aggregate_id" if dialect.indexes_busy_aggregates else "published_at",
+        many=many,
     )
-    return search, dead_params + params
+
+
+def _search(
+    dialect: Dialect,
+    table: str,
+    row: str,
+    unordered: TopicSelection,
+    blocking: TopicSelection,
+    *,
+    apart: bool,
+) -> Fragment:
+    """Return a SQL expression that tests, with index lookups, whether a message is free to claim.
+
+    ``row`` is the name or alias of the message's table. The expression is TRUE if no other message
+    of its aggregate blocks it, and FALSE if one does. It is NULL if that is undecided, because a
+    lookup reads only a limited number of rows.
+    """
+    is_unordered, params = selected(unordered, dialect)
+    dead, dead_params = selected(blocking, dialect)
+    if not dialect.indexes_busy_aggregates:
+        search = _SEARCH_IN_HISTORY.format(
+            table=table,
+            row=row,
+            index=dialect.force_index.format("django_outbox_aggregate"),
+            rows=LONGEST_HISTORY,
+            is_blocked=_is_blocked_by_others(row, "TRUE", apart=apart),
+            unordered=is_unordered,
+            blocking=dead,
+        )
+        return search, params + dead_params
+    of_aggregate = partial(_OF_AGGREGATE.format, table=table, row=row)
+    busy_rows = of_aggregate(state="status = 'pending' AND attempts > 0")
+    dead_rows = of_aggregate(state="status = 'dead'")
+    select = partial(_OTHERS.format, rows=ROWS_PER_SEARCH)
+    others = select(can_block=f"NOT {is_unordered}", of_aggregate=busy_rows)
+    if not blocking.is_nothing:
+        others += "UNION ALL" + select(can_block=dead, of_aggregate=dead_rows)
+    is_blocked = _is_blocked_by_others(row, "can_block", apart=apart)
+    search = _SEARCH.format(row=row, is_blocked=is_blocked, others=others, rows=ROWS_PER_SEARCH)
+    if not blocking.is_nothing:
+        search = _UNLESS_BEHIND_DEAD.format(
+            row=row, blocking=dead, of_aggregate=dead_rows, search=search
+        )
+    return search, dead_params + params + dead_params
+
+
+def _is_blocked_by_others(row: str, can_block: str, *, apart: bool) -> str:
+    """Return the rule of the sets as an aggregate expression over the rows that a search has read."""
+    any_ahead = partial(_ANY_AHEAD.format, row=row, can_block=can_block)
+    if not apart:
+        return any_ahead(which="")
+    return _IS_BLOCKED_APART.format(
+        can_block=can_block,
+        by_any_topic=any_ahead(which=f"AND NOT (status = 'dead' AND {_HAS_NO_READER})"),
+        in_same_set=any_ahead(which=_IN_SAME_SET.format(row=row)),
+    )
 
 
 @lru_cache(maxsize=16)
 def blocked(
     dialect: Dialect,
     table: str,
+    row: str,
     unordered: TopicSelection,
     blocking: TopicSelection,
     kinds: tuple[str, ...],
@@ -378,7 +474,7 @@ def blocked(
 
     The condition matches whether or not the messages are due, but only messages of the given
     ``kinds``. Topics in ``unordered`` never wait. A dead message blocks others only if its topic is
-    in ``blocking``.
+    in ``blocking``. ``row`` is the name or alias that the table has in the query.
     """
     is_unordered, unordered_params = selected(unordered, dialect)
     if (is_unordered, unordered_params) == EVERYTHING:
@@ -389,14 +485,21 @@ def blocked(
     unroutable, unroutable_params = _select_blockers(
         dialect, table, unordered, blocking, is_unroutable=True
     )
+    search = "NULL"
+    search_params: tuple[Any, ...] = ()
+    if not blocking.is_nothing:
+        search, search_params = _search(dialect, table, row, unordered, blocking, apart=True)
+        are_many = _are_many_dead(dialect, table, MANY_DEAD_ROWS_FOR_LISTS)
+        search = f"CASE WHEN {are_many} THEN {search} END"
     condition = _BLOCKED.format(
+        search=search,
         unordered=is_unordered,
         hint=dialect.hint,
         relayed=of_kinds(kinds),
         blockers=blockers,
         unroutable=unroutable,
     )
-    return condition, unordered_params + 2 * (blocker_params + unroutable_params)
+    return condition, unordered_params + search_params + 2 * (blocker_params + unroutable_params)
 
 
 def _select_blockers(

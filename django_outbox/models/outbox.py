@@ -9,7 +9,7 @@ from uuid import UUID
 from django.core.serializers.json import DjangoJSONEncoder
 from django.db import models
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.models import BooleanField, Expression, Q
+from django.db.models import BooleanField, Func, Q
 from django.db.models.sql.compiler import SQLCompiler
 from django.utils.translation import gettext_lazy as _
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from django_outbox.keys import KeyOutcome
 
 
-class IsBlocked(Expression):
+class IsBlocked(Func):
     """A condition that is true if a pending message waits for an earlier one of its aggregate.
 
     Use it only in queries without joins, because its SQL does not qualify column names with the
@@ -44,12 +44,15 @@ class IsBlocked(Expression):
     conditional = True
 
     def __init__(self) -> None:
-        super().__init__(output_field=BooleanField())
+        super().__init__("id", output_field=BooleanField())
 
-    def as_sql(
+    def as_sql(  # type: ignore[override]  # It has no template to fill.
         self, compiler: SQLCompiler, connection: BaseDatabaseWrapper
     ) -> tuple[str, tuple[Any, ...]]:
-        return database_for(connection.alias).blocked()
+        # In a subquery, Django gives the table an alias.
+        column, _params = compiler.compile(self.get_source_expressions()[0])
+        row, _dot, _name = column.rpartition(".")
+        return database_for(connection.alias).blocked(row)
 
     def as_mql(
         self, compiler: SQLCompiler, connection: BaseDatabaseWrapper, as_expr: bool = False
@@ -260,6 +263,13 @@ class OutboxMessage(models.Model):
                 fields=["aggregate_type", "aggregate_id", "id"],
                 where=Q(status="pending", attempts__gt=0),
                 mysql_fields=["status", "attempts"],
+            ),
+            # Lets a claim find an aggregate's dead messages without reading those of all others.
+            VendorIndex(
+                name="django_outbox_dead",
+                fields=["aggregate_type", "aggregate_id", "id"],
+                where=Q(status="dead"),
+                mysql_fields=[],
             ),
             # Lets a claim find an aggregate's first unattempted message without reading all due rows.
             VendorIndex(

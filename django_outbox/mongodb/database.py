@@ -11,6 +11,7 @@ import random
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import replace
 from datetime import datetime, timedelta
 from time import monotonic
 from typing import Any, TypeVar
@@ -36,6 +37,8 @@ from django_outbox.databases.claims import (
     CLAIMED_COLUMNS,
     EVERYTHING,
     HAS_UNSENT,
+    MANY_DEAD_ROWS,
+    SEARCHED_CANDIDATES,
     Dialect,
     Fragment,
     Lease,
@@ -339,7 +342,7 @@ class MongoDB(Database):
                 if pauses.exclude(topics="").exclude(id__in=limits.known_pauses).exists():
                     return []
             due = self._due_by(as_aware(now), limits)
-            sizes = due.order_by(*limits.order).values_list("id", "size")[: limits.rows]
+            sizes = self._first_claimable(due, limits, "id", "size")
             ids = first_within(sizes, limits.bytes)
             if not ids:
                 return []
@@ -408,15 +411,16 @@ class MongoDB(Database):
     def seconds_until_due(self, limits: Limits) -> float | None:
         # The backend does not translate the errors of a cursor's later batches.
         with database_errors():
-            waiting = self._claimable(limits).order_by("available_at", "id")
-            due = waiting.values_list("available_at", flat=True).first()
-        if due is None:
+            waiting = self._candidates(limits).order_by("available_at", "id")
+            first = self._first_claimable(waiting, replace(limits, rows=1), "available_at")
+        if not first:
             return None
+        [(due,)] = first
         return max((as_aware(due) - self._now()).total_seconds(), 0.0)
 
     def claimable_ids(self, limits: Limits) -> list[int]:
         due = self._due_by(self._now(), limits)
-        return list(due.order_by(*limits.order).values_list("id", flat=True)[: limits.rows])
+        return [row_id for (row_id,) in self._first_claimable(due, limits, "id")]
 
     def first_parked(self, row_ids: Sequence[int], unordered: TopicSelection) -> set[int]:
         wanted = self._queryset.filter(id__in=row_ids).values_list("aggregate_id", flat=True)
@@ -443,12 +447,13 @@ class MongoDB(Database):
             return read_clock(self.alias)
 
     def _due_by(self, now: datetime, limits: Limits) -> Any:
-        return self._claimable(limits).filter(available_at__lte=as_parameter(now, self.connection))
+        due = self._candidates(limits).filter(available_at__lte=as_parameter(now, self.connection))
+        return due.order_by(*limits.order)
 
-    def _claimable(self, limits: Limits) -> Any:
-        """Return a queryset of the pending messages that match ``limits`` and are not leased or blocked.
+    def _candidates(self, limits: Limits) -> Any:
+        """Return a queryset of the pending messages that match ``limits`` and are not leased.
 
-        It includes messages that are not due yet.
+        It includes messages that are blocked or not due yet.
         """
         free = self._queryset.pending().not_leased().filter(kind__in=limits.kinds)
         free = free.filter(selected(limits.topics), selected(limits.reachable))
@@ -456,20 +461,41 @@ class MongoDB(Database):
             free = free.filter(id__in=limits.only)
         if limits.by_priority:
             free = free.filter(niceness__isnull=False)
+        return free
+
+    def _first_claimable(self, candidates: Any, limits: Limits, *columns: str) -> list[Any]:
+        """Return the columns of the first ``limits.rows`` candidates that are not blocked.
+
+        If there are many dead messages, read only those of the first candidates' aggregates, unless
+        too many of these candidates are blocked.
+        """
+        messages = self._queryset
+        values = candidates.values_list(*columns)
+        beyond = messages.dead().values("status")[MANY_DEAD_ROWS : MANY_DEAD_ROWS + 1]
+        if not limits.blocking.is_nothing and beyond:
+            most = limits.rows + SEARCHED_CANDIDATES
+            front = dict(candidates.values_list("id", "aggregate_id")[:most])
+            related = messages.filter(aggregate_id__in=set(front.values()) - {""})
+            found = list(
+                values.filter(self._is_free(related, limits), id__in=list(front))[: limits.rows]
+            )
+            if len(found) == limits.rows or len(front) < most:
+                return found
+        return list(values.filter(self._is_free(messages, limits))[: limits.rows])
+
+    def _is_free(self, others: Any, limits: Limits) -> Q:
+        """Return a filter for the messages that need not wait for any of ``others``, or for another relay."""
         if limits.unordered.is_everything:
-            return free
+            return Q()
         busy = BusyAggregates.among(
-            self._queryset,
-            limits.unordered,
-            limits.blocking,
-            unroutable_apart=limits.unroutable_apart,
+            others, limits.unordered, limits.blocking, unroutable_apart=limits.unroutable_apart
         )
         lets_pass = busy.lets_pass
         if not limits.elsewhere.is_nothing:
             lets_pass &= ~Q(id__in=behind(self._queryset, limits.topics, limits.elsewhere))
-        return free.filter(Q(aggregate_id="") | selected(limits.unordered) | lets_pass)
+        return Q(aggregate_id="") | selected(limits.unordered) | lets_pass
 
-    def blocked(self) -> Fragment:
+    def blocked(self, row: str) -> Fragment:
         # django-mongodb-backend lets Django compile each query to SQL, but never runs that SQL.
         return EVERYTHING
 
@@ -529,6 +555,7 @@ class MongoDB(Database):
         *,
         newest_first: bool,
         limit: int | None,
+        sorts_first: bool = False,
     ) -> list[tuple[Any, ...]]:
         is_in_flight = {"$gt": ["$lease_expires_at", "$$NOW"]}
         found = self._aggregate(

@@ -60,3 +60,54 @@ def queries(function):
         each["sql"] for each in captured if not each["sql"].startswith(("BEGIN", "COMMIT"))
     ]
     return result, len(statements)
+
+
+def plan_nodes(node):
+    yield node
+    for child in node.get("Plans", ()):
+        yield from plan_nodes(child)
+
+
+@contextmanager
+def measuring_work():
+    """Count the rows that the server reads, or the steps of SQLite's virtual machine.
+
+    On PostgreSQL, the statements return no rows.
+    """
+    work = [0]
+
+    def step():
+        work[0] += 100
+
+    def explain(execute, sql, params, many, context):
+        before, _, last = sql.rpartition("; ")
+        cursor = context["cursor"]
+        execute(f"{before}; EXPLAIN (ANALYZE, FORMAT JSON) {last}", params, many, context)
+        while cursor.nextset():
+            pass
+        for node in plan_nodes(cursor.fetchone()[0][0]["Plan"]):
+            if "Relation Name" in node:
+                rows = node["Actual Rows"] + node.get("Rows Removed by Filter", 0)
+                work[0] += rows * node["Actual Loops"]
+        return execute("SELECT 1 WHERE FALSE", (), many, context)
+
+    if connection.vendor == "postgresql":
+        with connection.execute_wrapper(explain):
+            yield work
+        return
+    if connection.vendor == "mysql":
+        before = _handler_reads()
+        yield work
+        work[0] = _handler_reads() - before
+        return
+    connection.connection.set_progress_handler(step, 100)
+    try:
+        yield work
+    finally:
+        connection.connection.set_progress_handler(None, 0)
+
+
+def _handler_reads():
+    with connection.cursor() as cursor:
+        cursor.execute("SHOW SESSION STATUS LIKE 'Handler_read%'")
+        return sum(int(value) for _, value in cursor.fetchall())

@@ -115,6 +115,8 @@ class MessageSearch:
     """Whether a condition may read the payload of durable calls, which says if they are revoked."""
     reads_deliveries: bool = False
     """Whether they look up the deliveries of each message."""
+    reads_aggregates: bool = False
+    """Whether they look up the other messages of each message's aggregate."""
     candidates: Sequence[QuerySet[Any, Any]] = ()
     """Queries for primary keys that include those of all wanted rows. They take the place of ``sources``."""
 
@@ -134,7 +136,14 @@ class MessageSearch:
         known: set[int] = set()
         for query in self._queries(newest_first=newest_first):
             with self._reading():
-                found = _read(query, wanted, columns, newest_first=newest_first, most=most)
+                found = _read(
+                    query,
+                    wanted,
+                    columns,
+                    newest_first=newest_first,
+                    most=most,
+                    sorts_first=self.reads_aggregates,
+                )
             matches = [match for match in found if match.id not in known]
             if most is not None and len(found) >= most:
                 yield QueryResult(matches, found[-1].id)
@@ -243,6 +252,7 @@ def _read(
     *,
     newest_first: bool,
     most: int | None,
+    sorts_first: bool,
 ) -> list[Match]:
     """Run one query of a search and return the rows that match ``wanted``."""
     if not query.parts:
@@ -256,7 +266,7 @@ def _read(
         of_call = Case(When(kind=Kind.DURABLE_TASK, then="payload"))
         parts = [part.annotate(payload=of_call) for part in parts]
     found = database_for(wanted.db).search(
-        parts, wanted, HEAD, newest_first=newest_first, limit=most
+        parts, wanted, HEAD, newest_first=newest_first, limit=most, sorts_first=sorts_first
     )
     return [Match(*row) for row in found]
 

@@ -211,6 +211,7 @@ class Selection:
             reads_headers,
             reads_calls=bool(conditions),
             reads_deliveries=bool(self.outcome) or self.with_delivery_errors,
+            reads_aggregates=self.shown_state in (MessageState.BLOCKED, MessageOutcome.BLOCKED),
             candidates=() if sources else self._candidates(among),
         )
 

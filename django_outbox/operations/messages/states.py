@@ -169,14 +169,6 @@ def blocked_by(message: OutboxMessage, messages: OutboxMessageQuerySet) -> Outbo
     others = messages.filter(
         aggregate_type=message.aggregate_type, aggregate_id=message.aggregate_id
     ).exclude(pk=message.pk)
-    blocking_topics = outbox_settings().routes.topics_blocked_by_dead()
-    dead = None
-    if not blocking_topics.is_nothing:
-        # This query uses the index of settled messages by aggregate.
-        found = others.dead().exclude(aggregate_id="").order_by("aggregate_id", "id")
-        found = found.filter(~Q(last_cause__in=UNROUTABLE_CAUSES) | Q(topic=message.topic))
-        topics = found.order_by().values_list("topic", flat=True).distinct()
-        dead = found.filter(topic__in=[each for each in topics if each in blocking_topics]).first()
     # Use the order of the index of attempted messages. Ordered by id alone, MySQL scans the primary
     # key.
     tried = (
@@ -186,15 +178,31 @@ def blocked_by(message: OutboxMessage, messages: OutboxMessageQuerySet) -> Outbo
         # As in the claim query, a message that was already attempted waits only for earlier
         # messages.
         tried = tried.filter(id__lt=message.pk)
-    if dead is None:
-        # As in the claim query, an unroutable message blocks only messages with the same topic.
-        of_topic = Q(unroutable_since__isnull=False, topic=message.topic)
-        of_aggregate = Q(unroutable_since__isnull=True)
-        if not message.attempts:
-            tried = tried.filter(of_aggregate | of_topic)
-        else:
-            tried = tried.filter(of_aggregate if message.unroutable_since is None else of_topic)
-    return tried.first() or dead
+    # As in the claim query, an unroutable message blocks only messages with the same topic.
+    of_topic = Q(unroutable_since__isnull=False, topic=message.topic)
+    of_aggregate = Q(unroutable_since__isnull=True)
+    ahead = of_aggregate | of_topic
+    if message.attempts:
+        ahead = of_aggregate if message.unroutable_since is None else of_topic
+    if first := tried.filter(ahead).first():
+        return first
+    dead = _first_dead(others, message.topic)
+    if dead is not None and message.attempts and dead.pk > message.pk:
+        # Beside a dead message, unroutable messages are ordered together with the others.
+        return tried.first() or dead
+    return dead
+
+
+def _first_dead(aggregate: OutboxMessageQuerySet, topic: str) -> OutboxMessage | None:
+    """Return the first dead message of one aggregate that blocks ``topic``, or None."""
+    blocking_topics = outbox_settings().routes.topics_blocked_by_dead()
+    if blocking_topics.is_nothing:
+        return None
+    # This is the order of an index.
+    found = aggregate.dead().order_by("aggregate_id", "id")
+    found = found.filter(~Q(last_cause__in=UNROUTABLE_CAUSES) | Q(topic=topic))
+    topics = found.order_by().values_list("topic", flat=True).distinct()
+    return found.filter(topic__in=[each for each in topics if each in blocking_topics]).first()
 
 
 def count_overtaken(messages: OutboxMessageQuerySet) -> int:

@@ -7,12 +7,14 @@ from collections.abc import Hashable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 from uuid import UUID
 
-from django.db.models import Count, Exists, Func, IntegerField, OuterRef, QuerySet, Subquery
+from django.db.models import Count, Exists, Func, IntegerField, OuterRef, Q, QuerySet, Subquery
 
 from django_outbox.causes import UNROUTABLE_CAUSES
 from django_outbox.conf import outbox_settings
+from django_outbox.databases.parking import is_parked
 from django_outbox.deliveries.lifecycle import State
-from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage
+from django_outbox.messages.routing import Ordering
+from django_outbox.models import Delivery, DeliveryStatus, IsBlocked, OutboxMessage
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring import figures
 from django_outbox.operations.monitoring.tallies import Tallies
@@ -75,15 +77,22 @@ def among_deliveries(deliveries: QuerySet[Delivery]) -> Iterator[BlockingLetter]
 
 def _in_outbox(alias: str) -> Iterator[BlockingLetter]:
     messages = OutboxMessage.objects.db_manager(alias)
-    topics = outbox_settings().routes.topics_blocked_by_dead()
+    routes = outbox_settings().routes
+    topics = routes.topics_blocked_by_dead()
+    unordered = routes.topics_by_ordering(Ordering.NONE)
     # This is the order of an index.
     latest = messages.dead().exclude(aggregate_id="").order_by("-published_at", "-id")
     columns = ("aggregate_type", "aggregate_id", "topic")
     dead = list(latest.values_list(*columns, "message_id", "last_cause")[:_LETTERS])
-    blocked = messages.blocked().filter(aggregate_id__in={row[1] for row in dead}).order_by()
+    pending = messages.pending().filter(kind__in=routes.kinds).exclude(is_parked()).order_by()
+    # A new message behind a dead one needs no lookup, and there may be very many.
+    blocked = pending.filter(
+        Q(attempts=0) | Q(IsBlocked()), aggregate_id__in={row[1] for row in dead}
+    )
     by_topic = defaultdict[tuple[str, str], dict[str, int]](dict)
     for kind, identifier, topic, number in blocked.values_list(*columns).annotate(Count("id")):
-        by_topic[kind, identifier][topic] = number
+        if topic not in unordered:
+            by_topic[kind, identifier][topic] = number
     for kind, identifier, topic, message_id, cause in reversed(dead):
         numbers = by_topic[kind, identifier]
         waiting = numbers.get(topic, 0) if cause in UNROUTABLE_CAUSES else sum(numbers.values())

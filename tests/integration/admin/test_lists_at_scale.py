@@ -30,13 +30,6 @@ FILTERS = ("", "topic=no.such.topic", "error=nothing", "until=2001-01-01T00:00")
 SEARCHES = ("aggregate=invoice:7", "aggregate=7", "correlation=req-7", "tag=i:7")
 
 
-@pytest.fixture(params=["pass", "block"])
-def reads_per_dead(request, outbox_settings):
-    """Set ``on_dead``, and return how often one statement may read each dead message."""
-    outbox_settings(ROUTES=[("#", {"on_dead": request.param})])
-    return 5 if request.param == "block" else 0
-
-
 @dataclass(frozen=True)
 class Read:
     """How one statement ran."""
@@ -140,7 +133,7 @@ EVERY_PERMISSION = ("view", "requeue", "discard", "replay", "reveal")
 
 @pytest.mark.thorough
 def test_every_list_reads_a_bounded_number_of_rows_by_index(
-    database: Database, browse: Any, monkeypatch: pytest.MonkeyPatch, reads_per_dead: int
+    database: Database, browse: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     crowd(published=20_000, dead=4_000, pending=4_000)
     monkeypatch.setattr(search, "ROWS_PER_QUERY", 1_000)
@@ -156,16 +149,16 @@ def test_every_list_reads_a_bounded_number_of_rows_by_index(
     client = browse(*EVERY_PERMISSION)
     # A statement reads a capped range, or reads what there is of a state where that is little; what holds
     # others back is read beside it.
-    most = 6_000 + reads_per_dead * 4_000
+    most = 6_000
     look_at_every_list(client, most)
     look_at_the_rest(client, most)
 
 
 @pytest.mark.deep
 @pytest.mark.timeout(1800)
-def test_five_million_rows_change_nothing(database, browse, reads_per_dead):
+def test_five_million_rows_change_nothing(database: Database, browse: Any) -> None:
     crowd(published=5_000_000, dead=50_000, pending=300_000)
     client = browse(*EVERY_PERMISSION)
-    most = search.AT_ONCE + 2 * search.ROWS_PER_QUERY + 30_000 * 4 + reads_per_dead * 50_000
+    most = search.AT_ONCE + 2 * search.ROWS_PER_QUERY + 30_000 * 4
     look_at_every_list(client, most)
     look_at_the_rest(client, most)

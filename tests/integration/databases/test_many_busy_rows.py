@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from itertools import product
@@ -17,6 +16,7 @@ from django_outbox.messages.routing import NO_TOPIC, TopicSelection
 from django_outbox.models import OutboxMessage
 from tests.support.bulk_rows import fill, text
 from tests.support.databases import on_databases
+from tests.support.plans import measuring_work
 from tests.support.rows import LIMITS
 
 pytestmark = on_databases("postgresql", "sqlite")
@@ -24,53 +24,14 @@ pytestmark = on_databases("postgresql", "sqlite")
 LATER = "'2999-01-01 00:00:00'"
 
 
-def plan_nodes(node):
-    yield node
-    for child in node.get("Plans", ()):
-        yield from plan_nodes(child)
-
-
-@contextmanager
-def measuring_work():
-    """Count the rows that PostgreSQL reads, or the steps of SQLite's virtual machine."""
-    work = [0]
-
-    def step():
-        work[0] += 100
-
-    def explain(execute, sql, params, many, context):
-        before, _, last = sql.rpartition("; ")
-        cursor = context["cursor"]
-        execute(f"{before}; EXPLAIN (ANALYZE, FORMAT JSON) {last}", params, many, context)
-        while cursor.nextset():
-            pass
-        for node in plan_nodes(cursor.fetchone()[0][0]["Plan"]):
-            if "Relation Name" in node:
-                rows = node["Actual Rows"] + node.get("Rows Removed by Filter", 0)
-                work[0] += rows * node["Actual Loops"]
-        return execute("SELECT 1 WHERE FALSE", (), many, context)
-
-    if connection.vendor == "postgresql":
-        with connection.execute_wrapper(explain):
-            yield work
-        return
-    connection.connection.set_progress_handler(step, 100)
-    try:
-        yield work
-    finally:
-        connection.connection.set_progress_handler(None, 0)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("are_unroutable", [False, True])
 def test_the_work_of_a_claim_does_not_grow_with_the_messages_that_back_off(
     database, are_unroutable
 ):
-    limits = replace(LIMITS, unroutable_apart=are_unroutable)
+    limits = replace(LIMITS, unroutable_apart=are_unroutable, blocking=TopicSelection.only(["#"]))
     columns = {"unroutable_since": "'2020-01-01 00:00:00'"} if are_unroutable else {}
     if database.vendor == "postgresql":
-        # SQLite scans the table for dead rows, because it cannot use the partial index for them.
-        limits = replace(limits, blocking=TopicSelection.only(["#"]))
         with connection.cursor() as cursor:
             cursor.execute(f"VACUUM ANALYZE {database.table}")
         for _ in range(8):  # The server keeps the plans that it made for the empty table.

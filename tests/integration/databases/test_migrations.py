@@ -100,6 +100,7 @@ def test_each_database_has_the_indexes_it_can_have(database: Database) -> None:
         "due": ["available_at", "id"],
         "tasks": ["niceness", "available_at", "id"],
         "busy": ["aggregate_type", "aggregate_id", "id"],
+        "dead": ["aggregate_type", "aggregate_id", "id"],
         "fresh": ["aggregate_id", "aggregate_type", "available_at"],
         "set_aside": ["status", "published_at", "id"],
     }

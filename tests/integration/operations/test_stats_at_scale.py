@@ -33,7 +33,7 @@ def crowd(published: int, dead: int) -> None:
 def look(published: int, dead: int) -> None:
     with explained() as statements:
         stats = collect_stats()
-    assert len([each for each in statements if "django_outbox_" in each.sql]) <= 13
+    assert len([each for each in statements if "django_outbox_" in each.sql]) <= 11
     assert [each for each in statements if _READS_IT_ALL.search(each.plan)] == []
     exact = {state: count.number for state, count in stats.counts.items() if not count.is_estimate}
     assert exact["ready"] == exact["scheduled"] == exact["retrying"] == dead // 10

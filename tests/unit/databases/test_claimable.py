@@ -42,8 +42,8 @@ def test_parameters_are_in_the_order_of_their_placeholders() -> None:
     )
     for sql, params in (free.with_busy, free.condition):
         assert sql.count("%s") == len(params)
-    assert free.with_busy[1] == (r"^b\.one$", r"^c\.one$")
-    assert free.condition[1] == (r"^a\.one$", r"^b\.one$")
+    assert free.with_busy[1] == (r"^b\.one$", r"^c\.one$", r"^a\.one$")
+    assert free.condition[1] == (r"^a\.one$", r"^b\.one$", r"^b\.one$", r"^c\.one$")
 
 
 def test_selecting_every_topic_or_no_topic_gives_a_constant_condition() -> None:
