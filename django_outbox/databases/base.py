@@ -423,11 +423,11 @@ class Database(Transactions):
     def dialect(self) -> Dialect:
         """Return the pieces of SQL that are specific to this database."""
 
-    def blocked(self, row: str) -> Fragment:
+    def blocked(self, row: str | None) -> Fragment:
         """Return a SQL condition that matches blocked messages, together with its parameters.
 
         A message is blocked while it waits for an earlier message of its aggregate. ``row`` is the
-        name or alias that the outbox table has in the query.
+        name or alias that the outbox table has in the query, or None to make no lookups for single rows.
         """
         routes = outbox_settings().routes
         unordered = routes.topics_by_ordering(Ordering.NONE)

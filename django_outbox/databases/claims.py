@@ -465,7 +465,7 @@ def _is_blocked_by_others(row: str, can_block: str, *, apart: bool) -> str:
 def blocked(
     dialect: Dialect,
     table: str,
-    row: str,
+    row: str | None,
     unordered: TopicSelection,
     blocking: TopicSelection,
     kinds: tuple[str, ...],
@@ -474,7 +474,8 @@ def blocked(
 
     The condition matches whether or not the messages are due, but only messages of the given
     ``kinds``. Topics in ``unordered`` never wait. A dead message blocks others only if its topic is
-    in ``blocking``. ``row`` is the name or alias that the table has in the query.
+    in ``blocking``. ``row`` is the name or alias that the table has in the query. If it is None,
+    the condition always reads all dead rows.
     """
     is_unordered, unordered_params = selected(unordered, dialect)
     if (is_unordered, unordered_params) == EVERYTHING:
@@ -487,7 +488,7 @@ def blocked(
     )
     search = "NULL"
     search_params: tuple[Any, ...] = ()
-    if not blocking.is_nothing:
+    if row and not blocking.is_nothing:
         search, search_params = _search(dialect, table, row, unordered, blocking, apart=True)
         are_many = _are_many_dead(dialect, table, MANY_DEAD_ROWS_FOR_LISTS)
         search = f"CASE WHEN {are_many} THEN {search} END"

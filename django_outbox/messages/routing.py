@@ -447,7 +447,10 @@ class Routes:
         )
         if blocking.is_nothing:
             return blocking
-        return TopicSelection(((f"{DJANGO_TASKS}.#", False), *blocking.rules), default=False)
+        rules = ((f"{DJANGO_TASKS}.#", False), *blocking.rules)
+        if rules[-1] == ("#", True):  # This saves a regular expression for each dead row.
+            return TopicSelection(rules[:-1], default=True)
+        return TopicSelection(rules, default=False)
 
     def topics_of(self, publishers: Sequence[str]) -> TopicSelection:
         """Return the topics that are routed to one of these publishers."""

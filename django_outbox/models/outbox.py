@@ -10,7 +10,7 @@ from django.core.serializers.json import DjangoJSONEncoder
 from django.db import models
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import BooleanField, Func, Q
-from django.db.models.sql.compiler import SQLCompiler
+from django.db.models.sql.compiler import SQLCompiler, SQLDeleteCompiler, SQLUpdateCompiler
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.causes import CAUSE_LENGTH
@@ -49,6 +49,9 @@ class IsBlocked(Func):
     def as_sql(  # type: ignore[override]  # It has no template to fill.
         self, compiler: SQLCompiler, connection: BaseDatabaseWrapper
     ) -> tuple[str, tuple[Any, ...]]:
+        if isinstance(compiler, SQLUpdateCompiler | SQLDeleteCompiler):
+            # MySQL refuses a lookup in the table that the statement changes.
+            return database_for(connection.alias).blocked(None)
         # In a subquery, Django gives the table an alias.
         column, _params = compiler.compile(self.get_source_expressions()[0])
         row, _dot, _name = column.rpartition(".")

@@ -495,7 +495,7 @@ class MongoDB(Database):
             lets_pass &= ~Q(id__in=behind(self._queryset, limits.topics, limits.elsewhere))
         return Q(aggregate_id="") | selected(limits.unordered) | lets_pass
 
-    def blocked(self, row: str) -> Fragment:
+    def blocked(self, row: str | None) -> Fragment:
         # django-mongodb-backend lets Django compile each query to SQL, but never runs that SQL.
         return EVERYTHING
 

@@ -128,7 +128,7 @@ def test_searching_selects_the_same_rows_as_the_sets(database, monkeypatch, outb
 
 
 @on_every_database
-def test_blocked_messages_can_be_selected_in_a_subquery(database):
+def test_blocked_messages_can_be_selected_in_a_subquery_and_changed(database):
     fill(claims.MANY_DEAD_ROWS_FOR_LISTS + 1, text("n"), status="'dead'", attempts="10")
     fill(1, "'1'")
     fill(1, "'free'")
@@ -136,3 +136,4 @@ def test_blocked_messages_can_be_selected_in_a_subquery(database):
     found = OutboxMessage.objects.filter(message_id__in=blocked.values("message_id"))
     assert [each.aggregate_id for each in found] == ["1"]
     assert blocked.update(last_error="seen") == 1
+    assert blocked.delete()[0] == 1

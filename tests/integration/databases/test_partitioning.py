@@ -109,12 +109,12 @@ def test_a_migration_indexes_each_partition_without_blocking_writes(months):
     before = counts()
     try:
         call_command("migrate", "django_outbox", "0033", verbosity=0)
-        assert counts() == {name: number - 2 for name, number in before.items()}
+        assert counts() == {name: number - 3 for name, number in before.items()}
     finally:
         with CaptureQueriesContext(connection) as queries:
             call_command("migrate", "django_outbox", verbosity=0)
     built = [each for each in queries if "CREATE INDEX CONCURRENTLY" in each["sql"]]
-    assert len([each for each in built if TABLE in each["sql"]]) == 2 * len(names(months))
+    assert len([each for each in built if TABLE in each["sql"]]) == 3 * len(names(months))
     assert counts() == before
     # The run was interrupted before Django had recorded it.
     call_command("migrate", "django_outbox", "0034", verbosity=0)
