@@ -162,13 +162,15 @@ def _name_of(client: Any) -> str | None:
     is_row = isinstance(client, Model)
     if not getattr(client, "is_authenticated", is_row):
         return None
-    if getattr(client, "pk", None) is None:
-        user_id = getattr(client, "id", None)  # A user that was built from a token's claims.
-        if is_row or user_id == "" or not isinstance(user_id, str | int | UUID):
-            return None
-        return f"{client.__class__.__module__}.{client.__class__.__qualname__} {user_id}"
-    label = client._meta.concrete_model._meta.label_lower if is_row else "user"
-    return f"{'user' if label == settings.AUTH_USER_MODEL.lower() else label} {client.pk}"
+    identifier = getattr(client, "pk", None)
+    if is_row:
+        label = client._meta.concrete_model._meta.label_lower
+        kind = "user" if label == settings.AUTH_USER_MODEL.lower() else label
+    else:  # For example, a user that was built from a token's claims.
+        kind = f"{client.__class__.__module__}.{client.__class__.__qualname__}"
+        if identifier is None and isinstance(getattr(client, "id", None), str | int | UUID):
+            identifier = client.id
+    return None if identifier in (None, "") else f"{kind} {identifier}"
 
 
 def _credentials(traits: dict[str, str], auth: object) -> str:

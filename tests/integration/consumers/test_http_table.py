@@ -282,6 +282,21 @@ def test_a_user_with_only_an_id_can_renew_its_token(settings):
         assert outcome(first, post(0, key, Authorization=other)) == expected
 
 
+def test_a_client_that_is_no_row_does_not_own_the_keys_of_the_user_with_its_pk(settings):
+    jane = get_user_model().objects.get(username="jane")
+
+    class UserOrPartner:
+        def authenticate(self, request):
+            partner = SimpleNamespace(pk=jane.pk, is_authenticated=True)
+            return (jane if request.headers["Authorization"] == "user" else partner), None
+
+    serve(settings, idempotent_request(Api.as_view(authentication_classes=[UserOrPartner])))
+    for other, expected in ("partner 2", "replayed"), ("user", "own"):
+        key = str(uuid4())
+        first = post(0, key, Authorization="partner 1")
+        assert outcome(first, post(0, key, Authorization=other)) == expected
+
+
 def test_a_scope_sees_the_authenticated_user(settings):
     by_user = idempotent_request(scope=lambda request: str(request.user.pk))
     serve(settings, by_user(Api.as_view()))
