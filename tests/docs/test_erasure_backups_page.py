@@ -19,9 +19,13 @@ ERASE = f"$ outbox_erase customer:{UID} --noinput"
 SHOW = "from crm.models import *; print('read', repr(Customer.objects.get().email))"
 COME_BACK = f"""
 from types import SimpleNamespace
-from crm.consumers import begin_anew_here
+from crm.consumers import follow_the_sender
+from django_outbox.consumers.registry import consumers_for
 from django_outbox.encryption import is_erased
-begin_anew_here(SimpleNamespace(payload={{"kind": "customer", "id": "{UID}"}}))
+topic, payload = "privacy.subject_began_anew", {{"kind": "customer", "id": "{UID}"}}
+# Order holds only within one consumer.
+assert consumers_for(topic) == consumers_for("privacy.subject_erased") != []
+follow_the_sender(SimpleNamespace(topic=topic, payload=payload))
 assert not is_erased("customer:{UID}")
 """
 
