@@ -201,7 +201,9 @@ def test_a_part_can_be_unique_and_blank_values_never_collide(members, rings):
         with pytest.raises(IntegrityError):
             duplicate.save()
     rings(index=[entry("i2"), entry("i1", "retired")])
-    with pytest.raises(IntegrityError, match="email_domain"):
+    # The database's own constraint refuses it, and MySQL names that instead of the column.
+    named = "one_for_a_domain" if connection.vendor == "mysql" else "email_domain"
+    with pytest.raises(IntegrityError, match=named):
         Member.objects.create(city="a", email="y@b.org")
 
 
