@@ -79,11 +79,12 @@ class EncryptionConfig(AppConfig):
         install_migration_rules()
         pre_migrate.connect(_guard_ciphertext, sender=self)
         pre_migrate.connect(fingerprints.note_plan, sender=self)
+        pre_migrate.connect(on_use("encryption.indexing.migrating.renew_before_code"), sender=self)
         post_migrate.connect(on_use("encryption.addresses.remember_after_migrate"), sender=self)
         post_migrate.connect(fingerprints.record_after_migrate, sender=self)
         post_migrate.connect(_judge_result, sender=self)
         post_migrate.connect(
-            on_use("encryption.indexing.building.review_after_migrate"), sender=self
+            on_use("encryption.indexing.migrating.review_after_migrate"), sender=self
         )
 
 

@@ -6,23 +6,17 @@ so no process trusts a state that has ended.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 from time import sleep
 from typing import Any
 
-from django.apps import apps as project
-from django.core.management import CommandError
-from django.db import DatabaseError, router
-from django.db.migrations import CreateModel
 from django.db.models import Value
 from django.db.models.lookups import Contains
 
 from django_outbox.encryption import compat, conf, crypto, untagged
-from django_outbox.encryption.exceptions import EncryptionError, IndexIncomplete
+from django_outbox.encryption.exceptions import IndexIncomplete
 from django_outbox.encryption.guards.queries import label_of, stored_text
 from django_outbox.encryption.indexing import state, stored_tags, writing
 from django_outbox.encryption.indexing.records import (
@@ -35,8 +29,7 @@ from django_outbox.encryption.indexing.records import (
 from django_outbox.encryption.keys.fingerprints import verify_for_searching, verify_for_writing
 from django_outbox.encryption.models import IndexRecord
 from django_outbox.encryption.normalisers import first_versions
-from django_outbox.foundation.orm.schema_errors import is_missing_column, is_missing_table
-from django_outbox.foundation.orm.tables import all_rows, has_table
+from django_outbox.foundation.orm.tables import all_rows
 
 #: Seconds until every process has read a record, and has committed what it wrote just before.
 _UNSETTLED_FOR = int(state.REMEMBERED_FOR) + 30
@@ -47,16 +40,9 @@ _NOT_TAGGED = (
     "some values could not be indexed, because they are unreadable or are duplicates in a unique"
     " index. To list their rows, run: manage.py outbox_reencrypt --index"
 )
-_TAGS_KEPT = """\
-These blind indexes have tags that their normalisers no longer compute: {indexes}.
-Processes of an earlier release would miss those rows if the tags changed, so migrate has kept them.
-The migrations are applied, but this release refuses to use these indexes. Do one of the following:
-- Give the indexes their former normalisers, such as "email@1" for "email" and "casefold@1" for
-  "casefold", and run makemigrations and migrate. Change them when no earlier process runs any more.
-- Stop every process of the earlier release, run manage.py outbox_reencrypt --index, and migrate again."""
 
 
-class _EarlierTags(Exception):
+class EarlierTags(Exception):
     """Raised with the names of the indexes whose tags processes without records may depend on."""
 
 
@@ -140,12 +126,17 @@ class Build:
             if self._untagged():
                 raise untagged.refusal(_NOT_TAGGED, place=label_of(self.field))
 
+    def renew_wrong(self) -> None:
+        """Replace all wrong tags without an announcement. No other process may be using the table."""
+        verdicts = stored_tags.verdicts(self.field, self.definitions, self.using)
+        self._apply(writing.renew, [pk for pk, wrong in verdicts if wrong])
+
     def _refuse_wrong(self, old: Record) -> None:
         """Verify tags that have no record. No announcement can reach the processes that made them."""
         verdicts = stored_tags.verdicts(self.field, self.definitions, self.using)
         if stale := tuple(sorted({name for _, wrong in verdicts for name in wrong})):
             self._write(old, replace(old, stale=stale))
-            raise _EarlierTags(*(label_of(self.field.blind_indexes[name]) for name in stale))
+            raise EarlierTags(*(label_of(self.field.blind_indexes[name]) for name in stale))
 
     def _correct(self, old: Record, new: Record) -> None:
         """Replace the tags that the former definitions have made."""
@@ -250,67 +241,3 @@ def _with_first_versions(definitions: Definitions) -> Definitions:
         name: {**each, "normalisers": list(first_versions(tuple(each["normalisers"])))}
         for name, each in definitions.items()
     }
-
-
-def review_after_migrate(*, using: str, plan: Any = None, **kwargs: Any) -> None:
-    """Record and complete the blind indexes that ``migrate`` has left, or say what remains to do."""
-    if plan is None or conf.settings_problems():  # After flush, the tables are empty.
-        return
-    is_reversed = any(backwards for _, backwards in plan)
-    fields = list(_migrated_fields(kwargs["apps"], using, is_reversed=is_reversed))
-    created = {
-        f"{migration.app_label}.{operation.name_lower}"
-        for migration, _ in plan
-        for operation in migration.operations
-        if isinstance(operation, CreateModel)
-    }
-    kept: list[str] = []
-    for field in fields:
-        try:
-            Build(field, using).review(is_new_table=field.model._meta.label_lower in created)
-        except _EarlierTags as error:
-            kept += error.args
-        except IndexIncomplete as error:
-            (kwargs.get("stdout") or sys.stdout).write(f"Warning: {error}\n")
-        except EncryptionError:
-            continue  # The process that migrates may have no keys. Lookups then survey the table.
-        except DatabaseError as error:
-            if not (is_missing_column(error) or is_missing_table(error)):
-                raise
-    state.forget()
-    if kept:
-        raise CommandError(_TAGS_KEPT.format(indexes=", ".join(kept)))
-    if compat.is_under_test():
-        _remember(fields, using)
-
-
-def _migrated_fields(apps: Any, using: str, *, is_reversed: bool) -> Iterable[Any]:
-    """Yield the encrypted fields of the tables. The model's own is preferred if it has the same columns."""
-    for model in apps.get_models():
-        fields = [each for each in model._meta.local_fields if hasattr(each, "is_encrypted")]
-        if not (fields and model._meta.can_migrate(using)):
-            continue
-        if not (router.allow_migrate_model(using, model) and has_table(model, using)):
-            continue
-        current = {}
-        with suppress(LookupError):
-            own = project.get_model(model._meta.label)._meta
-            if own.db_table == model._meta.db_table and not is_reversed:
-                current = {
-                    _columns(it): it for it in own.local_fields if hasattr(it, "is_encrypted")
-                }
-        yield from (current.get(_columns(field), field) for field in fields)
-
-
-def _columns(field: Any) -> tuple[Any, ...]:
-    return field.column, *((index.column, index.label) for index in field.blind_indexes.values())
-
-
-def _remember(fields: list[Any], using: str) -> None:
-    """Survey a new test database now, so that no test counts these queries."""
-    for field in fields:
-        with suppress(EncryptionError, DatabaseError):
-            known = state.state_of(field, using)
-            for index in field.blind_indexes.values():
-                known.verify(index)
-                known.may_lack_tags(index)

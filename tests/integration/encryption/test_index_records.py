@@ -132,6 +132,19 @@ def test_a_migration_can_index_a_large_table_by_saving_its_rows(database, monkey
         assert cards(3).filter(value="Ben").exists()
 
 
+@on_every_database
+def test_a_new_database_can_be_seeded_before_and_after_an_index_changes(database):
+    def seed(value):
+        def run(apps, editor):
+            apps.get_model("encryptionapp", "Card").objects.get_or_create(value=value)
+
+        return [migrations.RunPython(run, migrations.RunPython.noop)]
+
+    with history(CREATE, ADD, seed("Ada"), FOLD, seed("ADA"), seed("Ben")):
+        assert "Warning" not in migrate(6)
+        assert sorted(cards(6).values_list("value", flat=True)) == ["Ada", "Ben"]
+
+
 def with_normaliser(operation, normaliser, name):
     index = BlindIndexField("value", normalisers=[normaliser], index_name=name, unique=True)
     return [operation("Card", "index", index)]
