@@ -6,6 +6,7 @@ replays the event, and an encrypted field changes if either side re-encrypts or 
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from math import isclose
 from typing import Any, Final
@@ -21,6 +22,8 @@ from django_outbox.messages import Message, read_json
 _UNREADABLE: Final = object()
 #: MySQL can change the last digit of a float in a JSON column.
 _FLOAT_TOLERANCE: Final = 1e-15
+#: Releases up to 0.10.0 have stored times without these last three digits.
+_MICROSECONDS: Final = re.compile(r"(?<=\d\d:\d\d:\d\d\.\d{3})\d{3}(?=(Z|[+-]\d\d:\d\d)?$)")
 
 
 class ClashingEvent(MalformedMessage):
@@ -58,6 +61,8 @@ def are_equal(one: Any, other: Any) -> bool:
         return one.keys() == other.keys() and all(are_equal(one[key], other[key]) for key in one)
     if isinstance(one, list) and isinstance(other, list):
         return len(one) == len(other) and all(map(are_equal, one, other))
+    if isinstance(one, str) and isinstance(other, str) and one != other:
+        return _MICROSECONDS.sub("", one) == other or _MICROSECONDS.sub("", other) == one
     types = {type(one), type(other)}
     if float in types and types <= {int, float}:
         with suppress(OverflowError):

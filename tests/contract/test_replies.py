@@ -1,5 +1,6 @@
 """In a handler, ``on_conflict="ignore"`` skips a duplicate, but never drops a different event."""
 
+from datetime import UTC, datetime
 from io import StringIO
 from uuid import uuid4, uuid5
 
@@ -66,6 +67,18 @@ def test_a_corrected_reply_fails_the_attempt(how):
             reply(FIRST | change, how)
     with pytest.raises(ConflictingEvent, match="another topic"):
         reply(FIRST, how, topic="stock.checked")
+
+
+def test_a_time_equals_the_milliseconds_that_an_earlier_release_has_stored():
+    at = datetime(2026, 1, 2, 3, 4, 5, 123456, UTC)
+    reply(FIRST | {"state": "2026-01-02T03:04:05.123Z"})
+    reply(FIRST | {"state": at})
+    with pytest.raises(ConflictingEvent):
+        reply(FIRST | {"state": at.replace(microsecond=124456)})
+    OutboxMessage.objects.all().delete()
+    reply(FIRST | {"state": at})
+    with pytest.raises(ConflictingEvent):
+        reply(FIRST | {"state": at.replace(microsecond=123457)})
 
 
 def test_outside_a_handler_the_first_event_wins():
