@@ -95,6 +95,14 @@ def test_the_status_counts_the_events_behind_a_dead_message_of_the_relay(ledger)
     assert f"2 for {dead.message_id}" in problem("dead").details
 
 
+def test_a_count_that_stops_at_its_limit_says_so(ledger, monkeypatch):
+    monkeypatch.setattr("django_outbox.operations.monitoring.blocking._LETTERS", 2)
+    for aggregate in "789":
+        dead, _ = send(1, 2, aggregate=aggregate)
+        OutboxMessage.objects.filter(pk=dead.pk).update(status="dead")
+    assert problem("dead").summary.endswith("2+ later events are waiting.")
+
+
 # Events that the reader could not store.
 
 

@@ -230,7 +230,7 @@ def with_waiting_events(problem: Diagnosis, stats: Stats, queue: str) -> Diagnos
     if not letters:
         return problem
     total = total_waiting(letters)
-    summary = ngettext("%s later event is waiting.", "%s later events are waiting.", total)
+    summary = ngettext("%s later event is waiting.", "%s later events are waiting.", total.number)
     counts = ", ".join(
         _("%(number)s for %(id)s (%(topic)s)")
         % {"number": f"{each.waiting:,}", "id": each.message_id, "topic": each.topic}
@@ -241,7 +241,7 @@ def with_waiting_events(problem: Diagnosis, stats: Stats, queue: str) -> Diagnos
     details = _("Waiting events: %s.") % counts
     return replace(
         problem,
-        summary=f"{problem.summary} {summary % f'{total:,}'}",
+        summary=f"{problem.summary} {summary % total}",
         details=f"{problem.details} {details}".lstrip(),
     )
 

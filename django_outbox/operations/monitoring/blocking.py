@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Iterator, Mapping
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 from uuid import UUID
 
@@ -33,6 +33,8 @@ class BlockingLetter(NamedTuple):
     waiting: int
     line: Hashable
     """It is equal for the dead letters that the same events wait for."""
+    is_sample: bool
+    """Whether there may be further dead letters, whose waiting events were not counted."""
 
 
 def blocking_letters(
@@ -51,12 +53,12 @@ def blocking_letters(
     return tuple(sorted(found, key=lambda each: -each.waiting))
 
 
-def total_waiting(letters: Iterable[BlockingLetter]) -> int:
+def total_waiting(letters: Sequence[BlockingLetter]) -> figures.Count:
     """Return how many events wait for any of the dead letters."""
     longest = defaultdict[Hashable, int](int)
     for letter in letters:
         longest[letter.line] = max(longest[letter.line], letter.waiting)
-    return sum(longest.values())
+    return figures.Count(sum(longest.values()), any(each.is_sample for each in letters))
 
 
 def among_deliveries(deliveries: QuerySet[Delivery]) -> Iterator[BlockingLetter]:
@@ -70,9 +72,10 @@ def among_deliveries(deliveries: QuerySet[Delivery]) -> Iterator[BlockingLetter]
     number = later.values_list(Func("id", function="COUNT", output_field=IntegerField()))
     dead = deliveries.filter(State.DEAD.condition, Exists(later), blocks_when_dead=True)
     columns = ("destination__kind", "destination__name", "ordering_key", "message_id", "topic")
-    rows = dead.order_by("id").values_list(*columns, Subquery(number))
-    for kind, name, key, message_id, topic, waiting in rows[:_LETTERS]:
-        yield BlockingLetter(f"{kind}:{name}", message_id, topic, waiting, (kind, name, key))
+    rows = list(dead.order_by("id").values_list(*columns, Subquery(number))[:_LETTERS])
+    for kind, name, key, message_id, topic, waiting in rows:
+        queue, line = f"{kind}:{name}", (kind, name, key)
+        yield BlockingLetter(queue, message_id, topic, waiting, line, len(rows) == _LETTERS)
 
 
 def _in_outbox(alias: str) -> Iterator[BlockingLetter]:
@@ -97,4 +100,5 @@ def _in_outbox(alias: str) -> Iterator[BlockingLetter]:
         numbers = by_topic[kind, identifier]
         waiting = numbers.get(topic, 0) if cause in UNROUTABLE_CAUSES else sum(numbers.values())
         if waiting and topic in topics:
-            yield BlockingLetter("", message_id, topic, waiting, (kind, identifier))
+            line = (kind, identifier)
+            yield BlockingLetter("", message_id, topic, waiting, line, len(dead) == _LETTERS)
