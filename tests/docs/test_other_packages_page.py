@@ -711,7 +711,7 @@ print("returned:", Customer.objects.get(pk=ada.pk).tax_id == TAX_ID)
 def test_checks_refuse_what_a_query_cache_keeps(tmp_path, redis_server, app, has_plaintext):
     caching = f"""{SITE}
 CACHEOPS_REDIS = "redis://127.0.0.1:{redis_server.port}/0"
-CACHEOPS = {{"*.*": {{"ops": "all", "timeout": 3600}}}}
+CACHEOPS = {{"*.*": {{"ops": "all", "timeout": 3600}}, "migrations.*": None}}
 CACHES = {{"default": {{"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": CACHEOPS_REDIS}}}}
 """
     with small_project(tmp_path, "sqlite", "crm", app) as project:
