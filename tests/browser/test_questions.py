@@ -142,7 +142,7 @@ def test_did_her_mail_go_out(sit_down, smtp):
         for address in ("ada@example.com", "bob@example.com"):
             send_mail("Your receipt", "Thank you.", "shop@example.com", [address])
     consume()
-    operator = Operator(sit_down("view"))
+    operator = Operator(sit_down("view", "reveal"))
     operator.click("[data-step^=outbox] th a")
     operator.page.locator("#outbox-text").fill("ada@example.com")
     operator.click(".outbox-search [type=submit]")
