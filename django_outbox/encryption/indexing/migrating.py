@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
-from contextlib import ExitStack, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
 from django.apps import apps as project
 from django.core.management import CommandError
-from django.db import DatabaseError, router
+from django.db import DatabaseError, router, transaction
 from django.db.migrations import CreateModel, Migration, RunPython
 from django.db.migrations.state import ProjectState
 
 from django_outbox.encryption import compat, conf
 from django_outbox.encryption.exceptions import EncryptionError, IndexIncomplete
 from django_outbox.encryption.guards.queries import label_of
-from django_outbox.encryption.indexing import state, stored_tags
+from django_outbox.encryption.indexing import state
 from django_outbox.encryption.indexing.building import Build, EarlierTags
 from django_outbox.encryption.indexing.records import Definitions, definitions_of
 from django_outbox.foundation.migrating.compat import Step, before_operation, wrap
@@ -46,11 +46,10 @@ def renew_before_code(*, using: str, plan: Any = None, **kwargs: Any) -> None:
         before.clear_delayed_apps_cache()
         for field in _migrated_fields(before.apps, using, historical=True):
             label, definitions = label_of(field), definitions_of(field)
-            is_changed = definitions and seen.get(label) != definitions
-            is_new = field.model._meta.label_lower in created
-            if is_changed and is_new and stored_tags.is_migrated(field, using):
-                seen[label] = definitions
-                with suppress(EncryptionError):  # The process that migrates may have no keys.
+            is_changed = definitions and seen.get(label, definitions) != definitions
+            seen[label] = definitions
+            if is_changed and field.model._meta.label_lower in created:
+                with _if_readable(), transaction.atomic(using=using):
                     Build(field, using).renew_wrong()
 
     def run(migration: Migration, step: Step, before: ProjectState, editor: Any) -> Any:
@@ -73,22 +72,32 @@ def review_after_migrate(*, using: str, plan: Any = None, **kwargs: Any) -> None
     created = _created_by(plan)
     kept: list[str] = []
     for field in fields:
-        try:
-            Build(field, using).review(is_new_table=field.model._meta.label_lower in created)
-        except EarlierTags as error:
-            kept += error.args
-        except IndexIncomplete as error:
-            (kwargs.get("stdout") or sys.stdout).write(f"Warning: {error}\n")
-        except EncryptionError:
-            continue  # The process that migrates may have no keys. Lookups then survey the table.
-        except DatabaseError as error:
-            if not (is_missing_column(error) or is_missing_table(error)):
-                raise
+        with _if_readable():
+            try:
+                Build(field, using).review(is_new_table=field.model._meta.label_lower in created)
+            except EarlierTags as error:
+                kept += error.args
+            except IndexIncomplete as error:
+                (kwargs.get("stdout") or sys.stdout).write(f"Warning: {error}\n")
     state.forget()
     if kept:
         raise CommandError(_TAGS_KEPT.format(indexes=", ".join(kept)))
     if compat.is_under_test():
         _remember(fields, using)
+
+
+@contextmanager
+def _if_readable() -> Iterator[None]:
+    """Leave the block if this process has no keys, or a table is not migrated yet.
+
+    Lookups then survey the table.
+    """
+    try:
+        with suppress(EncryptionError):
+            yield
+    except DatabaseError as error:
+        if not (is_missing_column(error) or is_missing_table(error)):
+            raise
 
 
 def _created_by(plan: Any) -> set[str]:
