@@ -14,18 +14,13 @@ from tests.faults.seeded.call_oracle import CallOracle
 from tests.faults.seeded.endpoints import SUBSCRIPTIONS
 from tests.faults.seeded.options import MARKER, MAX_ATTEMPTS
 
-#: The topic that nobody handles. Its messages must end as dead messages in the outbox, or wait behind one.
+#: The topic that nobody handles. Its messages must end as dead messages in the outbox.
 _UNROUTABLE = "void.changed"
 _UNRULY = ("sleeping", "computing", "querying", "forking", "closing", "logging", "converting")
 # One statement, because work moves between the two tables.
 _OPEN_ROWS = """
 SELECT (SELECT count(*) FROM django_outbox_outboxmessage WHERE status = 'pending')
     + (SELECT count(*) FROM django_outbox_delivery WHERE status IN ('pending', 'blocked'))
-"""
-_LATER_UNROUTABLE = f"""
-SELECT message_id FROM shop_change AS later WHERE topic = '{_UNROUTABLE}' AND sequence > (
-    SELECT min(sequence) FROM shop_change WHERE topic = later.topic AND aggregate = later.aggregate
-)
 """
 
 
@@ -100,16 +95,7 @@ class Oracle:
         return [row for each in self._deployment.projects for row in each.database.query(statement)]
 
     def _open_rows(self):
-        return sum(count for (count,) in self._query_all(_OPEN_ROWS)) - len(self._must_wait())
-
-    def _must_wait(self):
-        """Return the ids of the events that must stay pending behind a dead message of their aggregate.
-
-        Only the sender of two services keeps the default of ``on_dead``, which blocks them.
-        """
-        if not self._options.has_two_services:
-            return set()
-        return {key for (key,) in self._query_all(_LATER_UNROUTABLE)}
+        return sum(count for (count,) in self._query_all(_OPEN_ROWS))
 
     def _has_work(self):
         if self._open_rows():
@@ -212,15 +198,11 @@ class Oracle:
         rows = self._query_all(
             "SELECT status, topic, lease_token, message_id, last_error FROM django_outbox_outboxmessage"
         )
-        waiting = {_text(row[3]) for row in rows if row[0] == "pending"}
-        must_wait = self._must_wait()
-        self._blame("message_not_blocked", must_wait - waiting)
-        rows = [row for row in rows if _text(row[3]) not in must_wait & waiting]
         self._blame("message_left_open", [row for row in rows if row[0] == "pending" or row[2]])
         dead = {_text(row[3]) for row in rows if row[0] == "dead"}
         unroutable = {key for key, event in self._events.items() if event.topic == _UNROUTABLE}
         self._blame("message_wrongly_dead", dead - unroutable)
-        self._blame("unroutable_not_dead", unroutable - must_wait - dead)
+        self._blame("unroutable_not_dead", unroutable - dead)
 
     def _check_deliveries(self):
         left_open = self._query(

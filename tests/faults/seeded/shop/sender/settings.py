@@ -1,7 +1,9 @@
 from tests.faults.seeded.shop.settings import *  # noqa: F403 - only the differences follow
-from tests.faults.seeded.shop.settings import OUTBOX, SHOP
+from tests.faults.seeded.shop.settings import OUTBOX, PASSING, SHOP
 
-del OUTBOX["PUBLISHERS"], OUTBOX["ROUTES"]
+del OUTBOX["PUBLISHERS"]
+# Nobody handles this topic. Each of its events must end as dead, even behind another dead one.
+OUTBOX["ROUTES"] = [("void.*", PASSING)]
 # The publishers of SEND_TO have the default timeouts, which must fit into half of the lease.
 OUTBOX["LEASE"] = 22
 if SHOP.retention:
