@@ -5,12 +5,12 @@
 # give its git URL or a wheel. The build stage then needs git, or a COPY of the wheel.
 # The option --metrics-port in the Compose and Kubernetes files needs the extra "prometheus".
 
-FROM python:3.13-slim AS build
+FROM python:3.15-slim AS build
 WORKDIR /app
 COPY requirements.txt ./
 RUN python -m venv /opt/venv && /opt/venv/bin/pip install --no-cache-dir -r requirements.txt
 
-FROM python:3.13-slim
+FROM python:3.15-slim
 WORKDIR /app
 ENV PATH=/opt/venv/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 RUN useradd --system --uid 10001 --no-create-home app

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import MISSING, dataclass, field, replace
 from datetime import timedelta
 from functools import lru_cache, partial
-from typing import Any, Literal, TypeAlias, TypeVar
+from typing import Any, Literal
 
 from django.conf import settings as django_settings
 from django.core.signals import setting_changed
@@ -49,8 +49,7 @@ DATABASE_PUBLISHER = "django_outbox.publishers.database.DatabasePublisher"
 CELERY_PUBLISHER = "django_outbox.publishers.celery.CeleryPublisher"
 QUEUE_PUBLISHER = "django_outbox.brokers.celery.events.queue_publisher.QueuePublisher"
 
-T = TypeVar("T")
-Problem: TypeAlias = tuple[str, str]
+type Problem = tuple[str, str]
 """A description of an invalid setting, and a hint on how to fix it."""
 
 
@@ -127,7 +126,7 @@ def settings_error(problems: Iterable[Problem]) -> ImproperlyConfiguredOutbox:
     return ImproperlyConfiguredOutbox("\n".join(" ".join(each).strip() for each in problems))
 
 
-def valid(parsed: T | None, problems: Sequence[Problem]) -> T:
+def valid[T](parsed: T | None, problems: Sequence[Problem]) -> T:
     """Return a parser's result, or raise ``ImproperlyConfiguredOutbox`` with all its problems."""
     if parsed is None or problems:
         raise settings_error(problems)
@@ -178,7 +177,7 @@ def note_celery_app(app: object) -> None:
     _read.cache_clear()
 
 
-AddedRoutes: TypeAlias = Callable[[], Mapping[Route, PublisherConfig]]
+type AddedRoutes = Callable[[], Mapping[Route, PublisherConfig]]
 #: Functions that compute further routes from Django settings other than ``OUTBOX``, such as the
 #: routes for e-mail. Each function maps to the names of the settings that it reads.
 _derived: dict[AddedRoutes, tuple[str, ...]] = {}
@@ -292,7 +291,7 @@ class SettingsReader:
         self.problems: list[Problem] = [] if problems is None else problems
         self._known: set[str] = set()
 
-    def read(
+    def read[T](
         self, key: str, convert: Callable[[Any], T], default: T, *, required: str | None = None
     ) -> T:
         """Return ``convert(value)`` for the key's value, or ``default`` if the key is missing.
@@ -511,7 +510,7 @@ def _interval(value: Any) -> tuple[timedelta, timedelta]:
     return shortest, longest
 
 
-def _one_of(choices: Collection[T], hint: str = "") -> Callable[[Any], T]:
+def _one_of[T](choices: Collection[T], hint: str = "") -> Callable[[Any], T]:
     def convert(value: Any) -> T:
         for choice in choices:
             if choice == value:

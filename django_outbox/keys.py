@@ -11,13 +11,11 @@ from __future__ import annotations
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import timedelta
 from enum import StrEnum
-from typing import Generic, NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple
 
 __all__ = ["Cancellation", "Key", "KeyOutcome", "KeyedResult", "Replace", "Unique"]
 
 _LONGEST_WAIT = timedelta(days=36_525)
-
-T = TypeVar("T")
 
 
 def check_key_name(name: object) -> None:
@@ -82,7 +80,7 @@ class Unique(_Key):
     """
 
 
-Key: TypeAlias = Replace | Unique
+type Key = Replace | Unique
 
 
 class KeyOutcome(StrEnum):
@@ -103,7 +101,7 @@ class KeyOutcome(StrEnum):
     """
 
 
-class KeyedResult(NamedTuple, Generic[T]):
+class KeyedResult[T](NamedTuple):
     """The result of enqueueing a task with a ``Replace`` or ``Unique`` key."""
 
     result: T

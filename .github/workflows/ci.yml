@@ -19,7 +19,7 @@ jobs:
       matrix:
         steps:
           - style imports migrations types package canaries
-          - newcomer
+          - newcomer quick_oldest
           - released
           - docs tests
     uses: ./.github/workflows/steps.yml

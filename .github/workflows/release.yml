@@ -26,7 +26,7 @@ jobs:
           done | grep -xF "__version__ = \"${GITHUB_REF_NAME#v}\""
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: pip install uv && uv build
       - name: Check that the tag is the version
         run: ls dist/*-"${GITHUB_REF_NAME#v}".tar.gz

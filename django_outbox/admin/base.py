@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import update_wrapper
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ActionForm
@@ -31,15 +31,13 @@ from django_outbox.foundation.orm.transactions import outside_transactions
 from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 
-Row = TypeVar("Row", bound=Model)
-
 if TYPE_CHECKING:
     from django.urls import URLPattern
 
-    class _ModelAdmin(admin.ModelAdmin[Row], Generic[Row]): ...
+    class _ModelAdmin[Row: Model](admin.ModelAdmin[Row]): ...
 else:
 
-    class _ModelAdmin(admin.ModelAdmin, Generic[Row]): ...
+    class _ModelAdmin[Row: Model](admin.ModelAdmin): ...
 
 
 class IndexedList(ChangeList):
@@ -61,7 +59,7 @@ class ThemedActionForm(ActionForm):
         self.fields["action"].widget.attrs |= {"x-model": "action", "class": "outbox-action"}
 
 
-class OutboxAdmin(_ModelAdmin[Row], Generic[Row]):
+class OutboxAdmin[Row: Model](_ModelAdmin[Row]):
     """An admin whose pages cannot be reordered by stored text, and that use one format for times."""
 
     action_form = ThemedActionForm
@@ -126,7 +124,7 @@ class OutboxAdmin(_ModelAdmin[Row], Generic[Row]):
         return super().history_view(request, object_id, extra_context)
 
 
-class ReadOnlyAdmin(OutboxAdmin[Row], Generic[Row]):
+class ReadOnlyAdmin[Row: Model](OutboxAdmin[Row]):
     """A read-only admin. Viewing its pages requires the model's ``view`` permission."""
 
     sortable_by = ()  # no other order has an index
@@ -270,7 +268,7 @@ class ReadOnlyAdmin(OutboxAdmin[Row], Generic[Row]):
     lookups: frozenset[str] = frozenset()
 
 
-class CompactAdmin(ReadOnlyAdmin[Row]):
+class CompactAdmin[Row: Model](ReadOnlyAdmin[Row]):
     """An admin for rows that have a ``message_id``. Its list looks like the list of messages."""
 
     list_display_links: Any = None  # The short id is the link.

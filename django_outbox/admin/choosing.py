@@ -108,7 +108,7 @@ def shown_at_in(form: QueryDict) -> str:
     try:
         shown = form.get("shown_at")
         at = as_utc(datetime.fromisoformat(shown)) if shown else read_clock(outbox_alias())
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise BadRequest("The time at which the page was shown is not valid.") from None
     return at.isoformat()
 

@@ -11,7 +11,7 @@ from abc import abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar, Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, ClassVar, Final, NamedTuple, Protocol
 from uuid import uuid4
 
 from django.http import HttpRequest, HttpResponse, QueryDict
@@ -284,10 +284,7 @@ class Start(NamedTuple):
     write_admin_log: Callable[[], object]
 
 
-_C = TypeVar("_C", bound=Chosen)
-
-
-class Flow(BulkAction, Generic[_C]):
+class Flow[C: Chosen](BulkAction):
     """An action on the work of one kind of list. Its ``name`` is also that of its permission."""
 
     admin: MessagesAdmin
@@ -299,11 +296,11 @@ class Flow(BulkAction, Generic[_C]):
         self.name = name
 
     @abstractmethod
-    def preview(self, action: AdminAction, chosen: _C, audience: Audience) -> Confirmation:
+    def preview(self, action: AdminAction, chosen: C, audience: Audience) -> Confirmation:
         """Count what the action would change now, if the operator accepts no risk."""
 
     @abstractmethod
-    def prepare(self, action: AdminAction, chosen: _C, reason: str, consent: Consent) -> Start:
+    def prepare(self, action: AdminAction, chosen: C, reason: str, consent: Consent) -> Start:
         """Describe the confirmed work for ``work()`` and for the logs."""
 
     def action_in(self, plan: Mapping[str, Any]) -> AdminAction:
@@ -315,7 +312,7 @@ class Flow(BulkAction, Generic[_C]):
         return self.admin.may(self.request, self.name)
 
     def respond(
-        self, action: AdminAction, chosen: _C, back: str, *, needs_reason: bool = True
+        self, action: AdminAction, chosen: C, back: str, *, needs_reason: bool = True
     ) -> HttpResponse:
         """Show the confirmation page, or start the action if the request confirms it."""
         posted = self.request.POST
@@ -330,7 +327,7 @@ class Flow(BulkAction, Generic[_C]):
         return self.start(plan, logged, reason=reason, back=back, write_admin_log=write)
 
     def confirmation_page(
-        self, action: AdminAction, chosen: _C, back: str, form: ReasonForm | None = None
+        self, action: AdminAction, chosen: C, back: str, form: ReasonForm | None = None
     ) -> HttpResponse:
         """Render the page that counts the chosen work and asks for a reason."""
         seen = self.preview(action, chosen, Audience(AUDIENCE_SECONDS))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeVar
 
 from django.contrib import messages
 from django.core.exceptions import BadRequest, PermissionDenied
@@ -35,7 +34,6 @@ from django_outbox.operations.pauses.status import pause_warnings
 
 #: The maximum number of consumers, tasks and queues that one form pauses or resumes.
 _SELECTED = 100
-_P = TypeVar("_P", Pause, PauseSeen)
 
 
 def may_pause(admin: MessagesAdmin, request: HttpRequest) -> bool:
@@ -44,7 +42,7 @@ def may_pause(admin: MessagesAdmin, request: HttpRequest) -> bool:
     return is_allowed and confined_tenant(Pause) is None
 
 
-def own_pauses(kind: str, name: str, pauses: Iterable[_P]) -> list[_P]:
+def own_pauses[P: (Pause, PauseSeen)](kind: str, name: str, pauses: Iterable[P]) -> list[P]:
     """Return the pauses of exactly this consumer, queue or task, which resuming it ends."""
     if kind == TASK:
         return [it for it in pauses if it.kind == PauseKind.TOPIC and task_of(it.name) == name]

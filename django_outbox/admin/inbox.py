@@ -6,13 +6,13 @@ from typing import Any
 from uuid import UUID
 
 from django.contrib import admin
-from django.db.models import Q, QuerySet
+from django.db.models import Model, Q, QuerySet
 from django.http import HttpRequest
 from django.template.loader import render_to_string
 from django.utils.html import format_html_join
 from django.utils.translation import gettext_lazy as _
 
-from django_outbox.admin.base import CompactAdmin, ReadOnlyAdmin, Row
+from django_outbox.admin.base import CompactAdmin, ReadOnlyAdmin
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.foundation.logs.names import shown_name
@@ -144,7 +144,7 @@ class ConsumerFilter(admin.SimpleListFilter):
         return queryset.none() if "\x00" in name else queryset.filter(consumer=name)
 
 
-class ByMessageId(CompactAdmin[Row]):
+class ByMessageId[Row: Model](CompactAdmin[Row]):
     """An admin whose search box accepts a message id or the name of a consumer."""
 
     search_fields = ("message_id",)

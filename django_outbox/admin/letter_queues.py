@@ -395,7 +395,7 @@ def _as_counted(filters: Selection, request: HttpRequest) -> Selection:
         until = datetime.fromisoformat(shown_at).astimezone(UTC)
         # A message can reach the table long after it was dead-lettered.
         moved = datetime.fromisoformat(request.POST.get("moved_until") or shown_at).astimezone(UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise BadRequest("The time at which the page was shown is not valid.") from None
     return Selection(
         topics=filters.topics,

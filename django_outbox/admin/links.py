@@ -52,7 +52,7 @@ class Links:
             model = apps.get_model(button.model)
             name = f"admin:{button.model.replace('.', '_')}_{button.view}"
             path = reverse(name, args=button.args, current_app=self.site.name)
-        except (LookupError, NoReverseMatch):
+        except LookupError, NoReverseMatch:
             return ""
         is_there = self.site.is_registered(model)
         if not is_there or not self.site.get_model_admin(model).has_view_permission(self.request):

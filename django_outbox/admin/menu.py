@@ -8,7 +8,7 @@ would need a migration, create meaningless permissions, and be sorted by their t
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from django.contrib.admin import AdminSite
 from django.http import HttpRequest
@@ -18,7 +18,7 @@ from django.utils.translation import gettext_lazy as _
 from django_outbox.admin.base import ReadOnlyAdmin
 from django_outbox.models import OutboxMessage, Pause
 
-_Entry: TypeAlias = dict[str, Any]
+type _Entry = dict[str, Any]
 _APP: Final = OutboxMessage._meta.app_label
 
 #: The pages of the message admin that get an entry: the URL's name, ``object_name`` and the title.

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from django.db.models import Model
 from django.http import HttpRequest
 from django.urls import URLPattern
 
-from django_outbox.admin.base import ReadOnlyAdmin, Row
+from django_outbox.admin.base import ReadOnlyAdmin
 from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.models import Pause, Schedule
 
 
-class _OperatedAdmin(ReadOnlyAdmin[Row]):
+class _OperatedAdmin[Row: Model](ReadOnlyAdmin[Row]):
     has_default_pages = False  # The list shows all fields, so there is no detail page.
 
     def has_view_permission(self, request: HttpRequest, obj: Row | None = None) -> bool:

@@ -31,7 +31,7 @@ def check_table(**kwargs: Any) -> Iterator[checks.CheckMessage]:
         has_broker = any(each.is_configured for each in all_brokers())
         if not has_broker or broker_queues():
             return
-    except (ImproperlyConfiguredOutbox, ImportError):  # Other checks report these.
+    except ImproperlyConfiguredOutbox, ImportError:  # Other checks report these.
         return
     yield checks.Warning(
         "OUTBOX['CONSUMERS']['DEAD_LETTERS_IN'] is 'table', but the settings name no dead-letter"

@@ -68,7 +68,7 @@ def _has_another_way(consumer: Consumer) -> bool:
             is_only_for_tests(pattern) or may_come_without_delivery(consumer, pattern)
             for pattern in consumer.patterns
         )
-    except (ImproperlyConfiguredOutbox, ImportError):  # Other checks report it.
+    except ImproperlyConfiguredOutbox, ImportError:  # Other checks report it.
         return True
 
 
@@ -105,7 +105,7 @@ def _bypasses_deliveries(consumer: Consumer, pattern: str) -> bool:
 
     try:
         return not is_only_on_database(pattern) and may_come_without_delivery(consumer, pattern)
-    except (ImproperlyConfiguredOutbox, ImportError):  # Other checks report it.
+    except ImproperlyConfiguredOutbox, ImportError:  # Other checks report it.
         return False
 
 

@@ -30,7 +30,7 @@ def check_retry_schedules(**kwargs: Any) -> Iterator[CheckMessage]:
         if not any(each.retry for each in consumers):
             return
         queues = [queue for broker in all_brokers() for queue in broker.queues()]
-    except (ImproperlyConfiguredOutbox, ImportError):  # Other checks report these errors.
+    except ImproperlyConfiguredOutbox, ImportError:  # Other checks report these errors.
         return
     settings = outbox_settings()
     timeout, retention = settings.consumers.consumer_timeout, settings.retention.processed

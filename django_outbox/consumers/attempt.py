@@ -14,7 +14,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from time import monotonic
-from typing import Any, Protocol, TypeAlias, cast
+from typing import Any, Protocol, cast
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
@@ -67,7 +67,7 @@ from django_outbox.tenants import in_tenant_of, unscoped
 logger = get_logger("django_outbox.consumers")
 
 #: A function that is called with each exception that has ended an attempt or a batch.
-OnError: TypeAlias = Callable[[BaseException], object]
+type OnError = Callable[[BaseException], object]
 
 
 class HeldLease(Protocol):

@@ -13,7 +13,6 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby
-from typing import TypeAlias
 
 from django_outbox.consumers.attempt import (
     HeldLease,
@@ -50,7 +49,7 @@ from django_outbox.tenants import in_tenant_of, tenant_of, unscoped
 _SHORT_LOCK_TIMEOUT = 0.1
 
 #: A callback that receives each failing message, its exception and the classified failure.
-OnFailure: TypeAlias = Callable[[Message, BaseException, Failed], object]
+type OnFailure = Callable[[Message, BaseException, Failed], object]
 
 
 def deliver_batch(
@@ -136,7 +135,7 @@ def process_batch(
 
 
 #: A list of messages, each with its position in the received batch.
-_Group: TypeAlias = list[tuple[int, Message]]
+type _Group = list[tuple[int, Message]]
 
 
 def _by_tenant(messages: Sequence[Message], *, in_order: bool) -> list[_Group]:

@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import update_wrapper
 from time import monotonic
-from typing import TypeAlias
 
 from django_outbox.consumers.early_commits import RefusingEarlyCommit
 from django_outbox.consumers.guard import restoring_state
@@ -35,7 +34,7 @@ logger = get_logger("django_outbox.consumers")
 
 #: A function that is called just before a handler's transaction commits, with the messages and the
 #: database alias. If it raises, the transaction is rolled back.
-BeforeCommit: TypeAlias = Callable[[Sequence[Message], str], object]
+type BeforeCommit = Callable[[Sequence[Message], str], object]
 
 
 @contextmanager

@@ -174,7 +174,7 @@ class AttemptRecord:
         try:
             with database.rolled_back():
                 database.insert_new(inbox_name(consumer), [row])
-        except (DatabaseError, MessageInProgress):
+        except DatabaseError, MessageInProgress:
             # Also assume a lock if the database is down or the SQLite file is locked.
             return True
         return False

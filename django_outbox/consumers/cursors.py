@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import reduce
 from operator import or_
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from django.db.models import Q, QuerySet
 
@@ -31,7 +31,7 @@ BEFORE_FIRST: Final = -(2**63)
 _TYPE_LENGTH: Final = 100
 
 #: The ``aggregate_type`` and ``aggregate_id`` of a row.
-_RowName: TypeAlias = tuple[str, str]
+type _RowName = tuple[str, str]
 
 
 class Aggregate(NamedTuple):

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from itertools import combinations
-from typing import Any, Final, Self, TypeAlias
+from typing import Any, Final, Self
 
 from django.utils.module_loading import import_string
 
@@ -20,9 +20,9 @@ from django_outbox.messages.policies import RetryPolicy
 MAX_ATTEMPTS: Final = 32_000
 
 #: One exception class or a list of them. Each can also be given by its import path.
-Exceptions: TypeAlias = type[BaseException] | str | Sequence[type[BaseException] | str]
+type Exceptions = type[BaseException] | str | Sequence[type[BaseException] | str]
 #: The value of ``on_give_up``. It is called with a message or a task's result, and with the cause.
-Reaction: TypeAlias = Callable[[Any, Cause], object]
+type Reaction = Callable[[Any, Cause], object]
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +166,7 @@ def _exception(value: object, option: str) -> type[BaseException]:
         path = value if "." in value else f"builtins.{value}"
         try:
             found = import_string(path)
-        except (ImportError, TypeError, ValueError):
+        except ImportError, TypeError, ValueError:
             raise ValueError(
                 f"{option} names {value!r}, which cannot be imported. Use the import path of an"
                 " exception class, such as 'smtplib.SMTPException'."
@@ -189,7 +189,7 @@ def _reaction(value: Any) -> Reaction | None:
     if isinstance(value, str):
         try:
             value = import_string(value)
-        except (ImportError, ValueError):
+        except ImportError, ValueError:
             raise ValueError(
                 f"on_give_up names {value!r}, which cannot be imported. Pass the function itself, or"
                 " its import path."
@@ -208,7 +208,7 @@ def takes_arguments(function: Any, number: int) -> bool:
     """Return whether the object can be called with this many positional arguments."""
     try:
         inspect.signature(function).bind(*[None] * number)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True
 

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from enum import Enum, auto
-from typing import Final, TypeAlias, assert_never
+from typing import Final, assert_never
 
 from django_outbox.causes import Cause
 from django_outbox.foundation.logs.text import shortened
@@ -140,7 +140,7 @@ class Failed:
         return f"{self.reason}: {self.details}" if self.details else self.reason
 
 
-Result: TypeAlias = Processed | Failed
+type Result = Processed | Failed
 """The outcome of one attempt to process a message."""
 
 
@@ -182,7 +182,7 @@ class GiveUp:
     """The ``Cause`` of the failure."""
 
 
-Disposition: TypeAlias = Ack | RetryLater | Postpone | GiveUp
+type Disposition = Ack | RetryLater | Postpone | GiveUp
 """What a worker must do with a message: acknowledge, retry, postpone or dead-letter it."""
 
 

@@ -16,7 +16,7 @@ from datetime import timedelta
 from enum import StrEnum
 from functools import lru_cache, partial
 from importlib.util import find_spec
-from typing import Any, TypeAlias, TypeVar, overload
+from typing import Any, overload
 
 from django.apps import apps
 from django.db import connections
@@ -41,10 +41,7 @@ from django_outbox.messages.routing import (
 
 #: A function that takes a Message, or a list of them for a batch consumer. Its return value is
 #: ignored.
-Handler: TypeAlias = Callable[[Any], object]
-F = TypeVar("F", bound=Handler)
-E = TypeVar("E")
-R = TypeVar("R")
+type Handler = Callable[[Any], object]
 
 #: The size of the column ``ProcessedMessage.consumer``.
 MAX_NAME = 100
@@ -299,7 +296,7 @@ def _consumers_by_name() -> dict[str, list[Consumer]]:
 
 
 @overload
-def consumer(
+def consumer[F: Handler](
     *patterns: str,
     name: str,
     mode: Mode | str = ...,
@@ -320,7 +317,7 @@ def consumer(
 
 
 @overload
-def consumer(
+def consumer[E, R](
     event_class: type[E],
     /,
     *,
@@ -343,7 +340,7 @@ def consumer(
 
 
 @overload
-def consumer(
+def consumer[E, R](
     event_class: type[E],
     /,
     *,
@@ -366,7 +363,7 @@ def consumer(
 
 
 @overload
-def consumer(
+def consumer[F: Handler](
     first: type[Any],
     second: type[Any],
     /,
@@ -469,7 +466,7 @@ def consumer(
 
     topics, classes = read_topics(name, patterns)
 
-    def register(handler: F) -> F:
+    def register[F: Handler](handler: F) -> F:
         options = _options(name, max_attempts=max_attempts, retry=retry, timeout=timeout)
         register_declared(
             Consumer(

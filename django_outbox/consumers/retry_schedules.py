@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import timedelta
-from typing import Final, TypeAlias
+from typing import Final
 
 #: The delays between the attempts, each as a number of seconds or as a ``timedelta``.
-Schedule: TypeAlias = Sequence[float | timedelta]
+type Schedule = Sequence[float | timedelta]
 
 MAX_DELAY: Final = timedelta(days=30)
 MAX_DELAYS: Final = 1_000

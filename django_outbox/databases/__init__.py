@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cache, lru_cache
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, NotSupportedError, connections, router
@@ -47,7 +47,6 @@ __all__ = [
 _replaced: ContextVar[tuple[str, str] | None] = ContextVar("django_outbox_alias", default=None)
 #: Set by ``serving`` if ``OUTBOX["DATABASES"]`` is set: the alias that has all of this package's tables.
 _served: ContextVar[str | None] = ContextVar("django_outbox_served", default=None)
-_T = TypeVar("_T")
 
 
 class Choice(NamedTuple):
@@ -223,7 +222,7 @@ def _owner(hook: Tenants, alias: str, *, must_own: bool = False) -> str | None:
 
 
 @contextmanager
-def set_to(variable: ContextVar[_T], value: _T) -> Iterator[None]:
+def set_to[T](variable: ContextVar[T], value: T) -> Iterator[None]:
     """Give a context variable this value during the block."""
     token = variable.set(value)
     try:

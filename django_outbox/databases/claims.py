@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import lru_cache, partial
 from operator import itemgetter
-from typing import Any, TypeAlias
+from typing import Any
 from uuid import UUID, uuid4
 
 from django_outbox.causes import UNROUTABLE_CAUSES
@@ -41,7 +41,7 @@ from django_outbox.messages.batches import Claimed, Limits
 from django_outbox.messages.routing import TopicSelection, pattern_regex
 
 #: A piece of SQL, and its parameters in the order of their placeholders.
-Fragment: TypeAlias = tuple[str, tuple[Any, ...]]
+type Fragment = tuple[str, tuple[Any, ...]]
 
 EVERYTHING: Fragment = ("TRUE", ())
 NOTHING: Fragment = ("FALSE", ())

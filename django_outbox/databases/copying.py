@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache
-from typing import Any, TypeAlias
+from typing import Any
 
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 #: A function that gets the connection and the statement, and raises to refuse it.
-Check: TypeAlias = Callable[[BaseDatabaseWrapper, Any], None]
+type Check = Callable[[BaseDatabaseWrapper, Any], None]
 
 
 def check_copies(connection: BaseDatabaseWrapper, check: Check) -> None:

@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import cached_property
 from hashlib import blake2b
 from math import ceil
-from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, ClassVar, cast
 from uuid import UUID, uuid4
 
 from django.apps import apps
@@ -221,9 +221,9 @@ WHERE schema_name = DATABASE()
 
 #: The rows that a claim may take. Each row id maps to the row's aggregate, or to None if the
 #: message is unordered.
-_Candidates: TypeAlias = dict[int, tuple[str, ...] | None]
+type _Candidates = dict[int, tuple[str, ...] | None]
 #: The SQL expression and the parameters of each new message's payload, by message id.
-_Payloads: TypeAlias = Mapping[UUID, tuple[str, list[Any]]]
+type _Payloads = Mapping[UUID, tuple[str, list[Any]]]
 
 
 class MySQL(Database):

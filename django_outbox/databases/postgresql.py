@@ -11,7 +11,7 @@ from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
 from datetime import datetime
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar
 from uuid import UUID
 from weakref import WeakSet
 
@@ -93,8 +93,6 @@ def plain_array(values: Iterable[object]) -> str:
 
 # The statements that producers and the inbox run in the caller's transaction.
 
-Row = TypeVar("Row")
-Written = TypeVar("Written")
 
 #: The status of a failed transaction in both drivers (libpq's PQTRANS_INERROR).
 _IN_ERROR = 3
@@ -807,7 +805,7 @@ class PostgreSQL(Database):
         """Return whether the connection is configured for REPEATABLE READ."""
         return compat.is_repeatable_read(self.connection)
 
-    def _insert_skipping_invisible(
+    def _insert_skipping_invisible[Row, Written](
         self, insert: Callable[[Sequence[Row]], Written], rows: Sequence[Row]
     ) -> list[Written]:
         """Call ``insert(rows)`` at REPEATABLE READ, skipping duplicates that the snapshot cannot see.

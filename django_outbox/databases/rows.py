@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from operator import attrgetter
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_outbox.databases.clock import as_model_value
@@ -16,8 +16,6 @@ from django_outbox.messages.routing import Kind
 #: statement exceeds 16 MiB, and escaping the quotes in JSON makes a statement larger.
 ROWS_PER_STATEMENT = 1000
 BYTES_PER_STATEMENT = 4 * 1024 * 1024
-
-T = TypeVar("T")
 
 
 class NewMessage(NamedTuple):
@@ -130,13 +128,13 @@ def aggregate_rows(rows: Iterable[NewMessage]) -> list[AggregateRow]:
     return [row.aggregate_row for row in rows if row.aggregate_row is not None]
 
 
-def chunks(rows: Sequence[T]) -> Iterator[Sequence[T]]:
+def chunks[T](rows: Sequence[T]) -> Iterator[Sequence[T]]:
     """Split the rows into chunks of at most ``ROWS_PER_STATEMENT`` rows."""
     for start in range(0, len(rows), ROWS_PER_STATEMENT):
         yield rows[start : start + ROWS_PER_STATEMENT]
 
 
-def sized_chunks(
+def sized_chunks[T](
     rows: Sequence[T], size_of: Callable[[T], int], most: int
 ) -> Iterator[Sequence[T]]:
     """Split the rows as ``chunks()`` does, and so that no chunk has more than ``most`` bytes.

@@ -10,11 +10,11 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing
 from math import inf
 from time import monotonic
-from typing import Any, ClassVar, Final, Protocol, TypeAlias
+from typing import Any, ClassVar, Final, Protocol
 
 #: Values that tell a session from all others, including those of another server. It is None if the
 #: session is unknown, as it is behind a pooler, where each transaction may use a different one.
-Session: TypeAlias = tuple[Any, ...] | None
+type Session = tuple[Any, ...] | None
 
 #: On PostgreSQL, an expression that identifies the current transaction. A tuple of only its value is
 #: a ``Session`` that no longer exists once the transaction has ended.

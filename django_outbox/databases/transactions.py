@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from time import monotonic, sleep
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 from weakref import WeakKeyDictionary
 
 from django.db import Error as DatabaseError
@@ -43,8 +43,6 @@ AUTOCOMMIT_IS_OFF = (
     "relay's changes would never be committed, so every message would be published again. "
     "Turn autocommit on."
 )
-
-T = TypeVar("T")
 
 
 class _RolledBack(Exception):
@@ -162,7 +160,7 @@ class Transactions(ABC):
         is_alone = statements == 1 and self.connection.get_autocommit()
         return self.connection.cursor() if is_alone else self.transaction()
 
-    def retrying(self, work: Callable[[], T]) -> T:
+    def retrying[T](self, work: Callable[[], T]) -> T:
         """Call ``work`` and return its result, retrying after a deadlock or a similar conflict.
 
         ``work`` must open its own transaction. It is called up to ``TRANSACTION_ATTEMPTS`` times,

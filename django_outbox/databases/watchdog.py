@@ -32,7 +32,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from math import ceil, inf
 from time import monotonic, sleep
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
@@ -72,9 +72,8 @@ _TCP_INFO: Final = struct.Struct("2xB41xI4xI")
 #: ``socket.setdefaulttimeout()`` to it. That makes the driver's socket non-blocking.
 _LEAVE_MODE: Final[int] = getattr(socket, "SOCK_NONBLOCK", 0)
 
-T = TypeVar("T")
 #: The alias, host and port of a database.
-_Server: TypeAlias = tuple[str, object, object]
+type _Server = tuple[str, object, object]
 
 
 def watch(connection: BaseDatabaseWrapper) -> None:
@@ -305,7 +304,7 @@ class _Watch:
             with suppress(self._error):
                 link.session = self._waiting(self._sessions.identify, link.driver)
 
-    def _waiting(self, call: Callable[..., T], *args: Any) -> T:
+    def _waiting[T](self, call: Callable[..., T], *args: Any) -> T:
         __traceback_hide__ = True  # The arguments include the statement's parameters.
         link = self._link
         if link is None or not (self.is_lasting or self.is_in_block):

@@ -60,7 +60,7 @@ def are_equal(one: Any, other: Any) -> bool:
     if isinstance(one, dict) and isinstance(other, dict):
         return one.keys() == other.keys() and all(are_equal(one[key], other[key]) for key in one)
     if isinstance(one, list) and isinstance(other, list):
-        return len(one) == len(other) and all(map(are_equal, one, other))
+        return len(one) == len(other) and all(map(are_equal, one, other, strict=True))
     if isinstance(one, str) and isinstance(other, str) and one != other:
         return _MICROSECONDS.sub("", one) == other or _MICROSECONDS.sub("", other) == one
     types = {type(one), type(other)}

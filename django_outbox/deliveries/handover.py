@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import islice
-from typing import Final, TypeAlias
+from typing import Final
 
 from django_outbox.databases.clock import as_microseconds, read_clock
 from django_outbox.databases.rows import chunks
@@ -33,7 +33,7 @@ _LISTED_ROWS: Final = 200_000
 _TOPIC_ROWS: Final = 20
 
 #: A function that returns the names of a topic's consumers, by the ids of their destinations.
-Subscribers: TypeAlias = Callable[[str], Mapping[int, str]]
+type Subscribers = Callable[[str], Mapping[int, str]]
 
 
 def waiting_delivery(message: Message, destination_id: int) -> NewDelivery:

@@ -146,7 +146,7 @@ class LaneFinder:
                     Lane(pk, name, queue, niceness, 0.0, since)
                     for pk, name, queue, niceness, since in json.loads(payload)
                 ]
-            except (ValueError, TypeError):  # It is empty, or from another release.
+            except ValueError, TypeError:  # It is empty, or from another release.
                 self.is_unsure = True
                 is_relevant = True
                 continue

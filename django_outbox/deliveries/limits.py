@@ -18,7 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime, timedelta
 from time import monotonic, sleep
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django.db import Error as DatabaseError
 from django.db.models import Q, QuerySet
@@ -33,8 +33,6 @@ from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.foundation.orm.inserting import unless_stored
 from django_outbox.messages import Message
 from django_outbox.models import Delivery, Quota
-
-T = TypeVar("T")
 
 #: A claim may come this long before its start, and then sleeps. Otherwise the delay of every
 #: wake-up would be added to the interval.
@@ -350,7 +348,7 @@ class Limiter:
     def _offset(self, task: str) -> int:
         return offset_for(self._store, self._lane.destination_id, task) if task else 0
 
-    def _change(self, offset: int, change: Callable[[Quota, datetime], T]) -> T:
+    def _change[T](self, offset: int, change: Callable[[Quota, datetime], T]) -> T:
         """Lock the quota's row, call ``change`` with it and the database's time, and save it."""
         database = self._store.database
 

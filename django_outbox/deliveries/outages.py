@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django.db import connections
 from django.db.models import QuerySet
@@ -31,7 +31,6 @@ from django_outbox.models import Delivery, DeliveryStatus, Outage
 
 logger = get_logger("django_outbox.consumers")
 
-T = TypeVar("T")
 
 #: How many probes are lined up. The later ones take over if the first is cancelled, or its worker dies.
 _LINED_UP: Final = 3
@@ -224,7 +223,7 @@ class Services:
         outage.probe_at = self._stored(now + pause)
         return pause
 
-    def _change(self, topic: str, change: Callable[[Outage, datetime], T]) -> T:
+    def _change[T](self, topic: str, change: Callable[[Outage, datetime], T]) -> T:
         """Lock the service's row, call ``change`` with it and the database's time, and save it."""
         database = self._store.database
 

@@ -12,7 +12,7 @@ import json
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db import IntegrityError
@@ -352,7 +352,7 @@ def _drops_unhandled(topic: str) -> bool:
 # service replies with the id of the cause, or if two tenants choose the same id.
 
 #: The topic and the tenant, which tell events with the same id apart.
-_Owner: TypeAlias = tuple[str, str | None]
+type _Owner = tuple[str, str | None]
 
 
 def _owner_of(message: Message) -> _Owner:

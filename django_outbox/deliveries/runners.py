@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from django_outbox.runtime.stop import StopFlag
 from django_outbox.runtime.threads import in_parallel
@@ -32,7 +32,7 @@ class Runner(Protocol):
 
 #: A function that takes the alias of the outbox's database and returns a ``Runner``, or None if
 #: there is nothing to run.
-RunnerFactory: TypeAlias = Callable[[str], Runner | None]
+type RunnerFactory = Callable[[str], Runner | None]
 _factories: dict[str, RunnerFactory] = {}
 #: For each runner, a function that says whether the settings give it anything to do, and one that
 #: says whether work is due in the database with the given alias.

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime, timedelta
 from functools import lru_cache
-from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
+from typing import Any, ClassVar, Final, NamedTuple
 from uuid import UUID
 
 from django.db.backends.utils import CursorWrapper
@@ -34,7 +34,7 @@ from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMERS, Kin
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage
 
 #: The destination id, the task queue and the niceness of a lane.
-LaneKey: TypeAlias = tuple[int, str, int]
+type LaneKey = tuple[int, str, int]
 
 
 class Lane(NamedTuple):

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings
 from django_outbox.django_tasks.compat import (
@@ -38,10 +38,6 @@ __all__ = ["OutboxBackend", "enqueue_with_key", "non_atomic", "task_options", "w
 
 #: The publishers that use no broker, including the one that replaces them in tests.
 _NO_BROKER = (LOCAL_PUBLISHER, *PUBLISHERS_WITH_LOCKS)
-
-F = TypeVar("F", bound=Callable[..., Any])
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class _TaskClass:
@@ -132,7 +128,7 @@ class OutboxBackend(BaseTaskBackend):
             )
         framework.backend_class.validate_task(_AcceptingPriorities(self), task)
 
-    def enqueue(
+    def enqueue[**P, R](
         self, task: Task[P, R], args: list[Any], kwargs: dict[str, Any]
     ) -> TaskResult[P, R]:
         """Write a task message in the current transaction, or in a new one if none is open.
@@ -146,7 +142,7 @@ class OutboxBackend(BaseTaskBackend):
         __traceback_hide__ = True
         return self._enqueue(task, args, kwargs, None).result
 
-    def _enqueue(
+    def _enqueue[**P, R](
         self,
         task: Task[P, R],
         args: Any,
@@ -186,7 +182,7 @@ class OutboxBackend(BaseTaskBackend):
         )
 
 
-def enqueue_with_key(
+def enqueue_with_key[**P, R](
     task: Task[P, R], key: Key, /, *args: P.args, **kwargs: P.kwargs
 ) -> KeyedResult[TaskResult[P, R]]:
     """Enqueue a Django task with a ``Replace`` or ``Unique`` key.
@@ -217,7 +213,7 @@ def enqueue_with_key(
     )
 
 
-def non_atomic(function: F) -> F:
+def non_atomic[F: Callable[..., Any]](function: F) -> F:
     """Make a task run without a transaction, for example because it calls other systems.
 
     Put this decorator below ``@task``. The task may run again if it raises an exception, or if its

@@ -6,7 +6,8 @@ import warnings
 from contextlib import nullcontext
 from dataclasses import asdict
 from datetime import UTC, timedelta
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
+from uuid import uuid7
 
 from django_outbox.databases.guarding import refuse_other_thread
 from django_outbox.django_tasks.compat import (
@@ -21,7 +22,7 @@ from django_outbox.exceptions import (
 from django_outbox.keys import Key, KeyedResult, KeyOutcome
 from django_outbox.messages.routing import DJANGO_TASKS, fitting_topic
 from django_outbox.models import OutboxMessage
-from django_outbox.producer import enqueue, uuid7
+from django_outbox.producer import enqueue
 from django_outbox.producer.placement import database_to_write
 from django_outbox.producer.validation import refuse_oversized
 from django_outbox.tenants import (
@@ -33,11 +34,8 @@ if TYPE_CHECKING:
     from django.tasks.backends.base import BaseTaskBackend
     from django.tasks.base import Task, TaskResult
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
-
-def enqueue_task(
+def enqueue_task[**P, R](
     backend: BaseTaskBackend,
     task: Task[P, R],
     args: Any,

@@ -14,14 +14,14 @@ import inspect
 import re
 from collections.abc import Callable
 from string import Formatter
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from django_outbox.conf import outbox_settings
 from django_outbox.django_tasks.conf import LOCK_SECRET
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, InvalidKey
 
 #: A name, which can have the task's parameters in braces, or a function that returns a name.
-Lock: TypeAlias = str | Callable[..., str | int | None]
+type Lock = str | Callable[..., str | int | None]
 
 #: The aggregate type of a task with a lock. It is stored, so it must not change.
 AGGREGATE_TYPE: Final = "django-task-lock"

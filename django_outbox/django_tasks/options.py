@@ -14,7 +14,7 @@ from dataclasses import field, fields, make_dataclass
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from importlib import import_module
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django.core.signals import setting_changed
 from django.dispatch import receiver
@@ -28,8 +28,6 @@ from django_outbox.django_tasks.conf import OPTIONS_BY_TASK
 from django_outbox.django_tasks.locks import Lock, check_lock
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import Message
-
-T = TypeVar("T")
 
 _ATTRIBUTE: Final = "django_outbox_options"
 _START_NAMES: Final = ("lock", "expires")
@@ -54,7 +52,7 @@ _needing_deliveries: set[str] = set()
 _EXAMPLE: Final = 'For example: {"shop.tasks.charge": {"max_attempts": 3, "timeout": 30}}.'
 
 
-def task_options(
+def task_options[T](
     *,
     max_attempts: int | None = None,
     retry: Schedule | None = None,
@@ -135,7 +133,7 @@ def task_options(
     return decorate
 
 
-def with_expiry(task: T, expires: float | timedelta | datetime) -> T:
+def with_expiry[T](task: T, expires: float | timedelta | datetime) -> T:
     """Return a copy of a Django task that is not run unless it starts by a deadline.
 
     Use the copy like the result of ``task.using(…)``. Its deadline replaces the task's option

@@ -265,7 +265,7 @@ class TaskAttempt(Attempt):
 
         try:
             record_success(runs_alias(), store)
-        except (DatabaseError, LeaseLost):
+        except DatabaseError, LeaseLost:
             raise
         except Exception as error:  # A retry or a requeue would repeat work that is committed.
             self._note_error(message, run, error, is_final=True)

@@ -123,7 +123,7 @@ def _count_down(call: Captured, connection: Any) -> None:
         if connection.transport.driver_type == "sqs":
             seconds = min(seconds, _LONGEST_SQS_DELAY)
         due_at = datetime.now(UTC) + timedelta(seconds=seconds)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         _warn(call.task, option, "Pass a number of seconds")
         return
     if seconds > 0 and (call.due_at is None or call.due_at < due_at):

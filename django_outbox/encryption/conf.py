@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 from django.conf import settings as django_settings
 from django.core.signals import setting_changed
@@ -42,7 +42,6 @@ from django_outbox.foundation.libraries.secret_settings import is_variable_name
 if TYPE_CHECKING:
     from django_outbox.encryption.kms import KeyService
 
-Keys = TypeVar("Keys")
 
 #: The names of the keyring that encrypts values and the keyring that computes blind index tags.
 DEFAULT, INDEX = "default", "index"
@@ -275,7 +274,7 @@ def _provider(name: str) -> KeyProvider:
     return provider
 
 
-def _unloaded(
+def _unloaded[Keys](
     name: str, provider: object, load: Callable[[str, Keys | None], Keys]
 ) -> LoadedKeys[Keys]:
     interval = None

@@ -271,7 +271,7 @@ def open_stored(stored: str, keyring: Keyring, context: str) -> bytes:
     try:
         # This also fails if the value is too short to hold a nonce and an authentication tag.
         return cipher.open(decode_bytes(body), tag, named)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise DecryptionFailed(FAILED, kid=header[len(PREFIX) :]) from None
 
 
@@ -355,5 +355,5 @@ def open_for_subject(stored: str, key: SubjectSecret, context: str) -> bytes:
     try:
         body = decode_bytes(encoded)
         return aead.decrypt(body[:NONCE_BYTES], body[NONCE_BYTES:], data)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise DecryptionFailed(FAILED, kid=key.key_id) from None

@@ -95,7 +95,7 @@ class EncryptedIntegerField(EncryptedField, models.IntegerField):
         """Return the integer as decimal digits."""
         try:
             number = int(value)
-        except (TypeError, ValueError, OverflowError):
+        except TypeError, ValueError, OverflowError:
             raise _type_error(self, "a whole number", value) from None
         if not isinstance(value, str) and number != value:
             raise _type_error(self, "a whole number", value)
@@ -208,7 +208,7 @@ class EncryptedDateField(EncryptedField, models.DateField):
         """Return the date as ``YYYY-MM-DD``."""
         try:
             day: date = models.DateField.to_python(self, value)
-        except (ValidationError, TypeError):
+        except ValidationError, TypeError:
             raise _type_error(self, "a date", value) from None
         return day.isoformat()
 
@@ -233,7 +233,7 @@ class EncryptedDateTimeField(EncryptedField, models.DateTimeField):
         """Return the datetime in ISO 8601, converted to UTC if it is aware or ``USE_TZ`` is on."""
         try:
             timestamp: datetime = models.DateTimeField.to_python(self, value)
-        except (ValidationError, TypeError):
+        except ValidationError, TypeError:
             raise _type_error(self, "a date and time", value) from None
         if timezone.is_naive(timestamp) and settings.USE_TZ:
             warnings.warn(

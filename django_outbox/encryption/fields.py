@@ -549,7 +549,7 @@ class EncryptedField(models.Field):
             plaintext = self.decrypt(value, default_keyring, connection.alias, wrapped)
         except SubjectErased:
             return Erased()
-        except (KeyringError, EncryptionSettingsError, JournalError):
+        except KeyringError, EncryptionSettingsError, JournalError:
             raise  # The persons' keys cannot be used, which is not the fault of this row.
         except EncryptionError as error:
             return self._unreadable(value, error, connection)
@@ -584,7 +584,7 @@ class EncryptedField(models.Field):
                 return self.read_plaintext(raw)
             except (PlaintextFound, DecryptionFailed) as foreign:
                 error = foreign.with_traceback(None)
-            except (ValidationError, ValueError, TypeError):
+            except ValidationError, ValueError, TypeError:
                 error = PlaintextFound(
                     f"the column contains plaintext that is not valid for {type(self).__name__}."
                 )

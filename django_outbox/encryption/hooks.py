@@ -9,14 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from django.dispatch import Signal
 
-Item = TypeVar("Item")
 
-
-class Registry(Generic[Item]):
+class Registry[Item]:
     """Objects by name, in the order of registration. An object replaces an earlier one of its name."""
 
     def __init__(self) -> None:

@@ -227,7 +227,7 @@ def open_member(
             raise DecryptionFailed(f"the field was encrypted for another {_WORDS[name]}.", kid=kid)
     try:
         clear = AESGCM(content_key).decrypt(nonce, ciphertext + tag, protected.encode()).decode()
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise DecryptionFailed(_FAILED, kid=kid) from None
     if header.get("erased") is True:
         raise SubjectErased("the value has been erased.")
@@ -395,7 +395,7 @@ def parse_jwks(text: str) -> tuple[Key, ...]:
                     raise ValueError
                 keys.append(Key.of(jwk["kid"], decode_bytes(jwk["k"]), KeyState.RETIRED))
             rest = _SEPARATORS.sub("", rest[end:])
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError, KeyringError):
+    except ValueError, LookupError, TypeError, AttributeError, RecursionError, KeyringError:
         raise KeyringError(
             "is not an exported key. Use the output of this command in the service that"
             " sends the topic: manage.py outbox_keys export --topic … --for NAME"
@@ -423,7 +423,7 @@ def _without_duplicates(members: list[tuple[str, Any]]) -> dict[str, Any]:
 def _header(protected: str) -> dict[str, Any]:
     try:
         header = json.loads(decode_bytes(protected).decode(), object_pairs_hook=_without_duplicates)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise DecryptionFailed(
             "the encrypted field is damaged: its header is not valid JSON."
         ) from None
@@ -479,5 +479,5 @@ def decode_bytes(text: str) -> bytes:
     try:
         standard = text.encode("ascii").translate(_TO_STANDARD)
         return a2b_base64(standard + _PADDING[odd], strict_mode=True)
-    except (Base64Error, UnicodeEncodeError):
+    except Base64Error, UnicodeEncodeError:
         raise ValueError("not base64url") from None

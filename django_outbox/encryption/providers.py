@@ -12,7 +12,7 @@ import os
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from django_outbox.encryption.exceptions import (
     EncryptionError,
@@ -28,8 +28,6 @@ from django_outbox.encryption.keys.keyrings import (
     parse_keyring,
 )
 from django_outbox.foundation.libraries.secret_settings import is_variable_name
-
-Loaded = TypeVar("Loaded")
 
 #: A key has 32 bytes, so a shorter text cannot contain one.
 _SHORTEST_KEY = 32
@@ -228,7 +226,7 @@ def load_topic_keys(provider: TopicKeyProvider, topic: str) -> tuple[Key, ...]:
     return tuple(_ask(provider, provider.load_topic, topic))
 
 
-def _ask(provider: object, load: Callable[[str], Loaded], name: str) -> Loaded:
+def _ask[Loaded](provider: object, load: Callable[[str], Loaded], name: str) -> Loaded:
     """Return ``load(name)``, and remove the traceback from any error that the provider raises.
 
     An exception page would otherwise show the keys in the provider's local variables. An error that

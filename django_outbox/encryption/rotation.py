@@ -509,7 +509,7 @@ class FieldSource:
                 continue
             try:
                 self._plaintext(raw, using)
-            except (SubjectErased, KeyringError):
+            except SubjectErased, KeyringError:
                 continue  # The checks of the keyrings report a missing keyring.
             except EncryptionError:
                 yield _kids_in(raw)[0], False
@@ -643,7 +643,7 @@ def _rewrite_batch(columns: Sequence[FieldSource], task: Task, after: Any) -> li
                 writer.add(source.field, pk, old, new())
             except EncryptionError as error:
                 writer.failures[source.field][pk] = str(error)
-            except (ValidationError, ValueError, TypeError):
+            except ValidationError, ValueError, TypeError:
                 reason = "the plaintext is not valid for the field's type."
                 writer.failures[source.field][pk] = reason
     if not task.dry_run:

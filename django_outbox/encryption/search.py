@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 from functools import cache
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 from django.core.exceptions import FieldError
 from django.db.models import DateField, DecimalField, Model, QuerySet
@@ -26,8 +26,6 @@ from django_outbox.encryption.shared_tags import unreadable_value
 from django_outbox.encryption.spelling import BETWEEN_VALUES, Word, fold, words_of
 from django_outbox.encryption.untagged import log_unreadable
 
-Rows = TypeVar("Rows", bound="QuerySet[Any, Any]")
-
 #: The number of rows whose plaintext is in memory at one time.
 _BATCH = 2000
 #: A row's primary key, its text, that text folded, and its dates and decimals.
@@ -38,7 +36,7 @@ class TooManyMatches(SearchRefused):
     """More rows match than the limit allows. A longer text may succeed."""
 
 
-def search_encrypted(
+def search_encrypted[Rows: "QuerySet[Any, Any]"](
     queryset: Rows,
     fields: Sequence[str],
     text: str,
@@ -72,7 +70,7 @@ def search_encrypted(
     return search_beside(queryset, fields, text, None, max_rows=max_rows, max_matches=max_matches)
 
 
-def search_beside(
+def search_beside[Rows: "QuerySet[Any, Any]"](
     queryset: Rows,
     fields: Sequence[str],
     text: str,

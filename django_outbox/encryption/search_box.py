@@ -101,7 +101,7 @@ def blind_condition(queryset: QuerySet[Any], path: str, term: str) -> Q:
             can_match = bool(index.parts_searched(term))
         else:
             can_match = bool(index.part_of(index.source.index_text(term)))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         can_match = False
     if can_match:
         state = state_of(index.source, queryset.db)

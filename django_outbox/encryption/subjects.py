@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from decimal import Decimal
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 from uuid import UUID
 
 from django.utils.functional import Promise
@@ -81,7 +81,7 @@ class Subject:
         return f"{self.kind}:{self.id}"
 
 
-SubjectLike: TypeAlias = Subject | str | tuple[str, str | int | UUID]
+type SubjectLike = Subject | str | tuple[str, str | int | UUID]
 
 
 def valid_kind(kind: object) -> str:

@@ -7,14 +7,13 @@ type parameters. The first is the type that can be assigned, and the second the 
 from collections.abc import Mapping
 from datetime import date, datetime
 from decimal import Decimal
-from typing import Any, Literal, TypeAlias, overload
+from typing import Any, Literal, TypeVar, overload
 
 from django.db import models
-from typing_extensions import TypeVar
 
 from django_outbox.encryption.fields import EncryptedField
 
-_Context: TypeAlias = str | Mapping[str, str] | None
+type _Context = str | Mapping[str, str] | None
 
 _SetText = TypeVar("_SetText", contravariant=True, default=str)
 _GetText = TypeVar("_GetText", covariant=True, default=str)

@@ -18,7 +18,7 @@ from contextlib import suppress
 from decimal import Decimal
 from functools import cache, partial
 from importlib.util import find_spec
-from typing import Any, ClassVar, Protocol, TypeAlias
+from typing import Any, ClassVar, Protocol
 
 from django_outbox.event_types.schemas import Schema, escape_step
 from django_outbox.event_types.sealed_member import BodyEncoder
@@ -46,7 +46,7 @@ class _Dataclass(Protocol):
 
 
 #: An instance of a class that ``@event_type`` can register, as type checkers recognise it.
-EventInstance: TypeAlias = _PydanticModel | _MsgspecStruct | _Dataclass
+type EventInstance = _PydanticModel | _MsgspecStruct | _Dataclass
 
 
 class UnreadablePayload(ValueError):
@@ -446,7 +446,7 @@ class _Pydantic:
 #: A library that generates schemas, and converts instances to and from JSON. Its ``write()`` refuses
 #: a pydantic secret unless ``is_protected`` returns true for its JSON pointer. Its ``read()`` raises
 #: ``UnreadablePayload``.
-_Library: TypeAlias = _Msgspec | _Pydantic
+type _Library = _Msgspec | _Pydantic
 
 
 @cache

@@ -85,7 +85,7 @@ class _Builder:
             raise UnreadablePayload("")
         is_fixed = kind is tuple and len(arguments) == len(value) and ... not in arguments
         item_types = arguments if is_fixed else [(*arguments, Any)[0]] * len(value)
-        items = list(map(self.build, item_types, value))
+        items = list(map(self.build, item_types, value, strict=True))
         if kind is tuple:  # A set stays a list, because a marker cannot be hashed.
             return tuple(items)
         if not hasattr(kind, "__iter__"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import fields
-from typing import Any, TypeVar
+from typing import Any
 
 from django_outbox.encryption.wrapper import WRAPPER
 from django_outbox.event_types.adapters import UnreadablePayload, instance_reader, plain_payload
@@ -15,8 +15,6 @@ from django_outbox.event_types.sealed_member import SealedMember
 from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.exceptions import InvalidReceivedPayload, MalformedMessage, UnknownSchemaVersion
 from django_outbox.messages import Message, TypedMessage
-
-Instance = TypeVar("Instance")
 
 _FIELDS = tuple(each.name for each in fields(Message))
 
@@ -33,7 +31,7 @@ class UnhandledSchemaVersion(UnknownSchemaVersion):
         )
 
 
-def typed_message(message: Message, *classes: type[Instance]) -> TypedMessage[Instance]:
+def typed_message[Instance](message: Message, *classes: type[Instance]) -> TypedMessage[Instance]:
     """Convert the payload of a received message to an instance of an event type's class.
 
     :param message: The message that a handler received.

@@ -58,7 +58,7 @@ def plaintext_in_envelope(payload: Any) -> Iterator[Member]:
     try:
         event = message_from_structured({**needed, "id": "unused"}, unusable={})
         data = event.payload if is_encoded else needed["data"]
-    except (MalformedMessage, ValueError, RecursionError):
+    except MalformedMessage, ValueError, RecursionError:
         return
     found = plaintext_fields(event.topic, event.schema_version, data)
     if not is_encoded:

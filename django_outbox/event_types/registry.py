@@ -10,7 +10,7 @@ import json
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from functools import cache, lru_cache
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from django_outbox.encryption.normalisers import unknown
 from django_outbox.encryption.subjects import TopicSubject, declaration, topic_subjects
@@ -38,8 +38,6 @@ SEALED_MEMBER: Schema = {
 #: expected: pydantic's asterisks, an empty string, or None. They reveal nothing.
 UNSEALED_SECRETS = ("**********", "", None)
 _SEALED_SECRET: Schema = {"anyOf": [SEALED_MEMBER, {"enum": list(UNSEALED_SECRETS)}]}
-
-Definition = TypeVar("Definition", bound=type[Any])
 
 
 class InvalidEventType(ValueError):
@@ -96,7 +94,7 @@ _registered: dict[tuple[str, int], EventType] = {}
 _latest: dict[str, int] = {}
 
 
-def event_type(
+def event_type[Definition: type[Any]](
     topic: str,
     *,
     version: int = 1,
@@ -264,12 +262,11 @@ def _check_pointer(fields: SensitiveFields, name: str, pointer: str) -> None:
 
 #: A function that converts a payload from one version to the next.
 Upcaster = Callable[[Any], Any]
-Function = TypeVar("Function", bound=Upcaster)
 
 _upcasters: dict[tuple[str, int], Upcaster] = {}
 
 
-def upcasts(topic: str, version: int) -> Callable[[Function], Function]:
+def upcasts[Function: Upcaster](topic: str, version: int) -> Callable[[Function], Function]:
     """Return a decorator that registers a function to convert payloads to the next version.
 
     The function receives the payload, in which the fields that the consumer can decrypt are already
@@ -344,7 +341,7 @@ def _upcast_result(topic: str, version: int, step: Upcaster, result: Any) -> tup
         reached = later[0]
     try:
         text = json.dumps(plain_payload(result), cls=BodyEncoder, allow_nan=False)
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         text = ""  # The error is not chained, because it may quote a value.
     if not text:
         reason = f"the upcaster {_path(step)} returned a value that cannot be written as JSON"

@@ -213,7 +213,7 @@ def decrypt_fields(
             raise
         try:
             field.replace(json.loads(plaintext))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise DecryptionFailed(
                 "the decrypted field is not valid JSON.", place=field.shown
             ) from None
@@ -305,7 +305,7 @@ def is_foreign(field: Member, topic: str, message_id: UUID | str) -> bool:
         open_member(
             token, keyring=own_keyring, topic_keys=exported, subject_secrets=secrets, **binding
         )
-    except (UnknownKey, KeyDisabled, KeyDestroyed):
+    except UnknownKey, KeyDisabled, KeyDestroyed:
         return True  # A disabled or destroyed local key may have the same id.
     except EncryptionError:
         return False

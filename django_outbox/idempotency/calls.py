@@ -15,7 +15,7 @@ from datetime import timedelta
 from enum import Enum, auto
 from functools import partial
 from types import FunctionType, MethodType
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 from uuid import UUID, uuid4, uuid5
 
 from django.db import Error as DatabaseError
@@ -53,13 +53,11 @@ from django_outbox.tenants import current_tenant, restoring_tenant, scope_of, sc
 
 # Reservations: rows that are committed before the work starts, so that other workers can see it.
 
-M = TypeVar("M", bound=Model)
-
 
 _MOST_CONFLICTS = 5
 
 
-def insert_if_missing(rows: QuerySet[M], values: dict[str, Any], remedy: str) -> bool:
+def insert_if_missing[M: Model](rows: QuerySet[M], values: dict[str, Any], remedy: str) -> bool:
     """Insert and commit a row with ``values`` if ``rows`` is empty. Return whether it was inserted.
 
     If the row has to be inserted while a transaction is open, raise ``InTransaction`` with
@@ -154,10 +152,10 @@ NOT_MADE = NotMade.NOT_MADE
 
 #: A function that takes the idempotency key, makes the request and returns a JSON-serializable
 #: value.
-Call: TypeAlias = Callable[[str], Any]
+type Call = Callable[[str], Any]
 #: A function that asks the other system about an idempotency key. If it raises, the outcome stays
 #: unknown.
-LookUp: TypeAlias = Callable[[str], Found | NotMade]
+type LookUp = Callable[[str], Found | NotMade]
 
 
 def same_key_again(key: str) -> NotMade:

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial, wraps
 from http import HTTPStatus
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from asgiref.sync import async_to_sync, iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
@@ -38,7 +38,6 @@ from django_outbox.tenants import current_tenant
 #: Timeout, Conflict, Locked, Too Early and Too Many Requests.
 _TRY_AGAIN = frozenset({401, 403, 408, 409, 423, 425, 429})
 _POLICIES = "_outbox_idempotency_policies"
-View = TypeVar("View", bound=Callable[..., Any])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,9 +115,9 @@ class _Call:
 
 
 @overload
-def idempotent_request(view: View, /) -> View: ...
+def idempotent_request[View: Callable[..., Any]](view: View, /) -> View: ...
 @overload
-def idempotent_request(**options: Any) -> Callable[[View], View]: ...
+def idempotent_request[View: Callable[..., Any]](**options: Any) -> Callable[[View], View]: ...
 def idempotent_request(view: Any = None, /, **options: Any) -> Any:
     """Decorate a view so that clients can safely repeat a request with an ``Idempotency-Key``
     header.

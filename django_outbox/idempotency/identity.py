@@ -113,7 +113,7 @@ def _multipart(request: HttpRequest, stream: Any) -> Iterator[bytes]:
     handlers = [MemoryFileUploadHandler(), TemporaryFileUploadHandler()]
     try:
         fields, files = MultiPartParser(request.META, stream, handlers, request.encoding).parse()
-    except (MultiPartParserError, SuspiciousOperation, LookupError):
+    except MultiPartParserError, SuspiciousOperation, LookupError:
         # The form is malformed or exceeds Django's limits. The view decides whether that is an error.
         stream.seek(start)
         boundary = (request.content_params or {}).get("boundary", "")

@@ -68,7 +68,9 @@ def render_ahead(request: Any, response: Any) -> None:
         __traceback_hide__ = True
         vars(response).pop("render", None)
         current = _inputs(response)
-        is_unchanged = len(current) == len(inputs) and all(map(operator.is_, current, inputs))
+        is_unchanged = len(current) == len(inputs) and all(
+            map(operator.is_, current, inputs, strict=True)
+        )
         if is_unchanged and not response.is_rendered:
             return compat.finish_rendering(response, content)
         return response.render()

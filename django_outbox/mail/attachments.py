@@ -12,7 +12,7 @@ from email.generator import BytesGenerator
 from email.message import Message, MIMEPart
 from email.mime.base import MIMEBase
 from io import BytesIO
-from typing import Any, TypeAlias
+from typing import Any
 
 import django
 from django.core.mail import EmailAttachment, EmailMessage
@@ -21,7 +21,7 @@ from django.utils.functional import Promise
 
 from django_outbox.mail.values import packed, text_of, unpacked
 
-Details: TypeAlias = dict[str, Any] | None
+type Details = dict[str, Any] | None
 
 
 def packed_attachment(attachment: Any) -> tuple[Any, Details]:

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from email.message import Message
 from email.utils import formatdate, make_msgid
 from itertools import zip_longest
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from django.conf import settings
 from django.core.mail import DNS_NAME, EmailMessage, EmailMultiAlternatives
@@ -26,7 +26,7 @@ from django_outbox.mail.attachments import flattened, packed_attachment, unpacke
 from django_outbox.mail.options import packed_attributes
 from django_outbox.mail.values import packed, text_of, unpacked
 
-Content: TypeAlias = dict[str, Any]
+type Content = dict[str, Any]
 
 _ADDRESS_LISTS: Final = ("to", "cc", "bcc", "reply_to")
 _IDENTITY: Final = ("Message-ID", "Date")

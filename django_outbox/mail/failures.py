@@ -14,14 +14,14 @@ import socket
 import ssl
 from collections.abc import Iterable, Iterator
 from traceback import walk_tb
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from uuid import UUID
 
 from django_outbox.causes import Cause
 from django_outbox.foundation.logs import class_name
 from django_outbox.publishers.base import Outcome, Receipt
 
-Answer: TypeAlias = tuple[int, bytes | str]
+type Answer = tuple[int, bytes | str]
 """The code and the text of an SMTP server's answer."""
 
 _SHUTTING_DOWN: Final = 421
@@ -166,7 +166,7 @@ def json_body(response: object) -> Any:
         return (
             response if isinstance(response, dict) else json.loads(getattr(response, "content", ""))
         )
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         return None
 
 

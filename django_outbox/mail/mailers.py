@@ -96,7 +96,7 @@ def real_backend_class(mailer: str) -> type | None:
                 config = defined[config["OPTIONS"]["using"]]
             path = config.get("BACKEND", "django.core.mail.backends.smtp.EmailBackend")
         found: type = import_string(path)
-    except (ImportError, LookupError, TypeError):
+    except ImportError, LookupError, TypeError:
         return None
     return found
 

@@ -6,7 +6,7 @@ from argparse import ArgumentParser
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from django.core.management.base import BaseCommand, CommandError
 from django.db import Error as DatabaseError
@@ -23,7 +23,6 @@ from django_outbox.foundation.orm.tenancy import confined_tenant
 from django_outbox.management.output import lines
 from django_outbox.runtime.stop import StopFlag
 
-_Handle = TypeVar("_Handle", bound=Callable[..., None])
 _INTERRUPTED = 130
 
 
@@ -57,7 +56,7 @@ def refuse_shared(model: type[Model], advice: str = "") -> None:
         )
 
 
-def in_each_outbox(handle: _Handle) -> _Handle:
+def in_each_outbox[Handle: Callable[..., None]](handle: Handle) -> Handle:
     """Decorate a command's ``handle()``, so that it runs once for each outbox, under its name.
 
     A ``CommandError`` in one database is raised after the command has run in all of them.
@@ -83,7 +82,7 @@ def in_each_outbox(handle: _Handle) -> _Handle:
                 errors[alias] = error
         _raise_all(errors)
 
-    return cast("_Handle", handle_each)
+    return cast("Handle", handle_each)
 
 
 def _raise_all(errors: Mapping[str, CommandError]) -> None:

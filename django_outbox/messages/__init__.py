@@ -13,11 +13,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cached_property
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from typing import Any, Final
 from uuid import UUID, uuid5
 
 #: The types of header values. AMQP supports more types, but other transports do not.
-HeaderValue: TypeAlias = str | int | float | bool | None
+type HeaderValue = str | int | float | bool | None
 
 JSON_CONTENT_TYPE = "application/json"
 #: The headers of an occurrence of a schedule: the schedule's name, and the time in ISO 8601.
@@ -151,18 +151,15 @@ class Message:
         return self.aggregate_id != ""
 
 
-Event_co = TypeVar("Event_co", covariant=True)
-
-
 @dataclass(frozen=True, kw_only=True)
-class TypedMessage(Message, Generic[Event_co]):
+class TypedMessage[E](Message):
     """The message that a consumer receives if it subscribes to a class instead of a topic.
 
     ``event`` is the payload as an instance of that class, decrypted and converted to that class's
     version.
     """
 
-    event: Event_co = field(repr=False, compare=False)
+    event: E = field(repr=False, compare=False)
 
 
 def _finite(digits: str) -> float:

@@ -393,5 +393,5 @@ def read_timestamp(value: object) -> datetime | None:
         if value >= _LAST_SECOND:
             return datetime.fromtimestamp(value / 1000, UTC)
         return datetime.fromtimestamp(value, UTC)
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return None

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import TypeAlias
 from uuid import UUID
 
 from django_outbox.messages import Message
@@ -207,7 +206,7 @@ class Dead:
     """The ``Cause`` code of the failure, which is stored in the row's ``last_cause`` column."""
 
 
-Settlement: TypeAlias = Published | Released | Expired | Retry | Dead
+type Settlement = Published | Released | Expired | Retry | Dead
 """The outcome that the relay records for a claimed row."""
 
 

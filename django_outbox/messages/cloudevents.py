@@ -21,7 +21,7 @@ from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from functools import lru_cache
 from operator import attrgetter
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 from urllib.parse import quote
 
 from django_outbox.context import fitted
@@ -68,8 +68,7 @@ ATTRIBUTES: Final = (
 PACKED_HEADERS: Final = "headers"
 
 #: Collects the errors of optional attributes, by name, for a caller that can do without them.
-Unusable: TypeAlias = dict[str, MalformedMessage]
-_Value = TypeVar("_Value")
+type Unusable = dict[str, MalformedMessage]
 
 _REQUIRED: Final = ("specversion", "id", "source", "type")
 #: The attributes without which an event can be neither identified nor kept in order.
@@ -232,9 +231,9 @@ def _version(text: str | None, unusable: Unusable | None) -> int:
     return version
 
 
-def _optional(
-    parse: Callable[[str | None], _Value], text: str | None, unusable: Unusable | None
-) -> _Value:
+def _optional[Value](
+    parse: Callable[[str | None], Value], text: str | None, unusable: Unusable | None
+) -> Value:
     try:
         return parse(text)
     except MalformedMessage as error:
@@ -283,7 +282,7 @@ def is_unlabelled_event(body: bytes, content_type: object, content_encoding: obj
     try:
         text = _body_text(body, content_encoding)
         event = json.loads(text) if '"specversion"' in text else None
-    except (MalformedMessage, ValueError, RecursionError):
+    except MalformedMessage, ValueError, RecursionError:
         return False
     return is_envelope(event)
 
@@ -335,7 +334,7 @@ def _unpacked(headers: object) -> dict[str, object]:
         return {}
     try:
         unpacked = json.loads(headers)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}  # another producer uses this attribute name for something else
     return unpacked if isinstance(unpacked, dict) else {}
 
@@ -500,7 +499,7 @@ def _data(event: Mapping[str, Any]) -> str:
         return payload_text("data", data)
     try:
         return base64.b64decode(encoded, validate=True).decode("utf-8-sig") or NO_DATA
-    except (TypeError, ValueError, binascii.Error):
+    except TypeError, ValueError, binascii.Error:
         raise MalformedMessage("data_base64", "is not UTF-8 text in base64") from None
 
 
@@ -514,7 +513,7 @@ def payload_text(part: str, payload: object) -> str:
         text = json.dumps(payload, ensure_ascii=False, separators=(",", ":"), allow_nan=False)
     except ValueError:
         raise MalformedMessage(part, "is not JSON: it contains NaN or Infinity") from None
-    except (TypeError, RecursionError):
+    except TypeError, RecursionError:
         raise MalformedMessage(part, "is not JSON") from None
     # An unpaired surrogate cannot be encoded as UTF-8, so write it as a JSON escape again.
     return text if text.isascii() else text.encode(errors="backslashreplace").decode()
@@ -606,7 +605,7 @@ def _time(text: str | None) -> datetime | None:
         # Python cannot represent a leap second, so use the start of the next second.
         if last != written:
             time += timedelta(seconds=1)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise MalformedMessage("time", "is not an RFC 3339 time") from None
     if time.tzinfo is None:
         raise MalformedMessage("time", "has no offset from UTC")

@@ -18,6 +18,6 @@ def read_retry_after(header: str, now: float, most: timedelta) -> float:
         else:
             date = parsedate_to_datetime(header)
             wait = date.replace(tzinfo=date.tzinfo or UTC).timestamp() - now
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0.0
     return min(max(wait, 0.0), most.total_seconds())

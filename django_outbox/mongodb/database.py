@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID, uuid4
 
 from django.apps import apps
@@ -65,8 +65,6 @@ from django_outbox.mongodb.documents import STATE, defaults, take_numbers
 from django_outbox.mongodb.order import BusyAggregates, behind, selected
 from django_outbox.mongodb.sessions import database_errors
 from django_outbox.runtime.ticker import Ticker
-
-T = TypeVar("T")
 
 #: The number of seconds for which a ``one_at_a_time`` lock remains after its process was killed.
 _LOCK_LEASE = 60.0

@@ -110,7 +110,7 @@ class Actor:
         """
         try:
             account = os.environ.get("SUDO_USER") or getpass.getuser()
-        except (KeyError, OSError):  # A container may run with a user id that has no name.
+        except KeyError, OSError:  # A container may run with a user id that has no name.
             account = "?"
         return cls(f"{account}@{socket.gethostname()}", AuditOrigin.COMMAND)
 

@@ -18,7 +18,6 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from django_outbox.producer.draft import uuid7 as uuid7
     from django_outbox.producer.enqueuing import enqueue, enqueue_many
     from django_outbox.producer.event import Event
 
@@ -26,7 +25,6 @@ _HOMES = {
     "Event": "event",
     "enqueue": "enqueuing",
     "enqueue_many": "enqueuing",
-    "uuid7": "draft",
 }
 
 __all__ = ["Event", "enqueue", "enqueue_many"]

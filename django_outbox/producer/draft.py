@@ -11,7 +11,7 @@ import json
 from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import Any, cast
-from uuid import UUID
+from uuid import UUID, uuid7
 
 from django.db.models import Model
 
@@ -75,11 +75,6 @@ from django_outbox.tenants import (
     scoped_name,
     sharing_tenant,
 )
-
-try:
-    from uuid import uuid7 as uuid7  # type: ignore[attr-defined,unused-ignore]
-except ImportError:
-    from uuid_utils.compat import uuid7 as uuid7
 
 #: The ``available_at`` and ``delay`` of an event that is due at once.
 _AT_ONCE = (None, timedelta(0))

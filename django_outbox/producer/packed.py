@@ -10,7 +10,7 @@ import json
 from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any, Final
-from uuid import UUID
+from uuid import UUID, uuid7
 
 from django_outbox.context import current_context
 from django_outbox.databases import Database
@@ -25,7 +25,6 @@ from django_outbox.exceptions import MessageTooLarge
 from django_outbox.messages import HeaderValue, Message
 from django_outbox.messages.routing import Kind
 from django_outbox.observers import carried_headers
-from django_outbox.producer.draft import uuid7
 from django_outbox.producer.storing import insert
 from django_outbox.producer.validation import byte_length, headers_of
 from django_outbox.tenants import TENANT_HEADER, enqueuing_tenant

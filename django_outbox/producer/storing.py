@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Literal, NoReturn, TypeAlias, cast
+from typing import Any, Literal, NoReturn, cast
 
 from django.db import DatabaseError
 from django.utils.asyncio import async_unsafe
@@ -28,7 +28,7 @@ from django_outbox.producer.placement import database_to_write, runs_commit_hook
 from django_outbox.signals import message_enqueued
 
 OnConflict = Literal["raise", "ignore"]
-Prepared: TypeAlias = tuple[NewMessage, OutboxMessage]
+type Prepared = tuple[NewMessage, OutboxMessage]
 """A message that is ready to be stored: the row to insert, and the instance that the caller receives."""
 
 _PENDING = Status.PENDING.value

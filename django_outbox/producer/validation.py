@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from functools import lru_cache
-from typing import Any, TypeAlias
+from typing import Any
 from uuid import UUID
 
 from django.conf import settings
@@ -63,7 +63,7 @@ from django_outbox.messages.routing import DJANGO_TASKS, form_problem
 # subclass of ``RefusedMessage``. The error names the field and the rule, but never the value.
 
 #: The object that an event is about: a saved model instance, or a (type, id) pair.
-Aggregate: TypeAlias = Model | tuple[str, str | int | UUID] | None
+type Aggregate = Model | tuple[str, str | int | UUID] | None
 
 AGGREGATE_TYPE_LENGTH = 100
 #: A longer delay is probably a mistake, such as milliseconds instead of seconds or ``datetime.max``.
@@ -179,7 +179,7 @@ def message_id_of(topic: str, message_id: UUID | str) -> UUID:
     """
     try:
         parsed = message_id if isinstance(message_id, UUID) else UUID(message_id)
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         parsed = None
     if parsed is None:
         raise InvalidMessageId(
@@ -702,7 +702,7 @@ def json_text(topic: str, payload: Any, *, is_event: bool = False, limit: int | 
     try:
         if _has_valid_structure(topic, payload, limit):
             text = write_json(payload)
-    except (TypeError, ValueError, RecursionError, OverflowError):
+    except TypeError, ValueError, RecursionError, OverflowError:
         text = None
     # Raise outside the except block, because the original error may contain the value.
     if text is None:
@@ -800,7 +800,7 @@ def _reason(path: tuple[Any, ...], value: Any) -> str | None:
         return "NaN and Infinity are not JSON."
     try:
         write_json(value)
-    except (TypeError, ValueError, RecursionError, OverflowError):
+    except TypeError, ValueError, RecursionError, OverflowError:
         advice = " Pass its get_secret_value()." if hasattr(value, "get_secret_value") else ""
         return f"a value of type {type(value).__name__} cannot be written as JSON.{advice}"
     return None

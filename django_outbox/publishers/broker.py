@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import TYPE_CHECKING, ClassVar, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Protocol
 
 from django_outbox.exceptions import OutboxError
 from django_outbox.messages import Message
@@ -222,8 +222,6 @@ class Requirement:
 
 # The result of declaring an item: an exchange, a queue, a binding or a Kafka topic.
 
-Item = TypeVar("Item", covariant=True)
-
 
 class State(Enum):
     """The result of declaring one exchange, queue, binding or Kafka topic."""
@@ -250,7 +248,7 @@ class State(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Finding(Generic[Item]):
+class Finding[Item]:
     """An exchange, queue, binding or Kafka topic, and the result of declaring it."""
 
     item: Item

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 from time import monotonic
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from django.db import Error as DatabaseError
 from django.db.models import F
@@ -208,7 +208,7 @@ class Condition:
 
 
 #: A function that receives the relay's condition after each loop iteration. It must not raise.
-Watcher: TypeAlias = Callable[[Condition], object]
+type Watcher = Callable[[Condition], object]
 
 
 class JointCondition:

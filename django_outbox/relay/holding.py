@@ -18,7 +18,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from typing import Final, TypeAlias
+from typing import Final
 
 from django.db.models import Max, Min
 
@@ -40,7 +40,7 @@ DEPLOYMENT: Final = timedelta(minutes=10)
 #: The longest time between two looks at a held event. A relay that publishes the earlier event looks at once.
 _LONGEST_DELAY: Final = timedelta(minutes=1)
 
-_Aggregate: TypeAlias = tuple[str, str]
+type _Aggregate = tuple[str, str]
 
 
 @dataclass(frozen=True, slots=True)

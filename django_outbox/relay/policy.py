@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, TypeAlias, assert_never
+from typing import TYPE_CHECKING, assert_never
 from uuid import UUID
 
 from django_outbox.causes import Cause
@@ -299,7 +299,7 @@ class Postponements:
 # Splitting a batch into sub-batches ("rounds"). Each has at most one message of a strictly ordered
 # aggregate.
 
-OrderingOf: TypeAlias = Callable[[str], Ordering]
+type OrderingOf = Callable[[str], Ordering]
 """A function that returns the ordering of a topic's route."""
 
 

@@ -24,7 +24,6 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from queue import Empty, SimpleQueue
 from time import monotonic
-from typing import TypeAlias
 from uuid import UUID
 
 from django.db import InterfaceError
@@ -54,7 +53,7 @@ from django_outbox.tenants import TenantRefused, refusals
 NO_ROUTE = "no pattern of OUTBOX['ROUTES'] matches the topic"
 #: A function that renews a batch's lease and releases the given waiting rows. It returns the rest
 #: of the batch and must not raise.
-ProlongLease: TypeAlias = Callable[[Batch, Set[int]], Batch]
+type ProlongLease = Callable[[Batch, Set[int]], Batch]
 #: Seconds between two heartbeats while a publisher runs in the relay's own thread. This is a third
 #: of the time after which a silent relay counts as missing. It is not shorter because on SQLite a
 #: heartbeat can block a consumer's write.
@@ -67,7 +66,7 @@ DEPTH = 3
 #: a publisher may be slow, and the lease and stop requests are checked only between calls.
 INLINE_ROUND = 10
 #: An aggregate's type and id, and the topic of its messages that must wait for a failed one.
-_Blocked: TypeAlias = tuple[tuple[str, str], str]
+type _Blocked = tuple[tuple[str, str], str]
 #: Stands for the topic if the whole aggregate must wait.
 _ALL_TOPICS = ""
 

@@ -10,9 +10,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 #: Django keeps these backends in context variables. Each is given by its module and its name there.
 _BACKENDS: Final = (
@@ -37,7 +35,7 @@ def own_context() -> Context:
     return copy_context()
 
 
-def run_for_caller(context: Context, call: Callable[[], T]) -> T:
+def run_for_caller[T](context: Context, call: Callable[[], T]) -> T:
     """Return ``context.run(call)``, and give the caller the values that were set in ``handlers_part()``.
 
     django-reversion, for example, passes saved objects to the surrounding revision in that way. The

@@ -25,7 +25,7 @@ from math import inf
 from pathlib import PurePath
 from time import monotonic, sleep
 from types import FrameType, TracebackType
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
@@ -51,8 +51,6 @@ GRACE = 3.0
 _TICK: Final = 0.05
 #: By default, a process ignores this signal, and hardly any program uses it. Windows lacks it.
 _SIGNAL: Final = getattr(signal, "SIGURG", None)
-
-T = TypeVar("T")
 
 
 class ProcessReplaced(PostponeMessage):
@@ -98,7 +96,7 @@ class Call:
         self._interrupted_at = inf
         self._cancelling: threading.Thread | None = None
 
-    def invoke(self, function: Callable[..., T], *arguments: Any) -> T:
+    def invoke[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Return ``function(*arguments)``, or raise ``error`` if the call was interrupted.
 
         If this thread is already in a call, only the outer one can be interrupted.

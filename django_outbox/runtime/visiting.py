@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from time import monotonic
-from typing import Final, TypeVar
+from typing import Final
 
 from django.db import OperationalError, connections
 
@@ -15,8 +15,6 @@ from django_outbox.databases import database_for, serving
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.databases.outboxes import OutboxTable, by_database, listed_aliases
 from django_outbox.runtime.threads import start_thread
-
-T = TypeVar("T")
 
 #: The seconds for which a page, a health check or a scrape waits for the databases.
 PATIENCE: Final = 5.0
@@ -28,7 +26,7 @@ class NoAnswer(OperationalError):
     """A database has not answered in time."""
 
 
-def read_each(
+def read_each[T](
     aliases: Iterable[str], read: Callable[[str], T], seconds: float = PATIENCE
 ) -> dict[str, T | Exception]:
     """Call ``read`` for all databases at the same time, and return each one's result or exception.
@@ -94,7 +92,7 @@ def take_turns(
         raise errors[0]
 
 
-def in_each_listed(purpose: str, work: Callable[[float], T], max_seconds: float) -> list[T]:
+def in_each_listed[T](purpose: str, work: Callable[[float], T], max_seconds: float) -> list[T]:
     """Call ``work`` in each listed outbox with its share of the seconds, and return the results."""
     aliases = listed_aliases()
     if not aliases:

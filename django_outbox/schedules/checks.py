@@ -107,7 +107,7 @@ def _of_task(declared: DeclaredSchedule) -> str:
         return f"'args' and 'kwargs' do not fit the task {task.module_path}: {error}."
     try:
         json.dumps([declared.args, dict(declared.kwargs)], allow_nan=False)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return "'args' and 'kwargs' may contain only values that can be stored as JSON."
     return ""
 

@@ -91,7 +91,7 @@ class Cron(Timing):
             )
         try:
             self._zone = ZoneInfo(str(zone))
-        except (ZoneInfoNotFoundError, ValueError, OSError):
+        except ZoneInfoNotFoundError, ValueError, OSError:
             raise ValueError(
                 f"The time zone {str(zone)!r} is unknown. Use a name such as 'Europe/Berlin'."
             ) from None

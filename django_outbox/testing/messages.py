@@ -7,7 +7,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
-from uuid import UUID
+from uuid import UUID, uuid7
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
@@ -21,7 +21,7 @@ from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.messages import Message
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.producer import validation
-from django_outbox.producer.draft import stored_aggregate_type, uuid7
+from django_outbox.producer.draft import stored_aggregate_type
 from django_outbox.producer.event import NO_PAYLOAD, Event
 from django_outbox.tenants import TENANT_HEADER, enqueuing_tenant
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from enum import Enum, auto
 from hashlib import sha256
-from typing import Any, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 from uuid import UUID
 
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
@@ -144,7 +144,7 @@ class DeadLetterStore(Protocol):
 
 #: A dead letter in the broker's own format, as (name, bytes) pairs. It is stored unchanged, and
 #: only the code for that broker can parse it.
-RawLetter: TypeAlias = Sequence[tuple[str, bytes | None]]
+type RawLetter = Sequence[tuple[str, bytes | None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,11 +166,11 @@ class TakenLetter:
 
 #: A function that stores dead letters in the database and commits. It returns one string for each:
 #: empty if the dead letter was stored, or else the reason why it was not.
-Keep: TypeAlias = Callable[[Sequence[TakenLetter]], Sequence[str]]
+type Keep = Callable[[Sequence[TakenLetter]], Sequence[str]]
 #: A function that publishes stored dead letters to their original queue, and returns the positions
 #: of those that the broker has confirmed. It records refusals and outages in its ``Visit``
 #: argument.
-SendBack: TypeAlias = Callable[[Sequence[RawLetter], Visit], Sequence[int]]
+type SendBack = Callable[[Sequence[RawLetter], Visit], Sequence[int]]
 
 
 @runtime_checkable

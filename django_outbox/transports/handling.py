@@ -13,7 +13,7 @@ from datetime import timedelta
 from functools import lru_cache, partial
 from itertools import product
 from time import monotonic, time
-from typing import Final, TypeAlias
+from typing import Final
 from uuid import UUID
 
 from django_outbox.causes import Cause
@@ -183,7 +183,7 @@ class Undecoded:
     disposition: Ack | GiveUp
 
 
-Fetched: TypeAlias = Decoded | Undecoded
+type Fetched = Decoded | Undecoded
 
 
 class Handlers:

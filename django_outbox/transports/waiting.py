@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from math import inf
 from time import monotonic
-from typing import Final, TypeAlias
+from typing import Final
 from uuid import UUID
 
 from django_outbox.conf import outbox_settings
@@ -26,7 +26,7 @@ from django_outbox.transports.handling import Decoded, Fetched
 #: them back.
 _MAX_REMEMBERED: Final = 10_000
 
-Action: TypeAlias = Callable[[], object]
+type Action = Callable[[], object]
 
 
 @dataclass(slots=True)

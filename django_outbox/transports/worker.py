@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from math import inf
 from time import monotonic, sleep
-from typing import Final, TypeVar, assert_never
+from typing import Final, assert_never
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
@@ -52,8 +52,6 @@ logger = get_logger("django_outbox.consumers")
 
 #: The longest wait in one call, in seconds. An idle worker notices a stop after this time.
 _IDLE: Final = 0.5
-
-T = TypeVar("T")
 
 
 class _NeverStop:
@@ -459,7 +457,7 @@ class Worker:
                 self._carry_out(received, disposition)
         return [received for received in batch if received.item not in decided]
 
-    def _repeating_in_outage(
+    def _repeating_in_outage[T](
         self, run: Callable[[T], list[tuple[Decoded, Disposition]]], work: T
     ) -> list[tuple[Decoded, Disposition]]:
         """Return ``run(work)``, and repeat the call after a wait whenever it raises

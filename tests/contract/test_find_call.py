@@ -1,7 +1,7 @@
 """``find_call()``, with which a compensation asks whether a request was made."""
 
 from contextlib import suppress
-from uuid import NAMESPACE_URL, UUID, uuid4, uuid5
+from uuid import NAMESPACE_URL, UUID, uuid4, uuid5, uuid7
 
 import pytest
 from django.db import transaction
@@ -25,7 +25,6 @@ from django_outbox.exceptions import (
     UnknownConsumer,
 )
 from django_outbox.models import ExternalCall, ProcessedMessage
-from django_outbox.producer import uuid7
 from django_outbox.testing import Outbox
 from tests.support.databases import on_every_database
 from tests.support.publishing import make_message

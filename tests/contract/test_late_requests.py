@@ -5,6 +5,7 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from io import StringIO
+from uuid import uuid7
 
 import pytest
 from django.core.management import call_command
@@ -25,7 +26,6 @@ from django_outbox.context import context
 from django_outbox.encryption import Erased
 from django_outbox.exceptions import AmbiguousCall, CallClosed, CallRefused, RejectMessage
 from django_outbox.models import Delivery, OutboxMessage
-from django_outbox.producer import uuid7
 from tests.support.databases import on_every_database
 from tests.support.deliveries import SETTINGS, consume, make_due, send, states
 from tests.support.publishing import make_message

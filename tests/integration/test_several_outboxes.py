@@ -4,6 +4,7 @@ import json
 import re
 from io import StringIO
 from types import ModuleType
+from uuid import uuid7
 
 import pytest
 from django.apps import apps
@@ -29,7 +30,6 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox, UnsafeWrite, Wr
 from django_outbox.mail import EmailBackend, forget_recipient
 from django_outbox.messages import Message
 from django_outbox.models import Delivery, OutboxMessage, Status
-from django_outbox.producer import uuid7
 from django_outbox.producer.placement import named
 from django_outbox.tasks import relay
 from django_outbox.tenants import TENANT_HEADER

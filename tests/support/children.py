@@ -16,11 +16,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from tests.support import forks
 
-Say: TypeAlias = Callable[[str], None]
+type Say = Callable[[str], None]
 
 PATIENCE = 60
 

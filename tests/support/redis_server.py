@@ -107,7 +107,7 @@ class Sentinel:
 
 
 @pytest.fixture
-def sentinel(tmp_path: Path) -> Iterator[Sentinel]:
+def redis_sentinel(tmp_path: Path) -> Iterator[Sentinel]:
     """Redis behind Sentinel, for this test only."""
     if shutil.which("redis-server") is None:
         do_without("there is no redis-server to start one of our own")

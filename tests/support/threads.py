@@ -6,17 +6,15 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from django.db import connections
-
-T = TypeVar("T")
 
 #: Seconds until a wait counts as lost. Generous: the machine may be busy.
 PATIENCE = 60
 
 
-class Worker(Generic[T]):
+class Worker[T]:
     """A thread that runs one function and keeps what it returned or raised."""
 
     def __init__(self, work: Callable[..., T], *args: Any) -> None:
@@ -72,7 +70,7 @@ def wait_for(event: threading.Event, what: str) -> None:
     assert event.wait(PATIENCE), f"waited in vain until {what}"
 
 
-def elsewhere(work: Callable[[], T]) -> Future[T]:
+def elsewhere[T](work: Callable[[], T]) -> Future[T]:
     """Run it in a thread, and close what the thread has opened."""
 
     def run() -> T:

@@ -18,7 +18,7 @@ import copy
 import inspect
 from collections.abc import Callable
 from functools import partial, wraps
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from billiard.einfo import ExceptionInfo
@@ -34,7 +34,6 @@ from django_outbox.runtime.isolation import own_context, run_for_caller
 
 logger = get_logger("django_outbox.consumers.celery")
 
-T = TypeVar("T")
 
 ROLLED_BACK: Final = "the __call__() of its class has rolled the attempt back"
 
@@ -76,7 +75,7 @@ def ending_of(request: Any) -> str | Exception | None:
     return getattr(request, "outbox_ending", None)
 
 
-def in_context_of(request: Any, call: Callable[[], T]) -> T:
+def in_context_of[T](request: Any, call: Callable[[], T]) -> T:
     """Return ``call()``, in the context that the handler and the hooks of one task message share."""
     if request.called_directly:  # All threads share that request.
         return run_for_caller(own_context(), call)

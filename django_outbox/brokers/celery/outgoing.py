@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from kombu import Exchange, Queue, binding
 from kombu.utils import json
@@ -14,7 +14,7 @@ from django_outbox.brokers.celery import compat
 from django_outbox.exceptions import UnsendableMessage
 from django_outbox.messages import Message
 
-Entity: TypeAlias = Queue | Exchange
+type Entity = Queue | Exchange
 
 #: What Celery adds to a routing key to make RabbitMQ delay the message: a bit for each delay queue.
 DELAY_PREFIX: Final = re.compile(r"^(?:[01]\.){28}")

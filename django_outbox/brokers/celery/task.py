@@ -309,7 +309,7 @@ class ConsumerMixin:
         attempt = getattr(self.request, "outbox_attempt", None)
         try:
             return self._retry(attempt, args, kwargs, countdown, eta)
-        except (Ignore, MaxRetriesExceededError):
+        except Ignore, MaxRetriesExceededError:
             raise
         except Exception as error:
             if attempt is not None and attempt.is_in_handler and not attempt.is_out_of_retries:

@@ -6,7 +6,7 @@ import math
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import UUID, uuid4
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
@@ -18,7 +18,6 @@ from django_outbox.foundation.logs.safety import get_logger
 
 logger = get_logger("django_outbox.publishers.kafka")
 
-T = TypeVar("T")
 
 #: Seconds that one poll for delivery reports waits.
 _POLL: Final = 0.1
@@ -205,7 +204,7 @@ def config_problem(options: KafkaOptions, consumer_timeout: float | None = None)
     return None
 
 
-def new_client(kind: Callable[..., T], options: KafkaOptions, config: Any, **kwargs: Any) -> T:
+def new_client[T](kind: Callable[..., T], options: KafkaOptions, config: Any, **kwargs: Any) -> T:
     """Create a Kafka client, or raise ``ImproperlyConfiguredOutbox`` if ``config`` is invalid."""
     try:
         return kind(config, **kwargs)

@@ -14,14 +14,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from time import monotonic
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from django_outbox.brokers.kafka.options import KafkaOptions, properties
 
 if TYPE_CHECKING:
     from django_outbox.brokers.kafka.client import Sending
 
-Partition: TypeAlias = tuple[str, int]
+type Partition = tuple[str, int]
 """A Kafka topic and a partition number."""
 
 #: A partition counts as available again this many seconds after its last failure, even if no record

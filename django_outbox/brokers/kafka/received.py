@@ -40,7 +40,7 @@ class Wait(NamedTuple):
         try:
             offset, failures, due_at = json.loads(metadata or "")
             return cls(int(offset), max(int(failures), 0), datetime.fromtimestamp(due_at, UTC))
-        except (TypeError, ValueError, OverflowError, OSError):
+        except TypeError, ValueError, OverflowError, OSError:
             return None
 
 

@@ -17,7 +17,7 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import pika
 from pika import exceptions, frame, spec
@@ -331,7 +331,7 @@ class Connection:
 
 
 #: A function that sends a request on a channel, with its second argument as the callback.
-Question: TypeAlias = Callable[[Any, Callable[[Any], None]], object]
+type Question = Callable[[Any, Callable[[Any], None]], object]
 
 
 class RequestConnection(Connection):

@@ -477,7 +477,7 @@ def parse_properties(raw: bytes) -> RawProperties:
     fault = ""
     try:
         fault = _read_fields(raw, pieces, read)
-    except (struct.error, IndexError):
+    except struct.error, IndexError:
         fault = "its properties are truncated"
     table = pieces.pop("headers", b"\0\0\0\0")[_LENGTH.size :]
     headers: dict[str, Any] = {}
@@ -487,7 +487,7 @@ def parse_properties(raw: bytes) -> RawProperties:
             value_at = at + 1 + table[at]
             name = table[at + 1 : value_at].decode("utf-8", "replace")
             headers[name], at = _read_value(table, value_at, 0)
-    except (struct.error, IndexError, ValueError):
+    except struct.error, IndexError, ValueError:
         fault = fault or "its headers cannot be read"
     return RawProperties(headers, pieces, table[:at], table[at:], fault, **read)
 
@@ -587,5 +587,5 @@ def _text(raw: bytes) -> str | bytes:
 def _date(seconds: int) -> datetime | int:
     try:
         return datetime.fromtimestamp(seconds, UTC)
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return seconds

@@ -7,15 +7,13 @@ from base64 import b64encode
 from collections.abc import Callable
 from contextlib import closing
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import SplitResult, quote, unquote, urlsplit
 
 from django_outbox.brokers.rabbitmq.connection import why_lost
 from django_outbox.brokers.rabbitmq.options import ConnectionOptions, TlsOptions
 from django_outbox.brokers.rabbitmq.topology import Binding
 from django_outbox.publishers.broker import BrokerUnavailable
-
-_Understood = TypeVar("_Understood")
 
 #: The timeout in seconds for each socket operation of a request.
 _TIMEOUT: Final = 10.0
@@ -49,13 +47,13 @@ def read_delivery_limit(url: str, connection: ConnectionOptions, queue: str) -> 
     return _read(url, connection, "queues", understand, quote(queue, safe=""))
 
 
-def _read(
+def _read[Understood](
     url: str,
     connection: ConnectionOptions,
     kind: str,
-    understand: Callable[[Any], _Understood],
+    understand: Callable[[Any], Understood],
     name: str = "",
-) -> _Understood:
+) -> Understood:
     """Fetch resources from the management API, and return ``understand`` applied to the JSON answer.
 
     ``kind`` is the type of resource, such as "queues". With ``name``, only that resource is
@@ -79,7 +77,7 @@ def _read(
             return understand(json.load(answer))
     except OSError as error:
         raise _unavailable(parts, why_lost(error)) from None
-    except (HTTPException, ValueError, KeyError, TypeError):
+    except HTTPException, ValueError, KeyError, TypeError:
         raise _unavailable(parts, "the server at this address is not a management API") from None
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from django_outbox.brokers.rabbitmq.connection import CloseReason
 from django_outbox.brokers.rabbitmq.nodes import NodeCheck, find_node
@@ -25,7 +25,7 @@ _AT_ONCE: Final = 100
 _SILENT: Final = CloseReason("the queue does not answer, so its node may be down")
 
 #: For each queue's name, its (messages, consumers) pair of counts, or the reason why it is unknown.
-Counts: TypeAlias = Mapping[str, tuple[int, int] | CloseReason]
+type Counts = Mapping[str, tuple[int, int] | CloseReason]
 
 
 class RabbitMQMonitor:

@@ -263,7 +263,7 @@ def _query(parts: SplitResult) -> dict[str, Any]:
             )
         try:
             found[name] = _heartbeat(int(value)) if name == "heartbeat" else seconds(float(value))
-        except (ValueError, WrongValue):
+        except ValueError, WrongValue:
             raise WrongValue(f"has a parameter {name!r} that is not a usable number.") from None
     return found
 

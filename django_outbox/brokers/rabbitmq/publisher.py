@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 from time import monotonic
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 from uuid import UUID, uuid4
 
 from pika import exceptions, spec
@@ -49,8 +49,6 @@ _GRACE: Final = 1.0
 #: Seconds to wait for the answer when testing whether the broker accepts messages, not counting the
 #: time to connect.
 _PROBE_TIMEOUT: Final = 5.0
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,7 +258,7 @@ class RabbitMQPublisher(ConfirmingPublisher):
         return read_options(alias, options)[1]
 
 
-def encode_each(
+def encode_each[T](
     messages: Sequence[Message], encode: Callable[[Message], T | Receipt]
 ) -> tuple[list[T], list[Receipt]]:
     """Return the encoded messages, and the receipts of those that ``encode`` refuses or fails on."""
@@ -417,7 +415,7 @@ class ConfirmingConnection(ClusterConnection):
     def _on_return(self, channel: Any, method: Any, properties: Any, body: bytes) -> None:
         try:
             message_id = UUID(properties.message_id)
-        except (TypeError, ValueError, AttributeError):
+        except TypeError, ValueError, AttributeError:
             message_id = None  # a copy of another producer's message, which is sent alone
         reason = f"no queue is bound for its topic: {method.reply_code} {method.reply_text}"
         for batch in self._batches:

@@ -18,7 +18,7 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from time import monotonic
-from typing import Final, TypeAlias
+from typing import Final
 from uuid import UUID
 
 from django_outbox.brokers.rabbitmq.confirms import PendingConfirms
@@ -27,7 +27,7 @@ from django_outbox.causes import Cause
 from django_outbox.publishers.base import Outcome, Receipt
 
 #: An exchange and a routing key.
-Route: TypeAlias = tuple[str, str]
+type Route = tuple[str, str]
 
 #: The longest time between two trials of a route whose messages are refused.
 _TRIAL_INTERVAL: Final = 5.0

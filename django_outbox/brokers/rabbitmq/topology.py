@@ -24,7 +24,7 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib.util import find_spec
-from typing import Any, Final, Literal, TypeAlias, assert_never
+from typing import Any, Final, Literal, assert_never
 from urllib.parse import urlsplit
 
 from pika.spec import COMMAND_INVALID, PRECONDITION_FAILED
@@ -108,7 +108,7 @@ class Binding:
         return f"binding   {self.source} --{self.key}--> {self.destination}"
 
 
-Item: TypeAlias = Exchange | Queue | Binding
+type Item = Exchange | Queue | Binding
 
 
 @dataclass(frozen=True, slots=True)
@@ -444,7 +444,7 @@ def _published_to(publisher: str) -> str:
     config = outbox_settings().publishers.get(publisher or "default")
     try:
         return amqp_name(config.options["EXCHANGE"]) if config else DEFAULT_EXCHANGE
-    except (KeyError, WrongValue):
+    except KeyError, WrongValue:
         return DEFAULT_EXCHANGE
 
 

@@ -125,7 +125,7 @@ class WritesHeartbeats(bootsteps.StartStopStep):
                         activity = job_reports.JobActivity(self._worker)
                         self.add(activity)
                         self.activities[outbox] = activity
-        except (DatabaseError, UnknownTenant):
+        except DatabaseError, UnknownTenant:
             return _SEARCH_AGAIN  # The tasks report an outage.
         for gone in self.activities.keys() - outboxes:
             self._beating.pop(self.activities.pop(gone)).close()

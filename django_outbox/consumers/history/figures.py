@@ -6,11 +6,9 @@ from collections import Counter
 from collections.abc import Callable
 from hashlib import sha256
 from operator import add
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from django_outbox.consumers.history.running_times import RunningTimes
-
-_N = TypeVar("_N")
 
 
 class Series(NamedTuple):
@@ -84,7 +82,7 @@ def _added_counts(first: dict[str, int], second: dict[str, int]) -> dict[str, in
     return dict(Counter(first) + Counter(second))
 
 
-def _combined(combine: Callable[[_N, _N], _N], first: _N | None, second: _N | None) -> _N | None:
+def _combined[N](combine: Callable[[N, N], N], first: N | None, second: N | None) -> N | None:
     if first is None:
         return second
     if second is None:

@@ -17,7 +17,7 @@ from itertools import count
 from math import inf
 from secrets import token_hex
 from time import monotonic, time
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 from django_outbox.consumers.history.figures import TOTAL, UNKNOWN, Figures, Series
 from django_outbox.consumers.history.running_times import RunningTimes
@@ -38,7 +38,7 @@ from django_outbox.tenants import current_tenant, in_served_outbox
 logger = get_logger(__name__)
 
 #: A function that measures the backlogs of the outbox in the database with the given alias.
-Measure: TypeAlias = Callable[[str], Mapping[Series, Figures]]
+type Measure = Callable[[str], Mapping[Series, Figures]]
 
 #: The seconds after which a new process first writes.
 FIRST_WRITE: Final = 10.0
@@ -46,7 +46,6 @@ FIRST_WRITE: Final = 10.0
 _LAST_WRITE_TIMEOUT: Final = 2.0
 #: The seconds between two comparisons of this machine's clock with the database's.
 _CLOCK_INTERVAL: Final = 900.0
-_T = TypeVar("_T")
 _TASK_PREFIX: Final = f"{DJANGO_TASKS}."
 _DURABLE_PREFIX: Final = f"{DURABLE_TASKS}."
 
@@ -68,7 +67,7 @@ def _stop_recording_in_child() -> None:
 register_at_fork(after_in_child=_stop_recording_in_child)
 
 
-def _by_minute_and_series(new: Callable[[], _T]) -> dict[int, dict[Series, _T]]:
+def _by_minute_and_series[T](new: Callable[[], T]) -> dict[int, dict[Series, T]]:
     return defaultdict(lambda: defaultdict(new))
 
 
@@ -290,7 +289,7 @@ def task_in(message: Message) -> str:
     if name is None:
         try:
             name = str(message.payload["task"])
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             return ""
         if len(_tasks) < MOST_SERIES:
             _tasks[message.topic] = name

@@ -253,7 +253,7 @@ class _MetricsObserver(Observer):
         name, began = consuming.consumer, perf_counter()
         try:
             yield
-        except (PostponeMessage, UnknownTask):
+        except PostponeMessage, UnknownTask:
             raise
         except BaseException:  # The consumer_failed signal counts each message that failed.
             self._observe_running(consuming, perf_counter() - began)

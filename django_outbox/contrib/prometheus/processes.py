@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from prometheus_client import REGISTRY, CollectorRegistry, MetricsHandler
 from prometheus_client.core import Metric
@@ -16,7 +16,7 @@ from django_outbox.contrib.prometheus.metrics import OutboxCollector, install, u
 #: The types of metrics that are added up. Of the others, the highest value is served.
 _SUMMED: Final = frozenset({"counter", "histogram", "summary"})
 #: Metrics by (name, description, type), each with its values by (sample name, labels).
-_Values: TypeAlias = dict[tuple[str, str, str], dict[tuple[str, tuple[Any, ...]], float]]
+type _Values = dict[tuple[str, str, str], dict[tuple[str, tuple[Any, ...]], float]]
 
 
 class CombinedMetrics(Collector):

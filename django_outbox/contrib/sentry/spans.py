@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from importlib import import_module
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from uuid import uuid4
 
 import sentry_sdk
 
 ORIGIN: Final = "auto.queue.django_outbox"
 
-Attributes: TypeAlias = Mapping[str, str | int | float]
+type Attributes = Mapping[str, str | int | float]
 
 #: The sentry_sdk module without type checks, because each version declares only one of the two
 #: APIs.

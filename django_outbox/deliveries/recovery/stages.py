@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import datetime
 from enum import StrEnum, auto
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from django.db.models import Expression, IntegerField, OuterRef, Q, Subquery
 from django.db.models.fields.json import KT
@@ -23,7 +23,7 @@ from django_outbox.deliveries.recovery.marks import CANCELLED, NOTE, REPLACED, R
 from django_outbox.messages.routing import DJANGO_TASKS, DURABLE_TASKS, Kind
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
 
-Table: TypeAlias = type[OutboxMessage] | type[Delivery]
+type Table = type[OutboxMessage] | type[Delivery]
 
 
 class Stage(StrEnum):

@@ -49,7 +49,7 @@ def _digest(arguments: list[Any], serializer: str) -> int | None:
     __traceback_hide__ = True
     try:
         return hash(serialization.dumps((arguments, {}, {}), serializer)[2])
-    except (KombuError, TypeError):
+    except KombuError, TypeError:
         return None
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextvars import copy_context
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from django.db import Error as DatabaseError
 from django.db import connections
@@ -20,8 +20,6 @@ from django_outbox.databases.event_loops import is_async
 from django_outbox.databases.features import uses_sql
 from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.orm.tenancy import same_tenant
-
-T = TypeVar("T")
 
 _TRACK: Final = Track("calls", is_urgent=True)
 #: The seconds for which a caller waits. Behind PgBouncer, the callers themselves may hold all connections.
@@ -46,19 +44,19 @@ def cannot_connect() -> bool:
     return bool(needs_pool) and not database.is_in_transaction
 
 
-def outside_event_loop(work: Callable[[], T]) -> T:
+def outside_event_loop[T](work: Callable[[], T]) -> T:
     """Return ``work()``, which runs on the side connection if the caller is async."""
     return on_side_connection(work) if is_async() else work()
 
 
-def on_usable_connection(read: Callable[[], T]) -> T:
+def on_usable_connection[T](read: Callable[[], T]) -> T:
     """Return ``read()``, which runs on the side connection if the caller's own accepts no query."""
     if cannot_connect() or database_for(outbox_alias()).must_roll_back:
         return on_side_connection(read)
     return read()
 
 
-def on_side_connection(work: Callable[[], T], may_leave: Callable[[], bool] = lambda: True) -> T:
+def on_side_connection[T](work: Callable[[], T], may_leave: Callable[[], bool] = lambda: True) -> T:
     """Return ``work()``, which runs in the caller's context and tenant, but outside its transaction.
 
     :raises SideConnectionBusy: That takes too long, and ``may_leave()`` returns True.

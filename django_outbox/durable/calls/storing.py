@@ -15,7 +15,7 @@ from datetime import datetime
 from functools import lru_cache, partial
 from types import SimpleNamespace
 from typing import Any, Final
-from uuid import UUID
+from uuid import UUID, uuid7
 from weakref import proxy
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware
@@ -56,7 +56,7 @@ from django_outbox.messages.routing import (
 from django_outbox.models import OutboxMessage
 from django_outbox.observers import carried_headers
 from django_outbox.parts import should_encrypt
-from django_outbox.producer.draft import stored_aggregate_type, uuid7
+from django_outbox.producer.draft import stored_aggregate_type
 from django_outbox.producer.storing import insert
 from django_outbox.producer.validation import byte_length, headers_of, identifier_of, json_text
 

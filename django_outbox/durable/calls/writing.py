@@ -93,7 +93,7 @@ def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Byp
             # A call with a key may wait for a lock, which must not delay the worker's leases.
             with nullcontext() if new.keyed else _without_connecting(database):
                 commit()
-    except (MessageInProgress, UnknownTenant):
+    except MessageInProgress, UnknownTenant:
         # The caller's transaction has the lock or the tenant.
         return Bypass.UNUSABLE_TRANSACTION
     except SideConnectionBusy:

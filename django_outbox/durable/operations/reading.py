@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.messages import Message
@@ -12,10 +12,8 @@ from django_outbox.messages import Message
 if TYPE_CHECKING:
     from django_outbox.durable.calls.storing import StoredCall
 
-_T = TypeVar("_T")
 
-
-def read_call(message: Message, read: Callable[[StoredCall], _T], default: _T) -> _T:
+def read_call[T](message: Message, read: Callable[[StoredCall], T], default: T) -> T:
     """Apply ``read`` to the message's Celery call. Return ``default`` if the call is unreadable."""
     __traceback_hide__ = True
     # A relay or a worker reports such a call.

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.connecting import connected
 from django_outbox.brokers.celery.project import project_app
 
 _TIMEOUT: Final = 4.0
-
-_T = TypeVar("_T")
 
 
 def length_of(queue: str) -> int | None:
@@ -30,7 +28,7 @@ def _is_drained(connection: Any, queue: str) -> bool:
     )
 
 
-def _ask_broker(question: Callable[[Any, str], _T], queue: str) -> _T | None:
+def _ask_broker[T](question: Callable[[Any, str], T], queue: str) -> T | None:
     """Return the answer to a question about the broker's queue, or None if there is none."""
     try:
         with connected(project_app(), _TIMEOUT) as connection:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 from django_outbox.brokers.celery.compat import pool_name
 from django_outbox.durable import compat
 
-_Hook: TypeAlias = Callable[[], None]
+type _Hook = Callable[[], None]
 
 
 class Slots:

@@ -68,7 +68,7 @@ def mangled(field: Any, pks: Collection[Any], using: str) -> list[Any]:
     __traceback_hide__ = True
     try:
         rows = all_rows(field.model, using).filter(pk__in=pks)
-    except (TypeError, ValueError, ValidationError):
+    except TypeError, ValueError, ValidationError:
         return []  # The primary key has another type now.
     return [
         pk

@@ -63,7 +63,7 @@ class FernetDecryptor(ABC):
         fernet = self.fernet()
         try:
             return fernet.decrypt(stored).decode()
-        except (InvalidToken, ValueError):
+        except InvalidToken, ValueError:
             return None
 
 
@@ -135,7 +135,7 @@ class FernetEncryptedFields(FernetDecryptor):
         fernet = self.fernet()
         try:
             return json.dumps(_decrypted_leaves(json.loads(stored), fernet))
-        except (InvalidToken, ValueError, TypeError):
+        except InvalidToken, ValueError, TypeError:
             return None
 
 

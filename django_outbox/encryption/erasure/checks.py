@@ -179,7 +179,7 @@ def _has_keys_in(databases: Sequence[str], tenant: str | None) -> bool:
 def _count_leftovers(tenants: Iterable[str | None]) -> int:
     try:
         return len(leftovers.find(tenants, scan=False))
-    except (Error, ImproperlyConfigured):
+    except Error, ImproperlyConfigured:
         return 0  # Migrations are pending, or other checks report the settings.
 
 
@@ -192,7 +192,7 @@ def _with_data(undone: list[restores.Undone]) -> list[restores.Undone]:
     """
     try:
         return list(filter(restores.has_restored_data, undone))
-    except (Error, ImproperlyConfigured):
+    except Error, ImproperlyConfigured:
         return []  # Migrations are pending, or other checks report the settings.
 
 

@@ -78,7 +78,7 @@ class _Value(NamedTuple):
         __traceback_hide__ = True
         try:
             return self.is_set and (self.key is None or bool(secret_of(self.key)))
-        except (SubjectErased, KeyDestroyed, UnknownKey):
+        except SubjectErased, KeyDestroyed, UnknownKey:
             return False
         except EncryptionError:
             return True  # The keyring may be repaired.

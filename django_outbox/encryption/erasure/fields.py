@@ -220,7 +220,7 @@ def is_for_erased(field: Any, value: Any, identifier: Any) -> bool:
         return False
     try:
         subject = subject_named(field, identifier)
-    except (InvalidSubject, ValidationError):
+    except InvalidSubject, ValidationError:
         return False  # The field that holds the id is validated separately.
     return subject is not None and subject_keys.is_erased(subject)
 

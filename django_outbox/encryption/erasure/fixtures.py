@@ -73,7 +73,7 @@ def _adopt_tenant(loaded: SubjectKey, stored: SubjectKey, using: str) -> None:
 def _unwraps(row: SubjectKey) -> bool:
     try:
         secret_of(row)
-    except (DecryptionFailed, KeyDestroyed, KeyDisabled, UnknownKey):
+    except DecryptionFailed, KeyDestroyed, KeyDisabled, UnknownKey:
         return False
     return True
 

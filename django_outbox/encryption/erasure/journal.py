@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote, unquote
 
 from django.conf import settings
@@ -36,7 +36,6 @@ from django_outbox.encryption.scanning.locations import in_tenant
 from django_outbox.encryption.subjects import Subject
 from django_outbox.foundation.orm.tenancy import UnknownTenant
 
-_T = TypeVar("_T")
 _ROOT, _TENANT = "erasures", "tenant-"
 _LABEL = rf"[0-9a-f]{{{addresses.LABEL_LENGTH}}}"
 #: Matches the name of a journal file. Earlier versions wrote no label. A storage adds a suffix to
@@ -158,7 +157,7 @@ class Entry:
             found.save(name, ContentFile(json.dumps({"database": database.address}).encode()))
         self.dismissed_by.add(database.label)
 
-    def _first(self, convert: Callable[[Any], _T]) -> _T | None:
+    def _first[T](self, convert: Callable[[Any], T]) -> T | None:
         for name in self.names:
             with (
                 suppress(JournalError),

@@ -121,7 +121,7 @@ def _conflict(instance: Model, groups: Iterable[Sequence[str]]) -> Q:
         attnames = [getattr(each, "source_name", each.attname) for each in fields]
         values = {name: vars(instance).get(name) for name in attnames}
         if all(map(needs_key, values.values())):
-            condition |= Q(*map(_equal_to, fields, map(values.get, attnames)))
+            condition |= Q(*map(_equal_to, fields, map(values.get, attnames), strict=True))
     return condition
 
 

@@ -215,7 +215,7 @@ def _send_erasing(person: Person, family: Collection[SubjectKey]) -> bool:
     for row in family:
         try:
             secret_of(row)
-        except (KeyDestroyed, UnknownKey):
+        except KeyDestroyed, UnknownKey:
             # Receivers then read the values as erased, instead of failing on them.
             destroy([row], person.using, announce=False)
         except EncryptionError:

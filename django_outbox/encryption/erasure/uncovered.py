@@ -129,7 +129,7 @@ def _generic_children(parents: QuerySet[Any]) -> Iterator[QuerySet[Any]]:
         }
         try:
             yield all_rows(key.model, parents.db).filter(**having, **{f"{key.fk_field}__in": pks})
-        except (TypeError, ValueError, ValidationError):
+        except TypeError, ValueError, ValidationError:
             continue  # The column cannot hold such a primary key.
 
 

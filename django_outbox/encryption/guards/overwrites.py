@@ -121,7 +121,7 @@ def _value_of(field: Any, raw: str) -> Any:
     __traceback_hide__ = True
     try:
         return field.from_plaintext(field.decrypt(raw, keyring()))
-    except (EncryptionError, ValueError):
+    except EncryptionError, ValueError:
         return _UNREADABLE
 
 

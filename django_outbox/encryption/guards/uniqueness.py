@@ -259,7 +259,7 @@ def is_duplicate(rule: UniqueRule, instance: Model, values: dict[str, Any]) -> b
     __traceback_hide__ = True
     try:
         return rule.is_violated(instance, values)
-    except (TypeError, ValueError, ValidationError):
+    except TypeError, ValueError, ValidationError:
         return False  # A field of the constraint is invalid, and reports that itself.
 
 

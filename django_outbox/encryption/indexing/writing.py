@@ -297,7 +297,7 @@ def loaded(field: Any, raw: str, using: str) -> str:
         return raw
     try:
         value = field.from_plaintext(field.decrypt(raw, keyring(), using))
-    except (EncryptionError, ValueError):
+    except EncryptionError, ValueError:
         forget()  # The person's key comes later in the dump, so the next lookup must survey the tags.
         return raw
     renew_equal(field, value, using)

@@ -284,8 +284,7 @@ def parse_entries(text: str, name: str, key_of: Callable[[str, str, str], Key]) 
         raise KeyringError("has no keys.", cause="empty", place=name)
     keys: list[Key] = []
     try:
-        # Use a loop, because before Python 3.12 a comprehension has its own stack frame, and
-        # exception pages would show the keys in it.
+        # A generator would have its own stack frame, and exception pages would show the keys in it.
         for number, entry in enumerate(entries, 1):
             keys.append(key_of(*_parts(number, entry)))
         return Keyring.of(name, keys)

@@ -14,7 +14,6 @@ from collections.abc import Callable
 from copy import copy
 from functools import partial
 from time import monotonic
-from typing import Generic, TypeVar
 
 from django_outbox.encryption.exceptions import EncryptionError, provider_outage
 from django_outbox.foundation.background import reset_after_fork
@@ -23,7 +22,6 @@ from django_outbox.foundation.libraries.loggers import lasting_logger
 
 logger = lasting_logger("django_outbox.encryption")
 
-Keys = TypeVar("Keys")
 
 #: The seconds to wait before asking a key provider again, after it failed or did not have a
 #: requested key id.
@@ -37,7 +35,7 @@ _WAIT_FOR_KEY = 10.0
 _WAIT_BRIEFLY = 0.5
 
 
-class LoadedKeys(Generic[Keys]):
+class LoadedKeys[Keys]:
     """A thread-safe cache of one keyring's or topic's keys, which reloads them periodically.
 
     :param name: The name of the keyring or topic, for the log.

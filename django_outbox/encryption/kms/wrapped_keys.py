@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from typing import TypeVar
 
 from django_outbox.encryption.exceptions import KeyringError
 from django_outbox.encryption.jwe import decode_bytes, encode_bytes
@@ -26,8 +25,6 @@ from django_outbox.encryption.keys.keyrings import (
 )
 from django_outbox.encryption.kms.base import KeyService
 from django_outbox.encryption.providers import EnvironmentKeys, FileKeys
-
-Answer = TypeVar("Answer")
 
 
 class WrappedKeys:
@@ -147,7 +144,7 @@ def _label(ring_name: str, kid: str) -> bytes:
     return format_pae("wrapped", ring_name, kid)
 
 
-def _request(
+def _request[Answer](
     service: KeyService,
     verb: str,
     kid: str,

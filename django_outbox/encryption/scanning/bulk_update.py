@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import repeat
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from django.db import connections
 from django.db.models import Value
@@ -17,8 +17,6 @@ from django_outbox.foundation.orm.databases import uses_mysql_syntax, uses_sql
 #: The maximum number of rows and of characters in one statement. MariaDB refuses a statement of
 #: more than 16 MiB.
 _ROWS, _CHARACTERS = 1000, 2**20
-
-Item = TypeVar("Item")
 
 
 class Change(NamedTuple):
@@ -37,7 +35,9 @@ class Change(NamedTuple):
         return 2 * sum(map(len, self.old))
 
 
-def in_statements(items: Iterable[Item], size_of: Callable[[Item], int]) -> Iterator[list[Item]]:
+def in_statements[Item](
+    items: Iterable[Item], size_of: Callable[[Item], int]
+) -> Iterator[list[Item]]:
     """Split the items into batches that are each small enough for one SQL statement.
 
     ``size_of`` returns the number of characters that an item adds to the statement.

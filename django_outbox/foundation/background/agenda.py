@@ -19,14 +19,14 @@ from functools import partial
 from heapq import heappop, heappush
 from itertools import count
 from math import inf
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from django.db import connections
 
 from django_outbox.foundation.background import register_at_fork
 
 #: A job returns the seconds after which it must run again, or None. It must not raise.
-AgendaJob: TypeAlias = Callable[[], float | None]
+type AgendaJob = Callable[[], float | None]
 
 #: freezegun would replace a plain reference with a clock that differs from thread to thread.
 #: A frozen test may also be the first to import this module.

@@ -5,15 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from django_outbox.foundation.libraries.names import Feature
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def needs(
+def needs[**P, T](
     feature: Feature, otherwise: Callable[..., Any] | None = None
 ) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Make a function log the library and its version if the feature's private API has changed.

@@ -12,7 +12,7 @@ import sys
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterator, Mapping
 from functools import cache, wraps
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from django.conf import settings
 from django.core import checks
@@ -20,7 +20,7 @@ from django.core import checks
 from django_outbox.foundation.libraries.import_hooks import after_import
 
 #: The name of a setting, and the keys and indexes that lead to a value in it.
-_Path: TypeAlias = tuple[Any, ...]
+type _Path = tuple[Any, ...]
 
 _MASK: Final = "********"
 _SETTINGS: Final = ("OUTBOX", "OUTBOX_ENCRYPTION", "OUTBOX_WEBHOOKS", "TASKS")

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from time import monotonic
-from typing import Final, TypeAlias
+from typing import Final
 
 from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs import package_loggers
@@ -64,7 +64,7 @@ _ENDS: Final = {
 #: they need no final summary because another event reports the end.
 _OUTAGES: Final = {*_ENDS, *_ENDS.values()}
 
-SeriesKey: TypeAlias = tuple[str, ...]
+type SeriesKey = tuple[str, ...]
 """The values by which similar log records are grouped: the event, ``_FIELDS`` and the reason."""
 
 

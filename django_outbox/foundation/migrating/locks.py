@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from time import sleep
-from typing import Any, Final, Literal, TextIO, TypeVar
+from typing import Any, Final, Literal, TextIO
 
 from django.db import DatabaseError, connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -32,8 +32,6 @@ PAUSES = (1.0, 2.0, 4.0, 8.0, 15.0)
 
 #: A lock timeout and a deadlock, as PostgreSQL's SQLSTATEs and as MySQL's error numbers.
 _LOCKED: Final = ("55P03", "40P01", 1205, 1213)
-
-_T = TypeVar("_T")
 
 
 def limit_waits(plan: compat.Plan, alias: str, stdout: TextIO | None) -> None:
@@ -125,7 +123,7 @@ class _Patience:
                     self._repeat(partial(databases.execute, self.connection, lock))
                     databases.execute(self.connection, "UNLOCK TABLES")
 
-    def _repeat(self, attempt: Callable[[], _T]) -> _T:
+    def _repeat[T](self, attempt: Callable[[], T]) -> T:
         pauses = iter(PAUSES)
         while True:
             try:

@@ -6,10 +6,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 _answers: ContextVar[dict[Any, Any] | None] = ContextVar("django_outbox_answers", default=None)
 
 
@@ -23,17 +21,17 @@ def reading_once() -> Iterator[None]:
         _answers.reset(token)
 
 
-def read_once(read: Callable[_P, _T]) -> Callable[_P, _T]:
+def read_once[**P, T](read: Callable[P, T]) -> Callable[P, T]:
     """Cache the function's results inside ``reading_once()``, and nowhere else."""
 
     @wraps(read)
-    def cached(*args: _P.args, **kwargs: _P.kwargs) -> _T:
+    def cached(*args: P.args, **kwargs: P.kwargs) -> T:
         answers = _answers.get()
         if answers is None:
             return read(*args, **kwargs)
         key = (read, args, *kwargs.items())
         if key not in answers:
             answers[key] = read(*args, **kwargs)
-        return cast("_T", answers[key])
+        return cast("T", answers[key])
 
     return cached

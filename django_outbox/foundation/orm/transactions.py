@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import connections, transaction
 
 from django_outbox.foundation.orm.databases import begin
-
-View = TypeVar("View", bound=Callable[..., Any])
 
 
 def is_managed_by_hand(connection: Any) -> bool:
@@ -47,7 +45,7 @@ def on_commit(callback: Callable[[], object], using: str, *, robust: bool = Fals
         transaction.on_commit(callback, using=using, robust=robust)
 
 
-def outside_transactions(view: View) -> View:
+def outside_transactions[View: Callable[..., Any]](view: View) -> View:
     """Exempt the view from ``ATOMIC_REQUESTS`` on every database."""
     for alias in connections:
         view = transaction.non_atomic_requests(alias)(view)

@@ -73,7 +73,7 @@ def _with_tokens(part: bytes, replace: Callable[[str], str]) -> bytes:
         return part
     try:
         json.loads(old, parse_int=str)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return part
     if old == part:
         return new

@@ -39,7 +39,7 @@ class StoredEvent:
             if not _replace(holder, read_json(self.message.body), payload):
                 return None
             body = write_json(holder[0]).encode(errors="backslashreplace")
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
         return [(name, body if value == self.body else value) for name, value in self.raw]
 
@@ -78,7 +78,7 @@ def stored_events(rows: Iterable[StoredDeadLetter], unread: list[int]) -> Iterat
         try:
             message = read(letter)
             read_json(message.body)
-        except (MalformedMessage, ValueError, RecursionError):
+        except MalformedMessage, ValueError, RecursionError:
             continue
         yield StoredEvent(row, message, raw, letter.body)
 

@@ -66,7 +66,7 @@ def message_in(letter: DeadLetter) -> Message:
             message = from_task_message(headers, letter.body, letter.task)
         else:
             message = letter.decode()
-    except (MalformedMessage, ValueError, RecursionError):
+    except MalformedMessage, ValueError, RecursionError:
         # Its consumer may have its own decoder or serializer.
         message = Message(id=letter.id, event_id=str(letter.id), topic=letter.topic, body="")
     times = filter(None, (message.created_at, letter.given_up_at))

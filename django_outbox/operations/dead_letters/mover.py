@@ -16,7 +16,7 @@ from functools import partial
 from hashlib import sha256
 from operator import attrgetter
 from time import monotonic
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from django.db import Error as DatabaseError
 from django.db import connections
@@ -93,7 +93,7 @@ _NEEDS_KEYRING: Final = (
     "a personal or forbidden field is in plaintext, and the table needs a keyring to encrypt it"
 )
 
-OnRedis: TypeAlias = tuple[DeadLetterStore, Callable[[], Sequence[str]]]
+type OnRedis = tuple[DeadLetterStore, Callable[[], Sequence[str]]]
 
 
 def move_queue(queue: DeadLetterQueue, is_stopped: Callable[[], bool] = lambda: False) -> Visit:
@@ -374,7 +374,7 @@ def _has_plaintext(letter: DeadLetter) -> bool:
         else:
             message = read(letter)
         return any(plaintext_fields(message.topic, message.schema_version, message.payload))
-    except (MalformedMessage, ValueError, RecursionError):
+    except MalformedMessage, ValueError, RecursionError:
         return False
 
 

@@ -37,7 +37,7 @@ class StoredLettersStatus(StatusExtension):
 
         try:
             table = DeadLetterTable(database)
-        except (ImproperlyConfiguredOutbox, ImportError):  # The system checks report it.
+        except ImproperlyConfiguredOutbox, ImportError:  # The system checks report it.
             return stats
         numbers, flow = dict(stats.dead_letters), stats.flow
         for queue, (number, causes) in _figures(table).items():

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import StrEnum, auto
-from typing import Any, TypeAlias
+from typing import Any
 from uuid import UUID
 
 from django_outbox.operations.messages.selection import Selection
@@ -106,5 +106,5 @@ class Limits:
     """The number of dead messages to tolerate, or None to tolerate any number."""
 
 
-Condition: TypeAlias = Callable[[Stats, Limits], Iterable[Diagnosis]]
+type Condition = Callable[[Stats, Limits], Iterable[Diagnosis]]
 """A function that detects one kind of problem."""

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import astuple, dataclass, replace
 from functools import partial
 from operator import add
-from typing import Any, TypeAlias
+from typing import Any
 from uuid import UUID
 
 from django.db.models import Count, Q, QuerySet
@@ -54,9 +54,9 @@ from django_outbox.producer.erased_mail import clear_ended, is_marked
 CHUNK = 1_000
 
 #: The messages that an operation is applied to.
-Messages: TypeAlias = OutboxMessageQuerySet | MessageSearch
+type Messages = OutboxMessageQuerySet | MessageSearch
 #: A callback that is called after each chunk with the number of messages inspected so far.
-Progress: TypeAlias = Callable[[int], object]
+type Progress = Callable[[int], object]
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +91,7 @@ class Changed:
     """The number of messages that a replay skipped because later events of their aggregate have run."""
 
     def __add__(self, other: Changed) -> Changed:
-        return Changed(*map(add, astuple(self), astuple(other)))
+        return Changed(*map(add, astuple(self), astuple(other), strict=True))
 
     @classmethod
     def of_skipped(cls, skipped: Skipped) -> Changed:
@@ -112,7 +112,7 @@ class Changed:
 
 
 #: A callback that is called inside each chunk's transaction. If it raises an exception, the chunk is undone.
-Record: TypeAlias = Callable[[Changed], object]
+type Record = Callable[[Changed], object]
 
 
 def _requeue(rows: OutboxMessageQuerySet, reason: str) -> int:

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from django_outbox.conf import outbox_settings
 from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER, TASK_CONSUMERS
@@ -89,10 +89,7 @@ class ProcessSeen:
     """Whether the process shut down. If it is neither alive nor stopped, it was killed or its host is down."""
 
 
-_P = TypeVar("_P", bound=ProcessSeen)
-
-
-def missing_processes(processes: Sequence[_P], now: datetime) -> tuple[_P, ...]:
+def missing_processes[P: ProcessSeen](processes: Sequence[P], now: datetime) -> tuple[P, ...]:
     """Return the processes that disappeared within the last hour and have not been replaced.
 
     A process has disappeared if its heartbeats ended without a clean shutdown. Each younger process

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from django.db import connections
 
@@ -289,7 +289,7 @@ class FlowRow(Subject):
         }
 
 
-_Reported: TypeAlias = list[tuple[ConsumerSeen, ActivityReport]]
+type _Reported = list[tuple[ConsumerSeen, ActivityReport]]
 
 
 def with_reports(

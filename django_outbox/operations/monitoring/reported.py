@@ -10,7 +10,6 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
-from typing import TypeAlias
 from uuid import UUID
 
 from django_outbox.causes import Cause
@@ -40,9 +39,9 @@ from django_outbox.operations.monitoring.tallies import (
     Tallies,
 )
 
-_Reports: TypeAlias = Sequence[tuple[ConsumerSeen, ActivityReport]]
+type _Reports = Sequence[tuple[ConsumerSeen, ActivityReport]]
 #: A message, and the seconds for which later messages have waited for it.
-_Found: TypeAlias = tuple[Cohort, float]
+type _Found = tuple[Cohort, float]
 
 
 def reported_tallies(stats: Stats) -> tuple[Tallies, ...]:

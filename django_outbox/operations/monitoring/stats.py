@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from typing import Any, TypeAlias
+from typing import Any
 
 from django.db import connections, router
 from django.db.models import BooleanField, Case, Min, Q, QuerySet, When
@@ -64,7 +64,7 @@ from django_outbox.relay.paused_messages import held_back, rows_of
 
 # How many messages are in which state.
 
-_Query: TypeAlias = QuerySet[Any, Any]
+type _Query = QuerySet[Any, Any]
 
 
 def count_messages(

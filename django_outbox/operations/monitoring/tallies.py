@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from django.db import connections
@@ -90,7 +90,7 @@ _EXAMPLES: Final = 5_000
 MANY_ATTEMPTS: Final = 3
 _KINDS: Final = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER, DestinationKind.UNHANDLED)
 _IS_DUE: Final = State.DUE.condition | State.CLAIMED.condition
-_Rows: TypeAlias = QuerySet[Any, Any]
+type _Rows = QuerySet[Any, Any]
 
 
 class Example(NamedTuple):

@@ -12,7 +12,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TypeVar
 
 from django_outbox.conf import DATABASE_PUBLISHER, OutboxSettings, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers
@@ -30,8 +29,6 @@ from django_outbox.operations.receivers import is_local, is_received
 from django_outbox.publishers.broker import Bindings, Broker
 from django_outbox.publishers.registry import all_brokers, broker_of, is_forgetful, is_own_transport
 from django_outbox.transports.queues import ConsumedQueue, binding_matches
-
-_Target = TypeVar("_Target")
 
 
 class Gap(Enum):
@@ -214,7 +211,7 @@ def _is_published_to(consumer: Consumer, pattern: str, settings: OutboxSettings)
     return False
 
 
-def _first_matches(pattern: str, rules: Iterable[tuple[str, _Target]]) -> Iterator[_Target]:
+def _first_matches[Target](pattern: str, rules: Iterable[tuple[str, Target]]) -> Iterator[Target]:
     """Yield the targets of the rules that overlap the pattern, until they cover all its topics."""
     earlier: list[str] = []
     for rule, target in rules:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol
 from uuid import UUID
 
 from django.db.models import Q
@@ -22,7 +22,7 @@ from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.selected.audience import Audience
 
 #: It is called after each chunk, with the numbers of rows that were inspected and changed so far.
-OnProgress: TypeAlias = Callable[[int, int], object]
+type OnProgress = Callable[[int, int], object]
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, fields
 from functools import cached_property
 from hashlib import sha256
 from typing import Any
+from uuid import uuid7
 
 from django.utils.datastructures import CaseInsensitiveMapping
 
@@ -25,7 +26,6 @@ from django_outbox.exceptions import InvalidReceivedPayload
 from django_outbox.foundation.orm.inserting import unless_stored
 from django_outbox.messages import Message
 from django_outbox.messages.routing import INCOMING_WEBHOOKS, Kind, fitting_topic
-from django_outbox.producer import uuid7
 from django_outbox.producer.packed import read_document, write_document
 from django_outbox.tenants import current_tenant, scope_of
 from django_outbox.webhooks.incoming.models import ReceivedWebhook

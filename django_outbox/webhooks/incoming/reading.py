@@ -55,7 +55,7 @@ def _read_body(request: HttpRequest, sender: Sender) -> bytes:
             body = kept_body(request) or _read(request.read, sender.max_bytes)
             if not body and not length and "wsgi.input" in request.META:
                 body = _read_chunks(request, sender.max_bytes)
-    except (ValueError, OSError):
+    except ValueError, OSError:
         keep_body(request, b"")
         raise Refused("malformed", "its body could not be read") from None
     if declared <= sender.max_bytes:

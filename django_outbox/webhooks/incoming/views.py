@@ -112,7 +112,7 @@ def _refusing(outcome: str, reason: str) -> Iterator[None]:
     __traceback_hide__ = True
     try:
         yield
-    except (DatabaseError, KeyringError, ImproperlyConfigured, OSError, Http404, PermissionDenied):
+    except DatabaseError, KeyringError, ImproperlyConfigured, OSError, Http404, PermissionDenied:
         raise
     except Exception as error:
         raise Refused(outcome, f"{reason} ({class_name(error)})") from None

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID
 
 from django.apps import apps
@@ -24,8 +24,6 @@ from django_outbox.tenants import current_tenant
 
 if TYPE_CHECKING:
     from django_outbox.models import OutboxMessage
-
-Definition = TypeVar("Definition", bound=type[Any])
 
 
 class Owner(Enum):
@@ -60,7 +58,7 @@ _declared: dict[tuple[str, int], Declaration] = {}
 _owner_model_callbacks: set[Callable[[], None]] = set()
 
 
-def webhook_event(
+def webhook_event[Definition: type[Any]](
     *, owner: str | Owner, owner_model: type[Model] | str | None = None
 ) -> Callable[[Definition], Definition]:
     """Return a class decorator that lets an event type be sent to webhook endpoints.
@@ -155,7 +153,7 @@ def model_label(model: Any) -> str | None:
     if isinstance(model, str):
         try:
             model = apps.get_model(model, require_ready=False)
-        except (LookupError, ValueError):
+        except LookupError, ValueError:
             return None
     if not (isinstance(model, type) and issubclass(model, Model)):
         return None
@@ -182,7 +180,7 @@ def owner_of(message: Message | OutboxMessage, tenant: str) -> OwnerKey | None:
         return OwnerKey("", "") if tenant else None
     try:
         value = member_at(message.payload, declared.owner)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     # An empty owner would match the endpoints of the tenant itself.
     is_id = type(value) in (str, int, UUID) and value != ""

@@ -15,7 +15,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from math import inf
 from typing import Any, Final, TypedDict, Unpack
-from uuid import UUID, uuid4
+from uuid import UUID, uuid4, uuid7
 
 from django.core.exceptions import ValidationError
 from django.db.models import Exists, Model, OuterRef, QuerySet
@@ -38,7 +38,6 @@ from django_outbox.models import (
     Destination,
     OutboxMessage,
 )
-from django_outbox.producer import uuid7
 from django_outbox.tenants import TENANT_HEADER, current_tenant
 from django_outbox.webhooks.outgoing.declarations import Owner, activated
 from django_outbox.webhooks.outgoing.models import KIND, Endpoint, EndpointState

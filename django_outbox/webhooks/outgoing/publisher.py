@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, ClassVar, Final, NamedTuple, TypeVar
+from typing import Any, ClassVar, Final, NamedTuple
 from uuid import UUID
 
 from django.db import Error as DatabaseError
@@ -38,7 +38,6 @@ from django_outbox.webhooks.outgoing.models import DeclaredEvent, Endpoint, Owne
 from django_outbox.webhooks.outgoing.schedule import Schedule
 
 BACKEND: Final = "django_outbox.webhooks.WebhookPublisher"
-_M = TypeVar("_M", Message, OutboxMessage)
 _OPTION: Final = "WITHOUT_OPT_IN"
 #: The topics of the events about endpoints' health. A project does not have to consume them, so
 #: they are never unroutable.
@@ -187,7 +186,9 @@ def create_deliveries(messages: Sequence[Message], *, using: str | None = None) 
         Schedule(alias).mark_due({row.destination_id for row in rows})
 
 
-def _receivers(messages: Sequence[_M], alias: str) -> list[tuple[_M, int, bool]]:
+def _receivers[M: (Message, OutboxMessage)](
+    messages: Sequence[M], alias: str
+) -> list[tuple[M, int, bool]]:
     """Return each message with the id and the ``ordered`` option of each endpoint that gets it."""
     if not has_webhook_tables(alias):
         return []

@@ -12,8 +12,7 @@ from collections.abc import Callable
 from typing import Final, cast
 
 _VERSION: Final = b"HTTP/1."
-#: Any number of interim answers, such as 103 Early Hints, and then the final status. The groups must not
-#: be possessive, because early releases of Python 3.11 match those wrongly.
+#: Any number of interim answers, such as 103 Early Hints, and then the final status.
 _STATUS: Final = re.compile(
     rb"\s*+(?:HTTP/1\.\d +1\d\d[^\n]*+\n(?:[^\r\n][^\n]*+\n)*\r?\n)*HTTP/1\.\d +([2-9]\d\d)\s"
 )

@@ -52,7 +52,7 @@ def read_targets(endpoints: QuerySet[Endpoint]) -> tuple[list[Target], dict[int,
     """
     try:
         return _read(endpoints), {}
-    except (EncryptionError, ValueError):
+    except EncryptionError, ValueError:
         pass  # One unreadable row must not stop the other endpoints.
     targets, errors = [], dict[int, Exception]()
     for endpoint_id in endpoints.values_list("pk", flat=True):

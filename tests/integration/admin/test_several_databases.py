@@ -2,6 +2,7 @@
 
 import re
 from types import ModuleType
+from uuid import uuid7
 
 import pytest
 from django.contrib.admin import AdminSite
@@ -14,7 +15,6 @@ from django_outbox import admin
 from django_outbox.admin import search
 from django_outbox.databases import outbox_alias
 from django_outbox.models import OutboxMessage, Pause, Status
-from django_outbox.producer import uuid7
 from django_outbox.webhooks.outgoing.admin import EndpointAdmin
 from django_outbox.webhooks.outgoing.models import Endpoint
 from tests.integration.admin.conftest import LIST, hidden

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import pytest
 from django.db import connection, transaction
@@ -28,7 +28,6 @@ __all__ = ["isolation"]
 
 pytestmark = on_postgresql_and_mysql
 
-T = TypeVar("T")
 
 LONG = 60.0
 BOTH_LEVELS = pytest.mark.parametrize(
@@ -37,7 +36,7 @@ BOTH_LEVELS = pytest.mark.parametrize(
 
 
 @dataclass
-class Held(Generic[T]):
+class Held[T]:
     """Work in another thread that stops after a statement, with its locks, until told to go on."""
 
     work: Callable[[], T]
@@ -64,7 +63,7 @@ class Held(Generic[T]):
 
 
 @contextmanager
-def held(
+def held[T](
     work: Callable[[], T], after: str, then: type[Exception] | None = None
 ) -> Iterator[tuple[Held[T], Future[T]]]:
     holding = Held(work, after, then)

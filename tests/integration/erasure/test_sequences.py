@@ -232,7 +232,7 @@ class Clinic(RuleBasedStateMachine):
         message = Message(id=uuid4(), topic="account.closed", body="{}", source="/")
         try:
             process_once("closer", message, handler)
-        except (ErasureRefused, SubjectErased, ZeroDivisionError):
+        except ErasureRefused, SubjectErased, ZeroDivisionError:
             is_handled = False
         else:
             is_handled = True

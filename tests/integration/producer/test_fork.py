@@ -4,14 +4,14 @@ import os
 
 import pytest
 
+from django_outbox.testing import make_message
+
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork on this system")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_processes_forked_from_one_make_different_message_ids():
     """A server that forks its workers after the first id was made: random state must not be shared."""
-    from django_outbox.producer import uuid7
-
-    uuid7()
+    make_message("order.placed", {})
     made = [_random_parts_of_a_child() for _ in range(3)]
     assert len({part for parts in made for part in parts}) == 3 * 50
 
@@ -22,9 +22,7 @@ def _random_parts_of_a_child():
     child = os.fork()
     if child == 0:
         try:
-            from django_outbox.producer import uuid7
-
-            parts = "\n".join(uuid7().hex[12:] for _ in range(50))
+            parts = "\n".join(make_message("order.placed", {}).id.hex[12:] for _ in range(50))
             os.write(writing, parts.encode())
         finally:
             os._exit(0)

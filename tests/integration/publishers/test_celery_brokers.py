@@ -19,12 +19,12 @@ from django_outbox.causes import Cause
 from django_outbox.publishers.base import Outcome
 from tests.integration.publishers.celery_publishers import app_on, publisher
 from tests.support.publishing import make_message, make_messages, outcomes
-from tests.support.redis_server import sentinel
+from tests.support.redis_server import redis_sentinel
 from tests.support.sqs import sqs
 
 pytestmark = pytest.mark.slow
 
-__all__ = ["app_on", "publisher", "sentinel", "sqs"]
+__all__ = ["app_on", "publisher", "redis_sentinel", "sqs"]
 
 EVENTS = Exchange("events", "topic")
 BOUND = [Queue("ledger", EVENTS, "invoice.#"), Queue("audit", EVENTS, "invoice.issued")]
@@ -105,27 +105,29 @@ def test_the_relay_expects_the_apps_name_in_the_certificate(rabbitmq_node, publi
         assert (publisher(APP=path).probe() == "") is is_trusted
 
 
-def test_nothing_is_published_to_a_master_that_sentinel_replaces(sentinel, publisher, app_on):
-    path = app_on(sentinel.url, broker_transport_options={"master_name": "shop"})
+def test_nothing_is_published_to_a_master_that_sentinel_replaces(redis_sentinel, publisher, app_on):
+    path = app_on(redis_sentinel.url, broker_transport_options={"master_name": "shop"})
     during, after = (publisher(APP=path, QUEUE=name) for name in ("during", "after"))
     for made in (during, after):
         assert outcomes(made.publish(make_messages(1))) == {Outcome.CONFIRMED: 1}
-    sentinel.begin_failover()
+    redis_sentinel.begin_failover()
     confirmed = outcomes(during.publish(make_messages(5))).get(Outcome.CONFIRMED, 0)
-    assert sentinel.old.client.llen("during") == 1
-    sentinel.wait_for_new_master()
+    assert redis_sentinel.old.client.llen("during") == 1
+    redis_sentinel.wait_for_new_master()
     assert outcomes(after.publish(make_messages(5))) == {Outcome.CONFIRMED: 5}
-    assert sentinel.new.client.llen("during") == 1 + confirmed
-    assert sentinel.new.client.llen("after") == 1 + 5
+    assert redis_sentinel.new.client.llen("during") == 1 + confirmed
+    assert redis_sentinel.new.client.llen("after") == 1 + 5
 
 
-def test_a_batch_during_which_the_master_changes_is_sent_again(sentinel, publisher, app_on):
-    made = publisher(APP=app_on(sentinel.url, broker_transport_options={"master_name": "shop"}))
+def test_a_batch_during_which_the_master_changes_is_sent_again(redis_sentinel, publisher, app_on):
+    made = publisher(
+        APP=app_on(redis_sentinel.url, broker_transport_options={"master_name": "shop"})
+    )
 
     class FailingOver(UserDict):
         def __iter__(self):
-            sentinel.begin_failover()
-            sentinel.wait_for_new_master()
+            redis_sentinel.begin_failover()
+            redis_sentinel.wait_for_new_master()
             return super().__iter__()
 
     call = made.call_of(make_message())

@@ -36,7 +36,7 @@ def _exec_cached(source, *namespaces):
     path = f"{_CACHE}/{name}.dataclass"
     try:
         code = marshal.loads(_FILES.get_data(path))
-    except (OSError, EOFError):
+    except OSError, EOFError:
         code = compile(source, "<string>", "exec")
         _write(_FILES, path, marshal.dumps(code))
     exec(code, *namespaces)

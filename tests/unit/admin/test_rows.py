@@ -1,13 +1,12 @@
 """The cells that the admin's lists share."""
 
 from datetime import UTC, datetime, timedelta
-from uuid import UUID, uuid1
+from uuid import UUID, uuid1, uuid7
 
 import pytest
 from django.utils.html import strip_tags
 
 from django_outbox.admin import rows
-from django_outbox.producer import uuid7
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,6 @@ import enum
 import ipaddress
 import json
 import re
-import sys
 import uuid
 from decimal import Decimal
 from typing import Annotated, Any, Literal, NamedTuple, NewType
@@ -302,11 +301,9 @@ def test_a_personal_annotation_missing_from_an_explicit_schema_stops_registratio
     assert registered(with_schema(MARK)).has_personal
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the type statement")
 def test_a_type_alias_may_mention_itself():
-    names: dict[str, Any] = {"__name__": __name__}
-    exec("type Tree = list[Tree]", names)  # Python 3.11 could not read this file
-    definition = model_with(names["Tree"])
+    type Tree = list[Tree]
+    definition = model_with(Tree)
     assert sealed(definition, definition(member=[[]])) == ["/mail"]
 
 

@@ -211,7 +211,7 @@ def check_consumers(**kwargs: Any) -> Iterator[CheckMessage]:
     of_tasks = {each.queue for each in publishers.values()}
     try:
         queues = [it for each in all_brokers() for it in each.queues() if it.name not in of_tasks]
-    except (ImproperlyConfiguredOutbox, ImportError):  # Other checks report it.
+    except ImproperlyConfiguredOutbox, ImportError:  # Other checks report it.
         return
     for consumer in all_consumers():
         aliases = {alias for pattern in consumer.patterns for alias in _publishers_of(pattern)}

@@ -200,7 +200,7 @@ def call_in(headers: Mapping[str, Any], body: bytes) -> tuple[object, object, ob
         (argument,), keywords, embedded = json.loads(
             decompressed(body) if headers.get("compression") else body
         )
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise MalformedMessage("task", "is not called with one argument, the event") from None
     return argument, keywords, embedded
 

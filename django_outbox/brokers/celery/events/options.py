@@ -59,6 +59,6 @@ def _time_in(headers: Mapping[str, Any], name: str) -> datetime | None:
         return None
     try:
         time = value if isinstance(value, datetime) else datetime.fromisoformat(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise MalformedMessage(name, "is not an ISO 8601 time") from None
     return time if time.tzinfo else time.replace(tzinfo=UTC)  # Celery assumes UTC too.

@@ -230,7 +230,7 @@ class RedisDeadLetters:
             body = b64decode(envelope.pop("body"))
             raw = [("envelope", json.dumps(envelope).encode()), ("body", body)]
             return TakenLetter(self.restore(raw), raw, envelope["id"].encode(), may_recur=False)
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             return None
 
     def _send(self, queue: str, letters: Sequence[RawLetter], visit: Visit) -> Sequence[int]:

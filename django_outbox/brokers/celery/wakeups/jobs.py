@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum, auto
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from django.conf import settings
 
@@ -32,7 +32,7 @@ _MOST_LANES: Final = 500
 SCHEDULES: Final = "schedules"
 
 #: The destination id, consumer name, task queue and niceness of a lane, and a due time as in ``Hints.since``.
-NamedLane: TypeAlias = tuple[int, str, str, int, int]
+type NamedLane = tuple[int, str, str, int, int]
 
 
 class Work(StrEnum):

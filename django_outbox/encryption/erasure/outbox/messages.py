@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import nullcontext, suppress
 from copy import deepcopy
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID
 
 from django.db.models import Model, Q, QuerySet, TextField
@@ -76,7 +76,6 @@ from django_outbox.tenants import TENANT_HEADER, is_of_predecessor
 _LABEL = "django_outbox.OutboxMessage"
 _DEAD_LETTERS = "django_outbox.StoredDeadLetter"
 _CHUNK = 200
-_Row = TypeVar("_Row", OutboxMessage, StoredDeadLetter)
 
 
 def places() -> dict[str, Place]:
@@ -203,7 +202,9 @@ def _is_about(person: Person, message: OutboxMessage, *, is_shared: bool) -> boo
     )
 
 
-def _scan(rows: QuerySet[_Row], condition: Q) -> Iterator[_Row]:
+def _scan[Row: (OutboxMessage, StoredDeadLetter)](
+    rows: QuerySet[Row], condition: Q
+) -> Iterator[Row]:
     # One pass finds the ids, and the payloads are then read a few at a time.
     pks = list(rows.filter(condition).order_by("pk").values_list("pk", flat=True))
     for start in range(0, len(pks), _CHUNK):

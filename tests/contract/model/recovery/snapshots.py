@@ -100,7 +100,7 @@ def outline(tables):
         return days(value) if isinstance(value, datetime) else value
 
     text = "\n".join(
-        f"{table} {[*map(shown, _columns()[table], row)]}"
+        f"{table} {[*map(shown, _columns()[table], row, strict=True)]}"
         for table, rows in tables.items()
         if not _RECORDS.search(table)
         for row in rows

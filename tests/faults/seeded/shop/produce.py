@@ -139,7 +139,7 @@ def produce(seed):
         try:
             if backlog() < MOST_BACKLOG:
                 transact(dice)
-        except (DatabaseError, InterfaceError):
+        except DatabaseError, InterfaceError:
             connection.close()
         time.sleep(dice.uniform(0, LONGEST_PAUSE))
 
