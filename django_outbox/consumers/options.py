@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
@@ -207,7 +208,7 @@ def _reaction(value: Any) -> Reaction | None:
 def takes_arguments(function: Any, number: int) -> bool:
     """Return whether the object can be called with this many positional arguments."""
     try:
-        inspect.signature(function).bind(*[None] * number)
+        inspect.signature(function, annotation_format=Format.FORWARDREF).bind(*[None] * number)
     except TypeError, ValueError:
         return False
     return True

@@ -9,6 +9,7 @@ name would share their inbox rows and skip each other's messages.
 from __future__ import annotations
 
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -731,7 +732,7 @@ def _handler_problems(consumer: Consumer) -> Iterator[str]:
     elif inspect.isgeneratorfunction(call):
         yield _GENERATOR
     try:
-        inspect.signature(handler).bind(None)
+        inspect.signature(handler, annotation_format=Format.FORWARDREF).bind(None)
     except TypeError:
         argument = "one list of messages" if consumer.batch else "one message"
         yield f"the handler must be callable with one positional argument, {argument}."

@@ -12,6 +12,7 @@ from __future__ import annotations
 import hmac
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Callable
 from string import Formatter
 from typing import Any, Final
@@ -42,7 +43,9 @@ def check_lock(lock: object, function: Callable[..., Any] | None = None) -> None
             f" returns one, but it is {lock!r}."
         )
     for name in _parameters_in(lock):
-        if function is not None and name not in inspect.signature(function).parameters:
+        if function is None:
+            continue
+        if name not in inspect.signature(function, annotation_format=Format.FORWARDREF).parameters:
             raise ValueError(
                 f"lock={lock!r} uses {{{name}}}, which is not a parameter of the task. Put the name"
                 " of a parameter between the braces."
@@ -90,7 +93,8 @@ def _filled(template: str, task: Any, topic: str, args: Any, kwargs: Any) -> str
     __traceback_hide__ = True
     context = [None] if getattr(task, "takes_context", False) else []
     try:
-        bound = inspect.signature(task.func).bind(*context, *args, **kwargs)
+        signature = inspect.signature(task.func, annotation_format=Format.FORWARDREF)
+        bound = signature.bind(*context, *args, **kwargs)
         bound.apply_defaults()
         return template.format_map(bound.arguments)
     except (AttributeError, LookupError, TypeError, ValueError) as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from annotationlib import Format
 from collections.abc import Iterator
 from inspect import signature
 from typing import Any
@@ -102,7 +103,8 @@ def _of_task(declared: DeclaredSchedule) -> str:
         return "The task has a fixed 'run_after'. Remove it, because the schedule sets the time."
     try:
         context = [None] if getattr(task, "takes_context", False) else []
-        signature(task.func).bind(*context, *declared.args, **declared.kwargs)
+        expected = signature(task.func, annotation_format=Format.FORWARDREF)
+        expected.bind(*context, *declared.args, **declared.kwargs)
     except TypeError as error:
         return f"'args' and 'kwargs' do not fit the task {task.module_path}: {error}."
     try:
@@ -117,7 +119,7 @@ def _of_event(declared: DeclaredSchedule) -> str:
         return "Pass a Django task as 'task', not as 'event'."
     if is_built(declared):
         try:
-            signature(declared.event).bind(None)
+            signature(declared.event, annotation_format=Format.FORWARDREF).bind(None)
         except TypeError:
             return "The function in 'event' must take one argument, the time of the occurrence."
         return ""

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+from annotationlib import Format
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -476,7 +477,8 @@ def _handler_for(run: Any) -> Handler:
 
 def _payload_models(run: Any) -> list[Any]:
     """Return the Pydantic models of the payload with which the first argument is annotated."""
-    first = next(iter(inspect.signature(run).parameters.values()), None)
+    signature = inspect.signature(run, annotation_format=Format.FORWARDREF)
+    first = next(iter(signature.parameters.values()), None)
     if first is None:
         return []
     annotation = first.annotation

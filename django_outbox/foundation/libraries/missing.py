@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import sys
+from annotationlib import Format
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache
@@ -110,7 +111,8 @@ def _missing(path: str, names: list[str]) -> list[str]:
     if not hasattr(owner, class_name):
         return names
     if isfunction(found := getattr(owner, class_name)):
-        return [each for each in names if each not in signature(found).parameters]
+        parameters = signature(found, annotation_format=Format.FORWARDREF).parameters
+        return [each for each in names if each not in parameters]
     return list(_missing_attributes(found, names))
 
 
