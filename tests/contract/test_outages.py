@@ -7,7 +7,7 @@ from uuid import uuid4
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection, transaction
+from django.db import connection
 from django.db.models import F, Q
 
 from django_outbox.causes import Cause
@@ -286,7 +286,10 @@ def test_a_reaction_that_only_returns_a_coroutine_is_not_done():
     async def notify(message, cause):
         pass
 
-    @consumer("order.#", name="ledger", max_attempts=1, on_give_up=transaction.atomic(notify))
+    def wrapper(message, cause):
+        return notify(message, cause)
+
+    @consumer("order.#", name="ledger", max_attempts=1, on_give_up=wrapper)
     def handle(message):
         raise ValueError
 
