@@ -7,7 +7,7 @@ checked, so plaintext that merely begins like ciphertext is not affected.
 from __future__ import annotations
 
 import re
-from base64 import urlsafe_b64decode
+from base64 import b64decode
 
 #: PostgreSQL writes ``bytea`` like this when the column is converted to text.
 _HEX = re.compile(r"\\x((?:[0-9a-f]{2})+)")
@@ -44,7 +44,8 @@ def foreign_format(stored: str) -> str | None:
         _IN_JSON.finditer(text) if text.startswith(("{", "[", '"')) else [_WHOLE.fullmatch(text)]
     )
     for match in filter(None, found):
-        if len(match[1]) % 4 != 1 and _is_fernet(urlsafe_b64decode(f"{match[1]}==")):
+        token = match[1].replace("-", "+").replace("_", "/")
+        if len(token) % 4 != 1 and _is_fernet(b64decode(f"{token}==")):
             return "Fernet"
     return None
 

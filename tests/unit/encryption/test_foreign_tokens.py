@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from base64 import b64decode
+from base64 import b64decode, b64encode, urlsafe_b64encode
 
 import pytest
 from cryptography.fernet import Fernet
@@ -33,6 +33,12 @@ def test_every_stored_value_of_a_library_is_recognised(library):
 @pytest.mark.parametrize("text", [str(TOKEN), json.dumps(TOKEN.decode()), f"{TOKEN.decode()}\n"])
 def test_a_token_is_recognised_in_other_spellings(text):
     assert foreign_format(text) == "Fernet"
+
+
+@pytest.mark.parametrize("encode", [b64encode, urlsafe_b64encode])
+def test_a_token_is_recognised_in_both_alphabets_of_base64(encode):
+    token = b"\x80\0\0\0\0\0" + b"\xfb\xff" * 33 + b"\0"
+    assert foreign_format(encode(token).decode()) == "Fernet"
 
 
 def test_a_message_of_pgcrypto_is_recognised():
