@@ -10,7 +10,6 @@ import sys
 import time
 from contextlib import suppress
 from datetime import timedelta
-from importlib.metadata import version
 
 import pytest
 from django.core.cache import caches
@@ -261,9 +260,6 @@ def test_closing_the_connection_counts_as_an_attempt():
 
 
 @on_postgresql
-@pytest.mark.skipif(
-    version("psycopg").startswith("3.2."), reason="psycopg 3.2 may drop the server's last error"
-)
 @pytest.mark.parametrize("then", [book, lambda: None])
 def test_an_idle_in_transaction_timeout_counts_as_an_attempt(then):
     impatient = "SET LOCAL idle_in_transaction_session_timeout = 50"
