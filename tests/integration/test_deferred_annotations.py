@@ -5,6 +5,7 @@ This module must not import ``annotations`` from ``__future__``, which would tur
 
 from typing import TYPE_CHECKING
 
+import celery
 import pytest
 from django.http import HttpResponse
 
@@ -52,6 +53,7 @@ def test_a_consumer_and_its_reaction_to_a_dead_letter():
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(celery.VERSION < (5, 6), reason="Celery 5.5 itself fails on any such task")
 def test_a_consumer_task(shop):
     seen = []
 
