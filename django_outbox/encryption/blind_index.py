@@ -560,7 +560,7 @@ class BlindExact(Lookup):
                 " index cannot find. Run outbox_reencrypt, then remove previously=… from the field."
             )
         index = field.blind_indexes[self.index_name]
-        # Use map() instead of a comprehension, whose stack frame would show the values on an
+        # Use map() instead of a generator, whose stack frame would show the values on an
         # exception page.
         if index.is_named:
             parts = set().union(*map(index.parts_searched, self.values()))

@@ -234,9 +234,7 @@ def expression_to_save(field: Any, expression: Any) -> Any:
             expression.output_field = field
         case Coalesce() | ExpressionWrapper():
             sources = expression.get_source_expressions()
-            # Use map() instead of a comprehension, whose stack frame would show the values on an
-            # exception page.
-            saved = list(map(expression_to_save, repeat(field, len(sources)), sources, strict=True))
+            saved = [expression_to_save(field, source) for source in sources]
             expression.set_source_expressions(saved)
             expression.output_field = field
         case _:
