@@ -20,41 +20,21 @@ places that pyproject.toml lists, such as where ``durable`` extends the main pro
 * ``brokers.kafka``, ``brokers.debezium``, ``mongodb`` and ``contrib`` connect other systems.
 * ``testing`` has helpers for tests.
 
-The public names are imported on first use (PEP 562), so that Django can load this package as an app
+The public names are imported on first use (PEP 810), so that Django can load this package as an app
 before its models are ready.
 """
 
-from __future__ import annotations
-
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-if TYPE_CHECKING:
-    from django_outbox.context import current_context
-    from django_outbox.databases import current_outbox
-    from django_outbox.keys import Cancellation, KeyOutcome, Replace, Unique
-    from django_outbox.messages import Message, TypedMessage
-    from django_outbox.producer import Event, enqueue, enqueue_many
-    from django_outbox.producer.cancelling import cancel
-    from django_outbox.producer.placement import using_outbox
+lazy from django_outbox.context import current_context
+lazy from django_outbox.databases import current_outbox
+lazy from django_outbox.foundation.startup.lazy import function_with_models
+lazy from django_outbox.keys import Cancellation, KeyOutcome, Replace, Unique
+lazy from django_outbox.messages import Message, TypedMessage
+lazy from django_outbox.producer.event import Event
+lazy from django_outbox.producer.placement import using_outbox
 
 __version__ = "0.11.0"
-
-_HOMES = {
-    "Cancellation": "django_outbox.keys",
-    "Event": "django_outbox.producer.event",
-    "KeyOutcome": "django_outbox.keys",
-    "Message": "django_outbox.messages",
-    "Replace": "django_outbox.keys",
-    "TypedMessage": "django_outbox.messages",
-    "Unique": "django_outbox.keys",
-    "cancel": "django_outbox.producer.cancelling",
-    "current_context": "django_outbox.context",
-    "current_outbox": "django_outbox.databases",
-    "enqueue": "django_outbox.producer.enqueuing",
-    "enqueue_many": "django_outbox.producer.enqueuing",
-    "using_outbox": "django_outbox.producer.placement",
-}
 
 __all__ = [
     "Cancellation",
@@ -72,18 +52,23 @@ __all__ = [
     "using_outbox",
 ]
 
+#: A project's ``celery.py`` may import these functions before their modules can import the models.
+_NEED_MODELS = {
+    "cancel": "django_outbox.producer.cancelling",
+    "enqueue": "django_outbox.producer.enqueuing",
+    "enqueue_many": "django_outbox.producer.enqueuing",
+}
 
-if not TYPE_CHECKING:  # A type checker would otherwise accept any name.
+if TYPE_CHECKING:
+    from django_outbox.producer.cancelling import cancel
+    from django_outbox.producer.enqueuing import enqueue, enqueue_many
+else:
 
     def __getattr__(name: str) -> Any:
-        if name not in _HOMES:
+        if name not in _NEED_MODELS:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        if name in ("cancel", "enqueue", "enqueue_many"):
-            from django_outbox.foundation.startup.lazy import function_with_models
-
-            return function_with_models(_HOMES[name], name)
-        return getattr(import_module(_HOMES[name]), name)
+        return function_with_models(_NEED_MODELS[name], name)
 
 
 def __dir__() -> list[str]:
-    return sorted([*globals(), *_HOMES])
+    return [*globals(), *_NEED_MODELS]

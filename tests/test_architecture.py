@@ -237,9 +237,14 @@ def test_every_public_name_stands_in_the_api_reference() -> None:
     assert set(django_outbox.__all__) <= set(re.findall(r"\w+", reference))
 
 
-def test_the_names_in_all_are_those_that_can_be_imported() -> None:
-    homes = importlib.import_module("django_outbox")._HOMES
-    assert sorted(django_outbox.__all__) == sorted(homes)
+def test_every_lazy_import_works() -> None:
+    """Python notices a wrong name in a lazy import only when the name is used."""
+    for name, path in modules().items():
+        if re.search("^lazy from", path.read_text("utf-8"), re.MULTILINE):
+            module = importlib.import_module(f"django_outbox.{name}".removesuffix(".__init__"))
+            for attribute in dir(module):
+                getattr(module, attribute)
+            assert set(getattr(module, "__all__", ())) <= set(dir(module)), name
 
 
 def test_every_module_says_what_it_is_for() -> None:

@@ -306,7 +306,8 @@ def test_every_function_that_is_imported_on_use_exists() -> None:
 
 def imports_own_modules(package: str, file: Path) -> bool:
     for node in ast.parse(file.read_text("utf-8")).body:
-        if isinstance(node, ast.ImportFrom) and f"{node.module}.".startswith(f"{package}."):
+        is_eager = isinstance(node, ast.ImportFrom) and not node.is_lazy
+        if is_eager and f"{node.module}.".startswith(f"{package}."):
             return True
     return False
 

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cache, lru_cache
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import NamedTuple
 
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, NotSupportedError, connections, router
@@ -18,8 +18,8 @@ from django_outbox.foundation.orm.databases import uses_sql
 from django_outbox.foundation.orm.tenancy import Tenants, configured
 from django_outbox.tenants import bound_to_outbox
 
-if TYPE_CHECKING:
-    from django_outbox.databases.base import Database
+# The models import this package, but do not need the SQL of ``Database``.
+lazy from django_outbox.databases.base import Database as Database
 
 #: Maps Django's vendor name to the module and the name of its ``Database`` subclass.
 _VENDORS = {
@@ -260,12 +260,3 @@ def lacks_its_app(alias: str) -> bool:
     """Return whether an outbox in this database needs an app that is not installed."""
     app = _VENDOR_APPS.get(connections[alias].vendor)
     return app is not None and not apps.is_installed(app)
-
-
-if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> Any:
-        # The models import this package, but do not need the SQL of ``Database`` (PEP 562).
-        if name != "Database":
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return import_module(f"{__name__}.base").Database

@@ -8,14 +8,11 @@ feature, in the package ``erasure``.
 This package is a separate Django app with the label ``django_outbox_encryption``. From the rest of
 django_outbox it imports only parts of ``foundation``, so it can be used alone. The exception is
 ``erasure.outbox``, which only the app django_outbox loads. Users' migrations import the fields from
-here, so these import paths must never change. Most names are imported on first use (PEP 562), because
+here, so these import paths must never change. Most names are imported on first use (PEP 810), because
 Django loads this package before models can be imported.
 """
 
-from __future__ import annotations
-
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from django_outbox.encryption.exceptions import (
     EncryptionError,
@@ -26,17 +23,18 @@ from django_outbox.encryption.exceptions import (
     SearchRefused,
     SubjectErased,
 )
+lazy from django_outbox.encryption.blind_index import BlindIndexField
+lazy from django_outbox.encryption.conf import keyring, load_keyrings, reload_keyrings
+lazy from django_outbox.encryption.erasure.erasing import begin_anew, erase, export_subject
+lazy from django_outbox.encryption.erasure.keys import is_erased
+lazy from django_outbox.encryption.field_types import EncryptedJSONField
+lazy from django_outbox.encryption.keys.keyrings import parse_keyring
+lazy from django_outbox.encryption.masking import Undecryptable, mask, masked, stored_values
+lazy from django_outbox.encryption.search import search_encrypted
+lazy from django_outbox.encryption.subjects import Erased, Subject, erased_as_blank
 
+# typed_fields.pyi gives these classes the type parameters that they cannot have at run time.
 if TYPE_CHECKING:
-    from django_outbox.encryption.blind_index import BlindIndexField
-    from django_outbox.encryption.conf import keyring, load_keyrings, reload_keyrings
-    from django_outbox.encryption.erasure.erasing import begin_anew, erase, export_subject
-    from django_outbox.encryption.erasure.keys import is_erased
-    from django_outbox.encryption.field_types import EncryptedJSONField
-    from django_outbox.encryption.keys.keyrings import parse_keyring
-    from django_outbox.encryption.masking import Undecryptable, mask, masked, stored_values
-    from django_outbox.encryption.search import search_encrypted
-    from django_outbox.encryption.subjects import Erased, Subject, erased_as_blank
     from django_outbox.encryption.typed_fields import (
         EncryptedBinaryField,
         EncryptedBooleanField,
@@ -48,18 +46,18 @@ if TYPE_CHECKING:
         EncryptedIntegerField,
         EncryptedTextField,
     )
-
-#: The public names of each submodule. Names that are not listed are in ``field_types``.
-_NAMES = {
-    "blind_index": ["BlindIndexField"],
-    "conf": ["keyring", "load_keyrings", "reload_keyrings"],
-    "erasure.erasing": ["begin_anew", "erase", "export_subject"],
-    "erasure.keys": ["is_erased"],
-    "keys.keyrings": ["parse_keyring"],
-    "masking": ["Undecryptable", "mask", "masked", "stored_values"],
-    "search": ["search_encrypted"],
-    "subjects": ["Erased", "Subject", "erased_as_blank"],
-}
+else:
+    lazy from django_outbox.encryption.field_types import (
+        EncryptedBinaryField,
+        EncryptedBooleanField,
+        EncryptedCharField,
+        EncryptedDateField,
+        EncryptedDateTimeField,
+        EncryptedDecimalField,
+        EncryptedEmailField,
+        EncryptedIntegerField,
+        EncryptedTextField,
+    )
 
 __all__ = [
     "BlindIndexField",
@@ -97,16 +95,3 @@ __all__ = [
     "search_encrypted",
     "stored_values",
 ]
-
-
-if not TYPE_CHECKING:  # A type checker would otherwise accept any name.
-
-    def __getattr__(name: str) -> Any:
-        if name not in __all__:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        home = next((each for each, names in _NAMES.items() if name in names), "field_types")
-        return getattr(import_module(f"{__name__}.{home}"), name)
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})

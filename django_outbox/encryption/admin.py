@@ -6,7 +6,7 @@ in every process, so the code behind each mixin is imported only if a project us
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.apps import apps
 from django.contrib import admin, messages
@@ -17,9 +17,7 @@ from django.utils.translation import gettext as _
 
 from django_outbox.encryption.exceptions import SearchRefused
 from django_outbox.encryption.keys.admin import register
-
-if TYPE_CHECKING:
-    from django_outbox.encryption.erasure.admin import EraseMixin
+lazy from django_outbox.encryption.erasure.admin import EraseMixin
 
 __all__ = ["BlindSearchMixin", "EraseMixin", "register"]
 
@@ -122,16 +120,6 @@ def _report(request: Any, refusals: list[SearchRefused]) -> None:
         request.outbox_has_searched = True
         for each in refusals:
             messages.warning(request, _("The results are incomplete. Not searched: %s") % each)
-
-
-if not TYPE_CHECKING:  # A type checker would otherwise accept any name.
-
-    def __getattr__(name: str) -> Any:
-        if name != "EraseMixin":
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from django_outbox.encryption.erasure.admin import EraseMixin
-
-        return EraseMixin
 
 
 if apps.is_installed("django_outbox.encryption"):

@@ -9,31 +9,8 @@ The names are imported on first use, so that threads can import this package and
 (docs/decisions/start-up.md).
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from django_outbox.mail.backend import EmailBackend
-    from django_outbox.mail.options import UnstorableOption
-    from django_outbox.mail.recipients import find_mail, forget_recipient
-
-_HOMES = {
-    "EmailBackend": "backend",
-    "UnstorableOption": "options",
-    "find_mail": "recipients",
-    "forget_recipient": "recipients",
-}
+lazy from django_outbox.mail.backend import EmailBackend
+lazy from django_outbox.mail.options import UnstorableOption
+lazy from django_outbox.mail.recipients import find_mail, forget_recipient
 
 __all__ = ["EmailBackend", "UnstorableOption", "find_mail", "forget_recipient"]
-
-
-if not TYPE_CHECKING:  # A type checker would otherwise accept any name.
-
-    def __getattr__(name: str) -> Any:
-        if name not in _HOMES:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
-
-
-def __dir__() -> list[str]:
-    return sorted([*globals(), *_HOMES])

@@ -14,29 +14,7 @@ The names are imported on first use, so that threads can import this package and
 (docs/decisions/start-up.md).
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from django_outbox.producer.enqueuing import enqueue, enqueue_many
-    from django_outbox.producer.event import Event
-
-_HOMES = {
-    "Event": "event",
-    "enqueue": "enqueuing",
-    "enqueue_many": "enqueuing",
-}
+lazy from django_outbox.producer.enqueuing import enqueue, enqueue_many
+lazy from django_outbox.producer.event import Event
 
 __all__ = ["Event", "enqueue", "enqueue_many"]
-
-
-if not TYPE_CHECKING:  # A type checker would otherwise accept any name.
-
-    def __getattr__(name: str) -> Any:
-        if name not in _HOMES:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
-
-
-def __dir__() -> list[str]:
-    return sorted([*globals(), *_HOMES])

@@ -7,54 +7,27 @@ The names are imported on first use, so that threads can import this package and
 (docs/decisions/start-up.md).
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from django_outbox.transports.base import (
-        Extendable,
-        HasQueues,
-        Incoming,
-        KeptAlive,
-        Leased,
-        Measurable,
-        Pausable,
-        Receivable,
-        Requeueable,
-        SkipsQueues,
-        Source,
-        SourceMisconfigured,
-        SourceUnavailable,
-        Stop,
-        Timed,
-        Transactional,
-    )
-    from django_outbox.transports.memory import InMemorySource
-    from django_outbox.transports.wire import decode, encode
-    from django_outbox.transports.worker import Worker
-
-_HOMES = {
-    "Extendable": "base",
-    "HasQueues": "base",
-    "InMemorySource": "memory",
-    "Incoming": "base",
-    "KeptAlive": "base",
-    "Leased": "base",
-    "Measurable": "base",
-    "Pausable": "base",
-    "Receivable": "base",
-    "Requeueable": "base",
-    "SkipsQueues": "base",
-    "Source": "base",
-    "SourceMisconfigured": "base",
-    "SourceUnavailable": "base",
-    "Stop": "base",
-    "Timed": "base",
-    "Transactional": "base",
-    "Worker": "worker",
-    "decode": "wire",
-    "encode": "wire",
-}
+lazy from django_outbox.transports.base import (
+    Extendable,
+    HasQueues,
+    Incoming,
+    KeptAlive,
+    Leased,
+    Measurable,
+    Pausable,
+    Receivable,
+    Requeueable,
+    SkipsQueues,
+    Source,
+    SourceMisconfigured,
+    SourceUnavailable,
+    Stop,
+    Timed,
+    Transactional,
+)
+lazy from django_outbox.transports.memory import InMemorySource
+lazy from django_outbox.transports.wire import decode, encode
+lazy from django_outbox.transports.worker import Worker
 
 __all__ = [
     "Extendable",
@@ -78,15 +51,3 @@ __all__ = [
     "decode",
     "encode",
 ]
-
-
-if not TYPE_CHECKING:  # A type checker would otherwise accept any name.
-
-    def __getattr__(name: str) -> Any:
-        if name not in _HOMES:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
-
-
-def __dir__() -> list[str]:
-    return sorted([*globals(), *_HOMES])

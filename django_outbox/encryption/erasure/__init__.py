@@ -9,13 +9,11 @@ Two things are outside of this package, because every encrypted field needs them
 ``encryption.subjects``, and ``encryption.keys.persons``, which decrypts a person's key for a stored value.
 
 Django imports this module while it starts, so it holds only the signals and the registrations.
-The functions of ``erasing`` are imported on first use (PEP 562).
 """
 
 from __future__ import annotations
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from django.dispatch import Signal
 from django.utils.functional import Promise
@@ -26,9 +24,6 @@ if TYPE_CHECKING:
     from django_outbox.encryption.erasure.places import Place
 
 __all__ = [
-    "begin_anew",
-    "erase",
-    "export_subject",
     "register_place",
     "register_unreached",
     "subject_began_anew",
@@ -75,10 +70,3 @@ def register_unreached(name: str, explanation: str | Promise) -> None:
         translation.
     """
     registered_unreached.add(name, explanation)
-
-
-def __getattr__(name: str) -> Any:
-    # Type checkers get no import of these names either, because ``erasing`` imports this module.
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.erasing"), name)
