@@ -89,17 +89,13 @@ _MONTH = "(0[1-9]|1[0-2])"
 _DAY = r"(0[1-9]|[12]\d|3[01])"
 _DAY_AND_MONTH = f"({_DAY}{_MONTH}|{_MONTH}{_DAY})"
 _COMPACT_DATE = re.compile(rf"(19|20)\d\d{_MONTH}{_DAY}")
-#: The numbers that are more likely a timestamp than seconds.
-_LIKE_TIMESTAMP = re.compile(
+#: The numbers that are more likely a date or a timestamp than an age in seconds.
+_LIKE_DATE = re.compile(
     rf"""( (19|20)\d{{6}}(?<!00)          # 20261231, or a mistyped 20261232
          | {_DAY_AND_MONTH}20\d\d(?<!00)  # 31122026
          | [12]\d{{9}} | \d{{11,}}        # a Unix time, or 202612310830
-         )(\.\d+)?""",
-    re.VERBOSE,
-)
-#: The shorter numbers that may be a date, if the option takes one.
-_LIKE_SHORT_DATE = re.compile(
-    rf"""  20[1-3]\d(\.?{_MONTH}|\d{{3}}(?<!00))?            # 2026, 202612, 2026365
+         )(\.\d+)?
+         | 20[1-3]\d(\.?{_MONTH}|\d{{3}}(?<!00))?          # 2026, 202612, 2026365
          | ({_DAY}|[1-9])\.{_MONTH} | {_MONTH}\.{_DAY}     # 31.12, 12.31
          | [23]\d{_MONTH}{_DAY} | {_DAY_AND_MONTH}[23]\d  # 261231, 311226""",
     re.VERBOSE,
@@ -111,18 +107,16 @@ _MISREAD_TIME = re.compile(r"\s*\d{4}[-W\d]{3,6}[^\d.,]\s*\d\d(:?\d\d)?[.,]\d", 
 def duration(text: str) -> timedelta:
     """Parse a duration such as ``90s``, ``15m``, ``2h``, ``3d`` or ``1w`` for argparse.
 
-    A number without a unit means seconds. Raise ``ArgumentTypeError`` if the text is invalid, or
-    is a number that looks like a timestamp.
+    Raise ``ArgumentTypeError`` if the text is invalid or has no unit.
     """
-    if _LIKE_TIMESTAMP.fullmatch(text.strip()):
-        raise ArgumentTypeError(
-            f"{text!r} looks like a date or a Unix time, but this option takes a duration such as 2h"
-            f" or 3d. If you mean seconds, write {text.strip()}s."
-        )
     found = _DURATION.fullmatch(text.strip())
+    if found is not None and not found[2]:
+        raise ArgumentTypeError(
+            f"{text!r} has no unit. Write {found[1]}s for seconds, or a duration such as 15m, 2h or 3d."
+        )
     try:
         if found is not None:
-            return timedelta(**{_UNITS[found[2].lower() or "s"]: float(found[1])})
+            return timedelta(**{_UNITS[found[2].lower()]: float(found[1])})
     except OverflowError:
         pass
     raise ArgumentTypeError(
@@ -140,15 +134,15 @@ def moment_or_age(text: str) -> datetime | timedelta:
     refused, and the remaining ones are seconds.
     """
     typed = text.strip().upper()  # "t" and "z" are what they mean
-    if _DURATION.fullmatch(typed) and not _COMPACT_DATE.fullmatch(typed):
-        if _LIKE_TIMESTAMP.fullmatch(typed) or _LIKE_SHORT_DATE.fullmatch(typed):
+    if (age := _DURATION.fullmatch(typed)) and not _COMPACT_DATE.fullmatch(typed):
+        if _LIKE_DATE.fullmatch(typed):
             raise ArgumentTypeError(
                 f"{text!r} looks like a date or a Unix time. Write a date as 2026-12-01, and a"
                 f" timestamp as 2026-12-01T08:30+01:00. If you mean seconds, write {typed}s."
             )
         if text.strip().endswith("M"):
             sys.stderr.write(f"Warning: {typed} means minutes. For months, give days, as in 30d.\n")
-        return duration(text)
+        return duration(text if age[2] else f"{typed}s")
     if _MISREAD_TIME.match(typed):
         raise ArgumentTypeError(f"{text!r} is not a valid time. Write it with colons, as in 08:30.")
     try:

@@ -137,7 +137,7 @@ def test_a_task_without_a_transaction_may_be_partly_done():
 def test_the_command_cancels_a_running_query():
     result, output = query.enqueue(), StringIO()
     with working():
-        call_command("outbox_stop", result.id, "--timeout", str(PATIENCE), stdout=output)
+        call_command("outbox_stop", result.id, "--timeout", f"{PATIENCE}s", stdout=output)
     assert "rolled back" in output.getvalue()
 
 
@@ -177,7 +177,7 @@ def test_a_stopped_task_does_not_run_again_after_its_worker_was_killed():
     result = export.enqueue(1)
     as_killed()
     with pytest.raises(CommandError) as raised:
-        call_command("outbox_stop", result.id, "--timeout", "0")
+        call_command("outbox_stop", result.id, "--timeout", "0s")
     assert raised.value.returncode == 3
     Delivery.objects.update(lease_expires_at=DatabaseNow())
     consume()

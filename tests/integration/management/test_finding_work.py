@@ -121,10 +121,10 @@ def test_a_stop_takes_a_short_id_only_if_it_is_unique(database):
         Delivery.objects.create(destination=ledger, message_id=twin, **running())
     asked = Delivery.objects.exclude(stop_requested_at=None).values_list("message_id", flat=True)
     with pytest.raises(CommandError, match="several messages"):
-        run("outbox_stop", "5c0e4d17", "--timeout", "0")
+        run("outbox_stop", "5c0e4d17", "--timeout", "0s")
     assert not asked.exists()
     with pytest.raises(CommandError, match=f"Message {TWINS[1]}") as raised:
-        run("outbox_stop", "21936b2e", "--timeout", "0")
+        run("outbox_stop", "21936b2e", "--timeout", "0s")
     assert raised.value.returncode == 3  # No worker answers.
     assert list(asked) == [TWINS[1]]
 

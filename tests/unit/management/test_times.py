@@ -8,7 +8,7 @@ from django_outbox.foundation.logs.times import duration, in_words, moment_or_ag
 
 @pytest.mark.parametrize(
     ("text", "seconds"),
-    [("90", 90), ("90s", 90), ("1.5m", 90), ("2h", 7200), ("3d", 259_200), ("1w", 604_800)],
+    [("90s", 90), ("1.5m", 90), ("2h", 7200), ("3d", 259_200), ("1w", 604_800)],
 )
 def test_a_duration_is_a_number_and_a_unit(text, seconds):
     assert duration(text) == timedelta(seconds=seconds)
@@ -18,6 +18,13 @@ def test_a_duration_is_a_number_and_a_unit(text, seconds):
 def test_what_is_no_duration_is_refused_with_what_would_be(text):
     with pytest.raises(ArgumentTypeError, match="90s, 15m, 2h, 3d or 1w"):
         duration(text)
+
+
+@pytest.mark.parametrize("text", ["0", "90", "1.5", "20261231", "1798761600"])
+def test_a_duration_without_a_unit_is_refused_with_what_to_write(text):
+    with pytest.raises(ArgumentTypeError, match=f"{text}s"):
+        duration(text)
+    assert duration(f"{text}s") == timedelta(seconds=float(text))
 
 
 def test_a_time_is_in_the_projects_zone_unless_it_names_one(settings):
@@ -53,14 +60,13 @@ def test_a_date_needs_no_hyphens(text):
     assert moment_or_age(text) == moment_or_age("2026-12-31")
 
 
-@pytest.mark.parametrize("parse", [moment_or_age, duration])
 @pytest.mark.parametrize(
     "text", ["1798761600", "1798761600.5", "1798761600000", "202612310830", "20261232", "31122026"]
 )
-def test_a_number_like_a_timestamp_is_seconds_only_with_its_unit(parse, text):
+def test_a_number_like_a_timestamp_is_seconds_only_with_its_unit(text):
     with pytest.raises(ArgumentTypeError, match=f"{text}s"):
-        parse(text)
-    assert parse(f"{text}s") == timedelta(seconds=float(text))
+        moment_or_age(text)
+    assert moment_or_age(f"{text}s") == timedelta(seconds=float(text))
 
 
 @pytest.mark.parametrize(
