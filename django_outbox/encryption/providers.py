@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import os
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
@@ -195,9 +194,7 @@ class FileKeys(_TextKeys):
         try:
             raw = self.path.read_bytes()
             # Windows PowerShell writes UTF-16 if the output of a command is redirected to a file.
-            return raw.decode(
-                "utf-16" if raw.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig"
-            )
+            return raw.decode(json.detect_encoding(raw))
         except FileNotFoundError:
             raise KeyringError(
                 f"has no keys: there is no file {self.path}.", cause="empty", place=name

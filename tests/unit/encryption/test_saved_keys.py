@@ -28,7 +28,7 @@ SPELLINGS = {
 
 
 @pytest.mark.parametrize("spelling", SPELLINGS)
-@pytest.mark.parametrize("source", ["settings", "variable", "utf-8", "utf-16"])
+@pytest.mark.parametrize("source", ["settings", "variable", "utf-8", "utf-16", "utf-16-le"])
 def test_keyrings_and_topic_keys_are_read_however_an_editor_or_a_shell_saved_them(
     spelling, source, tmp_path, monkeypatch
 ):
