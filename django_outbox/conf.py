@@ -239,11 +239,6 @@ def has_receive_setting() -> bool:
     return bool(celery_app_path() and django_settings.OUTBOX["CELERY"].get("RECEIVE_FROM"))
 
 
-def has_durable_inbox() -> bool:
-    """Return whether ``OUTBOX["CELERY"]`` turns the durable inbox on, even if it is invalid."""
-    return has_receive_setting() and django_settings.OUTBOX["CELERY"].get("DURABLE_INBOX") is True
-
-
 def task_backends() -> dict[str, Mapping[str, Any]]:
     """Return the ``OPTIONS`` of each outbox backend in Django's ``TASKS`` setting, by alias.
 
@@ -862,7 +857,7 @@ def _queue_names(value: Any) -> tuple[str, ...]:
 
 def _entries_by_queue(value: Any) -> dict[str, Mapping[str, str] | tuple[str, ...]]:
     hint = (
-        'For example: {"invoices": ["invoice.*"]} for a receiver with DURABLE_INBOX, or'
+        'For example: {"invoices": ["invoice.*"]} on RabbitMQ, or'
         ' {"invoices": {"invoice.*": "ledger.book_invoice"}}.'
     )
     if not isinstance(value, Mapping):
@@ -956,14 +951,6 @@ def _find_contradictions(reader: SettingsReader, parsed: OutboxSettings) -> None
             "OUTBOX['CELERY']['DURABLE_INBOX'] needs OUTBOX['CELERY']['RECEIVE_FROM'].",
             'List the queues whose events it stores, as in "RECEIVE_FROM": ["invoices"].',
         )
-    for queue in parsed.celery.stored_queues:
-        if queue in parsed.celery.send_to:
-            reader.add(
-                f"OUTBOX['CELERY']['DURABLE_INBOX'] would store the queue {queue!r}, to which this"
-                " project's own SEND_TO sends.",
-                "Remove the queue from SEND_TO and RECEIVE_FROM. A task with topics gets the"
-                " project's own events without a queue.",
-            )
     for route in parsed.routes.routes:
         for alias in sorted(set(route.publishers) - parsed.publishers.keys()):
             reader.add(

@@ -90,12 +90,6 @@ def has_events_in_celery() -> bool:
     return has_celery_publisher() or bool(outbox_settings().celery.receive_from)
 
 
-def uses_durable_inbox() -> bool:
-    """Return whether this project has the durable inbox, or sends to one with a list in ``SEND_TO``."""
-    celery = outbox_settings().celery
-    return celery.durable_inbox or bool(celery.plain_queues)
-
-
 def uses_celery() -> bool:
     """Return whether the project has loaded Celery, or means to send events or calls to it."""
     is_configured = bool(getattr(settings, "OUTBOX", {}).get("CELERY"))

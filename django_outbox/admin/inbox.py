@@ -176,7 +176,7 @@ def _has_id(queryset: QuerySet[Any], ids: set[UUID]) -> Q:
 
 def _received_ids(event_ids: list[str]) -> set[UUID]:
     """Return the ids that consumers would have stored for another service's events with these ids."""
-    if not outbox_settings().celery.durable_inbox:
+    if not outbox_settings().celery.receive_from:
         return set()
     from django_outbox.operations.messages.received_ids import identities_of, recently_received
     from django_outbox.operations.messages.selection import every_message

@@ -153,7 +153,7 @@ class FilterForm(forms.Form):
     def filters(self) -> list[forms.BoundField]:
         """Return the visible filter fields. The other fields are set by links and by the search."""
         names = ["topic", "task", "error", "since", "until"]
-        if outbox_settings().celery.durable_inbox or self.data.get("source"):
+        if outbox_settings().celery.receive_from or self.data.get("source"):
             names.insert(1, "source")
         return [self[name] for name in names]
 

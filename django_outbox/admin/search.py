@@ -118,7 +118,7 @@ def _search_exactly(
     is_withheld = _is_withheld(text)
     own = _by_message_id(among, text)
     found = set() if own is None else {own}
-    if outbox_settings().celery.durable_inbox and not is_withheld and "\x00" not in text:
+    if outbox_settings().celery.receive_from and not is_withheld and "\x00" not in text:
         found |= with_event_id(among, text, 2)
     if len(found) > 1:
         return admin.list_address(query_string(Selection(event_id=text)))

@@ -82,7 +82,6 @@ _FOR_DEPLOYMENT: Final = (
     "checks.settings.check_retention",
     "checks.settings.check_seen_in_cache",
     "idempotency.url_checks.check_views",
-    "brokers.celery.checks.check_dead_letters",
     "durable.checks.check_task_classes",
     "brokers.celery.events.checks.check_tasks",
     "brokers.celery.events.checks.check_own_tasks",
@@ -90,8 +89,6 @@ _FOR_DEPLOYMENT: Final = (
     "durable.checks.check_relay_queue",
     "checks.durable_inbox.check_cluster",
     "checks.other_set_ups.check_local_publisher",
-    "brokers.celery.events.checks.check_own_events",
-    "checks.other_set_ups.check_direct_receiver",
     "checks.arguments.check_encryption",
     "django_tasks.checks.check_encryption",
     "mail.checks.check_encryption",
@@ -100,7 +97,7 @@ _FOR_DEPLOYMENT: Final = (
 )
 #: Deployment checks that a starting Celery worker runs too, by their second tag.
 _FOR_WORKERS: Final = (
-    "brokers.celery.events.checks.check_task_options",
+    "brokers.celery.events.checks.check_app_is_set",
     "durable.checks.check_ignored_options",
 )
 _WITH_DATABASE: Final = (
@@ -134,8 +131,8 @@ _ONLY_IF: Final[Mapping[str, Callable[[], object]]] = {
     "durable.checks": parts.uses_celery,
     "brokers.celery.events.checks": parts.uses_celery,
     "encryption.erasure.outbox.checks": lambda: topic_subjects or outbox_settings().erasure_topic,
-    "checks.durable_inbox": parts.uses_durable_inbox,
-    "checks.received_options": lambda: outbox_settings().celery.durable_inbox,
+    "checks.durable_inbox": celery_app_path,
+    "checks.received_options": lambda: outbox_settings().celery.receive_from,
     "django_tasks.checks": task_backends,
     "mail.checks": parts.outbox_mailers,
     "schedules.checks": lambda: parts.uses_schedules() or parts.undiscovered_schedules(),

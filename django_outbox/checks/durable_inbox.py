@@ -1,4 +1,4 @@
-"""System checks for ``DURABLE_INBOX``, and for the lists in ``SEND_TO``.
+"""System checks for the queues whose events Celery's workers store, and for the lists in ``SEND_TO``.
 
 Each error means that events would be lost or misrouted, so a Celery worker does not start with one.
 """
@@ -8,19 +8,18 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from django.core.checks import CheckMessage, Error
 from django.core.checks import Warning as CheckWarning
 from django.db import Error as DatabaseError
 from django.db import connections
-from django.db.migrations.loader import MigrationLoader
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import has_outbox_without_sql, outbox_alias
+from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.databases.features import can_partition, uses_sql
-from django_outbox.databases.partitioning import PartitionOutbox, partitions_of
+from django_outbox.databases.partitioning import partitions_of
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import covers
 from django_outbox.models import OutboxMessage
@@ -28,6 +27,11 @@ from django_outbox.models import OutboxMessage
 if TYPE_CHECKING:
     from django_outbox.brokers.rabbitmq.options import ConnectionOptions
     from django_outbox.brokers.rabbitmq.topology import Topology
+
+_WITHOUT_CELERY: Final = (
+    "Run the same tasks with manage.py outbox_consume --queue NAME. For that, remove RECEIVE_FROM and"
+    " add_consumer_queue(), and list the tasks under CONSUMERS for the queue in OUTBOX['TOPOLOGY']."
+)
 
 
 def check_all_tables() -> Iterator[CheckMessage]:
@@ -51,38 +55,14 @@ def check_queues(**kwargs: Any) -> Iterator[CheckMessage]:
         return
     from django_outbox.brokers.rabbitmq.checks import valid_topology
 
-    if celery.durable_inbox and (planned := valid_topology()):
+    if celery.receive_from and (planned := valid_topology()):
         yield from _routes_into(app)
-        yield from _publishers_into(planned, celery.stored_queues)
-
-
-def could_be_turned_on() -> bool:
-    """Return whether ``DURABLE_INBOX`` would work for the queues in ``RECEIVE_FROM``. This does not connect."""
-    from django_outbox.brokers.rabbitmq.checks import valid_topology
-
-    app = _project_app()
-    if has_outbox_without_sql() or not (app and _is_on_rabbitmq(app)):
-        return False
-    planned = valid_topology()
-    if not planned or any(_publishers_into(planned, outbox_settings().celery.receive_from)):
-        return False
-    return not _may_be_partitioned()
-
-
-def _may_be_partitioned() -> bool:
-    """Return whether a migration partitions the outbox, or the migrations cannot be read."""
-    if not any(can_partition(connections[alias]) for alias in _aliases()):
-        return False
-    try:
-        migrations = MigrationLoader(None).disk_migrations.values()
-    except Exception:  # migrate reports it.
-        return True
-    return any(isinstance(it, PartitionOutbox) for each in migrations for it in each.operations)
+        yield from _publishers_into(planned, celery.receive_from)
 
 
 def check_cluster(**kwargs: Any) -> Iterator[CheckMessage]:
     """Warn if the stored queue would survive the loss of a node, but Celery's workers would not."""
-    stored = outbox_settings().celery.stored_queues
+    stored = outbox_settings().celery.receive_from
     app = _project_app()
     if not (stored and app and _is_on_rabbitmq(app)):
         return
@@ -115,7 +95,7 @@ def _lost_with_a_node(app: Any) -> Iterator[CheckWarning]:
 
 def check_databases(**kwargs: Any) -> Iterator[CheckMessage]:
     """Refuse the durable inbox on MongoDB, which has no deliveries."""
-    if outbox_settings().celery.durable_inbox:
+    if _receives_events():
         yield from (inbox_on_mongodb(it) for it in _aliases() if not uses_sql(connections[it]))
 
 
@@ -123,11 +103,22 @@ def check_tables(
     *, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> Iterator[CheckMessage]:
     """Refuse the durable inbox on a partitioned table, in which a message id is not unique."""
-    if not outbox_settings().celery.durable_inbox:
+    if not _receives_events():
         return
     for alias in _aliases():
         if alias in (databases or ()) and _is_partitioned(alias):
             yield inbox_with_partitions(alias)
+
+
+def _receives_events() -> bool:
+    """Return whether the project's workers read a queue of events."""
+    if outbox_settings().celery.receive_from:
+        return True
+    if (app := _project_app()) is None:
+        return False
+    from django_outbox.brokers.celery.state import receiving_apps
+
+    return app in receiving_apps
 
 
 def _aliases() -> list[str]:
@@ -186,7 +177,7 @@ def _publishers_into(planned: Topology, queues: Sequence[str]) -> Iterator[Error
     for alias in settings.routes.publishers:
         options = settings.publishers[alias].options
         patterns = [each.pattern for each in settings.routes.routes if alias in each.publishers]
-        for queue in queues:
+        for queue in () if "TASKS" in options else queues:  # A named task gets each event once.
             if _reaches(options, patterns, planned, queue) and _shares_broker(options):
                 yield published_to_stored_queue(alias, queue)
 
@@ -199,9 +190,7 @@ def _reaches(
     A route such as "#" may also match topics that only other services send, so an overlap says nothing.
     """
     queue = planned.work_queue(name)
-    if not options.get("EXCHANGE"):
-        return "TASKS" in options and options.get("QUEUE") in queue.names
-    if options["EXCHANGE"] != planned.exchange:
+    if options.get("EXCHANGE") != planned.exchange:
         return False
     keys = [options["ROUTING_KEY"]] if options.get("ROUTING_KEY") else patterns
     with suppress(ValueError):  # A routing key need not be a valid pattern.
@@ -241,26 +230,28 @@ def list_without_rabbitmq(queue: str) -> Error:
 
 def inbox_without_rabbitmq() -> Error:
     return Error(
-        "OUTBOX['CELERY']['DURABLE_INBOX'] needs RabbitMQ as Celery's broker.",
-        hint="Use RabbitMQ, or remove DURABLE_INBOX. In test settings, use the broker memory://.",
+        "OUTBOX['CELERY']['DURABLE_INBOX'] needs RabbitMQ as Celery's broker, because other brokers"
+        " cannot keep the order of events.",
+        hint="Use RabbitMQ, or remove DURABLE_INBOX if the order does not matter. In test settings, use the broker memory://.",
         id="django_outbox.E361",
     )
 
 
 def inbox_on_mongodb(alias: str) -> Error:
     return Error(
-        "OUTBOX['CELERY']['DURABLE_INBOX'] needs deliveries, which the MongoDB database"
-        f" {alias!r} cannot store.",
-        hint="Remove DURABLE_INBOX, and let the sender name each task in a dict in SEND_TO.",
+        f"Celery's workers store each event for a consumer task, which the MongoDB database {alias!r}"
+        " cannot do.",
+        hint=_WITHOUT_CELERY,
         id="django_outbox.E362",
     )
 
 
 def inbox_with_partitions(alias: str) -> Error:
     return Error(
-        f"OUTBOX['CELERY']['DURABLE_INBOX'] does not work with the partitioned outbox table in {alias!r}.",
-        hint="Remove DURABLE_INBOX, or reverse the migration that has partitioned the table. That"
-        " needs migrate --skip-checks while the setting is on.",
+        "Celery's workers store each event for a consumer task, which the partitioned outbox table in"
+        f" {alias!r} cannot do.",
+        hint=f"{_WITHOUT_CELERY} Or reverse the migration that has partitioned the table, with migrate"
+        " --skip-checks.",
         id="django_outbox.E363",
     )
 
@@ -268,8 +259,8 @@ def inbox_with_partitions(alias: str) -> Error:
 def routed_into_stored_queue(names: Sequence[str], queue: str, default: str) -> Error:
     more = f" and {len(names) - 5} more" if len(names) > 5 else ""
     return Error(
-        f"Celery routes {', '.join(map(repr, names[:5]))}{more} to the queue {queue!r}. With"
-        " DURABLE_INBOX, workers only store the events of that queue, and run no task from it.",
+        f"Celery routes {', '.join(map(repr, names[:5]))}{more} to the queue {queue!r}. It is in"
+        " RECEIVE_FROM, so workers only store its events, and run no task from it.",
         hint=f"Remove {queue!r} from task_routes, beat_schedule and the tasks' option queue, or name"
         f" another queue there. Then make a worker read that one too, as in -Q {queue},{default}."
         " A worker without -Q reads the default queue and stores the events.",
@@ -279,7 +270,7 @@ def routed_into_stored_queue(names: Sequence[str], queue: str, default: str) -> 
 
 def published_to_stored_queue(alias: str, queue: str) -> Error:
     return Error(
-        f"OUTBOX['CELERY']['DURABLE_INBOX'] would store the queue {queue!r}, to which this project's"
+        f"OUTBOX['CELERY']['RECEIVE_FROM'] names the queue {queue!r}, to which this project's"
         f" own publisher {alias!r} sends.",
         hint="Route these topics to a DatabasePublisher instead, and give their tasks topics. If other"
         " services need the events too, name both publishers in the route, and remove these topics"
@@ -299,8 +290,8 @@ def workers_stop_with_node(reason: str, hint: str) -> CheckWarning:
 
 def own_plain_queue(queue: str) -> Error:
     return Error(
-        f"OUTBOX['CELERY']['SEND_TO'][{queue!r}] is a list, so its events would become dead letters in"
-        " this project's workers, which read that queue.",
+        f"OUTBOX['CELERY']['SEND_TO'][{queue!r}] is a list, but this project also has the queue in"
+        " RECEIVE_FROM, so its consumers would get each event twice.",
         hint="Remove the queue from SEND_TO and RECEIVE_FROM, because a task with topics gets the"
         " project's own events without a queue. Or name the task in a dict, as in"
         ' {"invoice.*": "ledger.book_invoice"}.',

@@ -6,7 +6,7 @@ in this project. The check for a project's own Celery tasks is in ``brokers/cele
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 from django.core.checks import CheckMessage, Info
@@ -32,29 +32,10 @@ def check_local_publisher(**kwargs: Any) -> Iterator[CheckMessage]:
             yield consumers_in_relay(alias)
 
 
-def check_direct_receiver(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Name the queues in ``RECEIVE_FROM`` if the durable inbox is off, but could store them."""
-    celery = outbox_settings().celery
-    if celery.receive_from and not celery.durable_inbox:
-        from django_outbox.checks.durable_inbox import could_be_turned_on
-
-        if could_be_turned_on():
-            yield received_without_storing(celery.receive_from)
-
-
 def consumers_in_relay(alias: str) -> Info:
     return Info(
         f"The publisher {alias!r} calls consumers inside the relay, so they delay each other and share"
         " their retries. This keeps working, but we recommend the database transport.",
         hint="To move, follow docs/howto/local-publisher.md. Otherwise, silence this message.",
         id="django_outbox.I001",
-    )
-
-
-def received_without_storing(queues: Sequence[str]) -> Info:
-    return Info(
-        f"Tasks take the events of {', '.join(map(repr, queues))} straight from RabbitMQ, so they have"
-        " no order, pauses or limits. This keeps working, but we recommend DURABLE_INBOX.",
-        hint="To move, follow docs/howto/move-to-durable-inbox.md. Otherwise, silence this message.",
-        id="django_outbox.I003",
     )

@@ -35,7 +35,7 @@ def check_retry_schedules(**kwargs: Any) -> Iterator[CheckMessage]:
     settings = outbox_settings()
     timeout, retention = settings.consumers.consumer_timeout, settings.retention.processed
     for queue in queues:
-        if queue.name in settings.celery.stored_queues:
+        if queue.name in settings.celery.receive_from:
             continue  # Its retries wait in the database.
         readers = queue.readers(consumers)
         for consumer in readers:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 from uuid import UUID
 
-from django_outbox.conf import has_durable_inbox, has_receive_setting, outbox_settings
+from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.context import fitted
 from django_outbox.databases import outbox_alias
 from django_outbox.foundation.logs.safety import get_logger
@@ -24,13 +24,8 @@ UNKNOWN_SOURCE: Final = "(unknown)"
 
 
 def source_of(message: Message) -> str:
-    """Return the source whose sequences the message's is compared with.
-
-    An event gets the same one at a direct receiver as in the durable inbox, so a move keeps its cursor.
-    """
-    # Another service may have this project's SOURCE.
-    may_be_foreign = not message.is_own and has_receive_setting() and not has_durable_inbox()
-    if message.is_received or may_be_foreign or message.source != outbox_settings().source:
+    """Return the source whose sequences the message's is compared with."""
+    if message.is_received or message.source != outbox_settings().source:
         return fitted(message.source)
     return OWN_SOURCE
 
@@ -68,7 +63,7 @@ def log_stale(alias: str, consumer: str, dropped: Sequence[tuple[Message, int]])
 def _has_same_source(message: Message, others: set[UUID]) -> bool:
     """Return whether any of the other messages may have this one's source. Only the outbox knows that."""
     source = source_of(message)
-    if not others or not has_receive_setting():
+    if not others or not celery_app_path():
         return bool(others)
     rows = OutboxMessage.objects.using(outbox_alias()).filter(message_id__in=others)
     for message_id, stored in rows.values_list("message_id", "source"):

@@ -7,7 +7,6 @@ from django_outbox.brokers.celery.events.queues import add_consumer_queue
 from django_outbox.brokers.celery.task import ConsumerMixin, ConsumerTask
 from django_outbox.celery_workers.periodic import add_periodic_tasks
 from django_outbox.exceptions import PostponeConsumer, PostponeMessage, RejectMessage, RetryMessage
-lazy from django_outbox.celery_workers.events.receiver import install
 lazy from django_outbox.durable.calls.app import OutboxCelery, send_through_outbox
 lazy from django_outbox.durable.calls.keys import cancel_task, send_with_key
 lazy from django_outbox.durable.calls.task_classes import OutboxTask
@@ -24,7 +23,6 @@ __all__ = [
     "add_consumer_queue",
     "add_periodic_tasks",
     "cancel_task",
-    "install",
     "send_through_outbox",
     "send_with_key",
 ]

@@ -383,14 +383,6 @@ class Database(Transactions):
             cursor.execute(_IS_PROCESSED.format(table=self.inbox_table), (consumer, message_id.hex))
             return cursor.fetchone() is not None
 
-    def has_committed_implicitly(self, consumer: str, message_id: UUID) -> bool:
-        """Return whether another connection finds the inbox row of the message that is being handled.
-
-        This proves less than ``has_inbox_row()``, but leaves the transaction open. Only MySQL and MariaDB
-        are asked. Behind PgBouncer, the second connection could wait for the first.
-        """
-        return False
-
     def prepare_inbox(self, *, is_on: bool) -> None:
         """Turn the use of a prepared statement for the inbox's INSERT on or off, for this thread.
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import cached_property
 from hashlib import blake2b
@@ -28,7 +28,6 @@ from django_outbox.databases.claims import Dialect, Fragment, Lease
 from django_outbox.databases.clock import MYSQL_NOW as NOW
 from django_outbox.databases.clock import as_stored
 from django_outbox.databases.columns import exact_collation
-from django_outbox.databases.connecting import own_connection
 from django_outbox.databases.errors import (
     is_duplicate_key,
     is_inaccessible_table,
@@ -417,17 +416,6 @@ class MySQL(Database):
             if not is_unknown_savepoint(error):
                 raise
             raise EffectUndone(self.alias) from None
-
-    def has_committed_implicitly(self, consumer: str, message_id: UUID) -> bool:
-        sql = f"SELECT 1 FROM {self.inbox_table} WHERE consumer = %s AND message_id = %s"
-        with (
-            suppress(Error),
-            closing(own_connection(self.alias)) as other,
-            other.cursor() as cursor,
-        ):
-            cursor.execute(sql, [consumer, message_id.hex])
-            return cursor.fetchone() is not None
-        return False
 
     def _unlock_tables(self) -> None:
         with self.connection.cursor() as cursor:

@@ -15,7 +15,7 @@ from django.utils.module_loading import import_string
 
 from django_outbox.conf import DATABASE_PUBLISHER, OutboxSettings, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers
-from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases import database_for, outbox_alias, supports_deliveries
 from django_outbox.databases.features import uses_sql
 from django_outbox.deliveries.own_events import declared_routes
 from django_outbox.deliveries.renames import refuse_renamed
@@ -56,9 +56,10 @@ def delivering_publishers(settings: OutboxSettings) -> list[str]:
 
 
 def uses_deliveries(settings: OutboxSettings) -> bool:
-    """Return whether a publisher or the durable inbox creates deliveries, or a route names several publishers."""
+    """Return whether a publisher or a Celery worker creates deliveries, or a route names several publishers."""
     has_several = any(route.other_publishers for route in settings.routes.routes)
-    return has_several or settings.celery.durable_inbox or bool(delivering_publishers(settings))
+    has_tasks = bool(settings.celery.app) and supports_deliveries()
+    return has_several or has_tasks or bool(delivering_publishers(settings))
 
 
 def misses_a_subscriber(message: OutboxMessage, using: str) -> bool:
@@ -91,12 +92,12 @@ def routed_consumers() -> list[Consumer]:
     """Return the declared consumers that get deliveries, from the database publisher or the durable inbox."""
     settings = outbox_settings()
     aliases = database_publishers()
-    if not (aliases or settings.celery.durable_inbox):
+    if not (aliases or settings.celery.receive_from):
         return []
     rules = declared_routes().topics_of(aliases).rules
 
     def gets_deliveries(consumer: Consumer) -> bool:
-        if settings.celery.durable_inbox and not consumer.runs_tasks:
+        if settings.celery.receive_from and not consumer.runs_tasks:
             return True
         return any(_is_selected(pattern, rules) for pattern in consumer.patterns)
 

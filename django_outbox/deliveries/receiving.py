@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -269,7 +270,9 @@ def _rows_for(
         loaded = _as_loaded(message, row_id)
         if earlier := stored.get(row_id) or _own_event(message, stored):
             require_duplicate(message, earlier)
-        if row_id not in stored:
+        if earlier and not earlier.is_received and arrival.consumer and _keeps_published():
+            loaded = earlier  # The project has sent it to its own task, so it needs no second row.
+        elif row_id not in stored:
             stored[row_id] = loaded
             rows.events.append(_columns_of(arrival, row_id))
         elif not arrival.consumer:
@@ -335,6 +338,10 @@ class _Destinations:
             [stored] = store_destinations(kind, {name: ()}, using=self._alias)
             self._ids[kind][name] = stored.id
         return self._ids[kind][name]
+
+
+def _keeps_published() -> bool:
+    return outbox_settings().retention.published != timedelta(0)
 
 
 def _drops_unhandled(topic: str) -> bool:

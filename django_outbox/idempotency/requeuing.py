@@ -13,14 +13,18 @@ from uuid import UUID
 from django_outbox.databases import is_secondary, outbox_alias, serving
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.exceptions import OutboxError
-from django_outbox.foundation.orm.tables import has_table
 from django_outbox.foundation.orm.tenancy import configured
-from django_outbox.models import ExternalCall, StoredDeadLetter
+from django_outbox.models import ExternalCall
 from django_outbox.operations.dead_letters.actions import SearchableStore
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
-from django_outbox.operations.dead_letters.queues import IN_TABLE, ON_BROKER, dead_letter_queues
+from django_outbox.operations.dead_letters.queues import (
+    IN_TABLE,
+    ON_BROKER,
+    celery_keys,
+    dead_letter_queues,
+)
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
-from django_outbox.operations.dead_letters.table import DeadLetterTable, redis_queues
+from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.operations.messages.forgotten import Include
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.publishers.registry import all_brokers
@@ -122,11 +126,9 @@ def _queues_of(consumer: str, shown: Sequence[str]) -> Iterator[str]:
         if broker.is_configured
         for queue in broker.queues()
     }
-    alias = outbox_alias()
-    stored = redis_queues(alias) if has_table(StoredDeadLetter, alias) else ()
     readers = {
         name: declared.get((each.alias, each.name), ())
-        for name, each in dead_letter_queues(stored).items()
+        for name, each in dead_letter_queues(celery_keys(outbox_alias())).items()
     }
     # A queue that names no consumers can be read by any.
     own = {name for name, names in readers.items() if consumer in names} or {

@@ -61,8 +61,8 @@ def states_of(given: str, aliases: Sequence[str]) -> tuple[list[dict[str, Any]],
         return states_of(str(full_ids([given])[0]), aliases)
     raise CommandError(
         f"No message has the id {given!r} in the outbox of {', '.join(aliases)}. It may have been"
-        " pruned, or may belong to another service or tenant. Without DURABLE_INBOX, received"
-        " events are not stored, but outbox_dead_letters lists those that have failed."
+        " pruned, or may belong to another service or tenant. An event that could not be stored,"
+        " or that has failed in a broker's queue, is listed by outbox_dead_letters."
     )
 
 

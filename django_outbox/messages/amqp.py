@@ -62,11 +62,6 @@ _OWN_PREFIXES: Final = (*(prefix.lower() for prefix in PREFIXES), OWN_PREFIX)
 MOVED_PREFIX: Final = "outbox-header-"
 #: The header ``task`` of a CloudEvent that Celery could misread. No worker has such a task.
 NO_TASK: Final = "django_outbox.CloudEvent.needs_DURABLE_INBOX"
-#: Why a Celery worker rejects a CloudEvent.
-NEEDS_DURABLE_INBOX: Final = (
-    "it is a CloudEvent, which a Celery worker reads only with OUTBOX['CELERY']['DURABLE_INBOX']."
-    " Turn that on, and then requeue it"
-)
 #: The headers that Celery acts on before it looks for the task.
 _READ_BY_CELERY: Final = frozenset({"task", "compression"})
 

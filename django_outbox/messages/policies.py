@@ -118,17 +118,12 @@ class CelerySettings:
     receive_from: tuple[str, ...] = ()
     """The queues of the app's broker from which its workers take events."""
     durable_inbox: bool = False
-    """Whether the events from those queues are stored, and then handled as deliveries."""
+    """Whether a broker is refused if it cannot keep the order of those queues."""
 
     @property
     def plain_queues(self) -> list[str]:
         """The queues that ``SEND_TO`` gives a list, and that therefore get plain CloudEvents."""
         return [queue for queue, entry in self.send_to.items() if isinstance(entry, tuple)]
-
-    @property
-    def stored_queues(self) -> tuple[str, ...]:
-        """The queues whose events the durable inbox stores."""
-        return self.receive_from if self.durable_inbox else ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from uuid import UUID
 
 from django.db.models import Q, QuerySet
 
-from django_outbox.conf import has_receive_setting, outbox_settings
+from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.consumers.inbox import InboxCache, inbox_alias, inbox_for, remembered
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import outbox_alias
@@ -147,7 +147,7 @@ def unneeded_among(
     rows: QuerySet[Any], outboxes: Iterable[str], doomed: Sequence[QuerySet[Any]] = ()
 ) -> list[Any]:
     """Return the primary keys of the inbox rows or external requests whose message is not ``still_stored()``."""
-    if rows.model is ProcessedMessage and has_receive_setting():
+    if rows.model is ProcessedMessage and celery_app_path():
         ids = _with_spare_ids(rows)
     else:
         ids = {pk: {message_id} for pk, message_id in rows.values_list("pk", "message_id")}

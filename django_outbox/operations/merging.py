@@ -15,7 +15,7 @@ from uuid import UUID
 
 from django.db.models import Exists, OuterRef, Q, QuerySet
 
-from django_outbox.conf import has_receive_setting
+from django_outbox.conf import celery_app_path
 from django_outbox.consumers.inbox import inbox_alias, inbox_name
 from django_outbox.consumers.registry import (
     REACTION_SUFFIX,
@@ -205,7 +205,7 @@ def rename(source: Stored, name: str) -> None:
     names = _names(former, name)
     for old, new in names.items():
         _move_inboxes(old, new)
-    if has_receive_setting():
+    if celery_app_path():
         named = OutboxMessage.objects.using(alias).filter(named_consumer=former)
         _update(named, named_consumer=name)
     with store_for(alias).database.transaction():
@@ -310,7 +310,7 @@ def _remove_source(source: Stored, target: Stored) -> int:
     database = store_for(alias).database
     is_repeated = _is_in(target.deliveries, "message_id")
     _delete_repeated(source.deliveries, target)
-    if has_receive_setting():
+    if celery_app_path():
         named = OutboxMessage.objects.using(alias).filter(named_consumer=name)
         _update(named, named_consumer=target.destination.name)
 

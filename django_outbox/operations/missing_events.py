@@ -19,7 +19,7 @@ def missing_events(alias: str) -> dict[str, list[Loss]]:
     """Return the losses of each stored queue."""
     return {
         queue: merged(it for seen in rows_with_gaps(queue, alias).values() for it in seen.losses)
-        for queue in outbox_settings().celery.stored_queues
+        for queue in outbox_settings().celery.receive_from
     }
 
 

@@ -37,8 +37,7 @@ def broker_queues() -> list[ConsumedQueue]:
 
 def is_received(topic: str) -> bool:
     """Return whether a consumer would get the topic from the durable inbox, for which it needs no route."""
-    has_inbox = outbox_settings().celery.durable_inbox
-    return has_inbox and not registry_problems() and bool(consumers_for(topic))
+    return has_receive_setting() and not registry_problems() and bool(consumers_for(topic))
 
 
 def queues_of(topic: str) -> list[ConsumedQueue]:
@@ -60,12 +59,6 @@ def task_consumers() -> dict[str, Consumer]:
         with suppress(Exception):
             found |= {task.name: task.outbox_consumer for task in consumer_tasks(path)}
     return found
-
-
-def finishing_consumer(name: str) -> Consumer | None:
-    """Return the consumer of a task without topics, which handles stored events even without ``DURABLE_INBOX``."""
-    tasks = task_consumers() if has_receive_setting() else {}
-    return next((each for each in tasks.values() if each.name == name), None)
 
 
 def called_tasks(topic: str) -> Iterator[Consumer]:
@@ -147,14 +140,13 @@ def may_come_without_delivery(consumer: Consumer, pattern: str) -> bool:
     settings = outbox_settings()
     for route in routes_of(pattern):
         for alias in route.publishers if route.kind in EVENT_KINDS else ():
-            tasks = settings.publishers[alias].options.get("TASKS")
-            is_called = isinstance(tasks, Mapping) and consumer.task_name in tasks.values()
-            if is_called or is_local(alias) or is_own_transport(alias):
+            if is_local(alias) or is_own_transport(alias):
                 return True
     return any(
         overlap(key, pattern)
         for queue in broker_queues()
-        if queue.name not in settings.celery.stored_queues and queue.readers([consumer])
+        if queue.name not in settings.celery.receive_from and queue.readers([consumer])
+        if queue.consumers or not consumer.is_celery_task  # Otherwise, Celery's workers read it.
         for key in queue.patterns or ["#"]  # The bindings may be made outside the settings.
     )
 

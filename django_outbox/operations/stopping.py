@@ -21,7 +21,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_outbox.causes import Cause
 from django_outbox.consumers.inbox import inbox_alias, inbox_for, inbox_name
-from django_outbox.consumers.registry import Mode, consumer_named, is_registered
+from django_outbox.consumers.registry import Mode, consumer_named
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.errors import is_locked_file
 from django_outbox.deliveries.destinations import has_deliveries
@@ -33,7 +33,6 @@ from django_outbox.messages.task_kinds import task_kind
 from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, OutboxMessage, Status
 from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.messages.story import as_received
-from django_outbox.operations.receivers import finishing_consumer
 from django_outbox.operations.selected.ids import full_id
 from django_outbox.tenants import TENANT_HEADER, in_tenant_of, sharing_tenant, unscoped
 
@@ -199,7 +198,7 @@ def _outcome_of_handler(delivery: Delivery) -> StopOutcome:
         .latest("id")
     )
     name = delivery.destination.name
-    declared = (None if is_registered(name) else finishing_consumer(name)) or consumer_named(name)
+    declared = consumer_named(name)
     message = unscoped(as_received(row))
     with in_tenant_of(message):  # A worker may have died between the commit and marking it as done.
         if inbox_for(inbox_alias(declared), declared.mode).contains(inbox_name(declared), message):

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from django.utils.translation import ngettext
 
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.registry import MAX_NAME, Consumer, with_reactions
+from django_outbox.consumers.registry import MAX_NAME, Consumer, all_consumers, with_reactions
 from django_outbox.context import fitted
 from django_outbox.databases import database_for
 from django_outbox.deliveries.destinations import routed_consumers, store_destinations
@@ -89,7 +89,10 @@ def compared(destination: Destination) -> Stored:
         return Stored(destination, destination.name in outbox_settings().routes.publishers, ())
     if destination.kind == DestinationKind.UNHANDLED:
         return Stored(destination, destination.name in _stored_queues(), ())
-    consumers = with_reactions(routed_consumers())
+    tasks = [
+        each for each in all_consumers() if each.is_celery_task
+    ]  # A message can name any task.
+    consumers = with_reactions([*routed_consumers(), *tasks])
     declared = next((each for each in consumers if each.name == destination.name), None)
     wanted = declared.patterns if declared else ()
     undeclared = tuple(each for each in destination.patterns if each not in wanted)
@@ -97,7 +100,7 @@ def compared(destination: Destination) -> Stored:
 
 
 def _stored_queues() -> set[str]:
-    if not outbox_settings().celery.durable_inbox:
+    if not outbox_settings().celery.receive_from:
         return set()
     from django_outbox.brokers.celery.events.queues import stored_queue_names
 

@@ -14,7 +14,7 @@ from django.db.models import Model, Q, QuerySet
 from django.db.models.signals import post_delete, pre_save
 
 from django_outbox.causes import Cause
-from django_outbox.conf import has_receive_setting
+from django_outbox.conf import celery_app_path
 from django_outbox.consumers.inbox import inbox_alias, inbox_name_in
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.context import current_context, fitted
@@ -154,7 +154,7 @@ def _retire_keys(name: str) -> int:
 
 def _date_received(alias: str, name: str, *, is_own: bool = False) -> None:
     """Give the tenant's received events a time if they have none, so that no successor handles them."""
-    if not has_receive_setting():
+    if not celery_app_path():
         return
     messages = OutboxMessage.objects.using(alias)
     now = read_clock(alias).isoformat()

@@ -190,7 +190,7 @@ def store_many(
 
 def _refuse_received_ids(database: Database, duplicates: Sequence[NewMessage]) -> None:
     """Raise ``DuplicateMessageId`` if a received event has one of the ids, because that is another event."""
-    if not outbox_settings().celery.receive_from:
+    if not outbox_settings().celery.app:
         return
     topics = {row.message_id: row.topic for row in duplicates}
     received = OutboxMessage.objects.using(database.alias).filter(kind=Kind.RECEIVED)

@@ -229,7 +229,7 @@ class Outbox:
         :param options: The keyword arguments of ``make_message()``. The default ``source`` is
             ``"/another-service"``.
         :returns: The message as it has arrived, with its personal fields encrypted.
-        :raises ImproperlyConfiguredOutbox: If ``DURABLE_INBOX`` is off.
+        :raises ImproperlyConfiguredOutbox: If ``RECEIVE_FROM`` is not set.
         :raises LookupError: If the app has no such consumer task, or no outbox can store the event.
         :raises MalformedMessage: If a worker would make the event a dead letter instead of storing it.
         :raises TypeError: If you pass a payload or options with a ``Message``.

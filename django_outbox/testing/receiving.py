@@ -9,7 +9,7 @@ from uuid import UUID
 
 from django.db.models import QuerySet
 
-from django_outbox.conf import has_durable_inbox, outbox_settings
+from django_outbox.conf import has_receive_setting, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow
@@ -30,13 +30,13 @@ from django_outbox.testing.simulation import Recorder
 def store_received(message: Message, task: str) -> None:
     """Store the event as a reader does. With ``task``, it has arrived in a Celery message."""
     __tracebackhide__ = True
-    if not has_durable_inbox():
+    if not has_receive_setting():
         raise ImproperlyConfiguredOutbox(
-            "receive() needs OUTBOX['CELERY']['DURABLE_INBOX']. To test a receiver without it, pass"
+            "receive() needs OUTBOX['CELERY']['RECEIVE_FROM']. To test a receiver without it, pass"
             " make_message(…, source=…) to the task or to process_once()."
         )
     refuse_unstorable(message)
-    queue = outbox_settings().celery.stored_queues[0]
+    queue = outbox_settings().celery.receive_from[0]
     arrival = Arrival(message, queue, _consumer_of(task) if task else "")
     outbox = outbox_for_tenant(tenant_of(message))
     if outbox is None:
@@ -61,7 +61,7 @@ def _consumer_of(task: str) -> str:
 
 def has_received() -> bool:
     """Return whether the durable inbox has stored an event in the current outbox."""
-    return has_durable_inbox() and _received().exists()
+    return has_receive_setting() and _received().exists()
 
 
 def prepare_received(recorder: Recorder) -> None:

@@ -62,3 +62,9 @@ def still_to_wait(headers: Mapping[str, Any]) -> timedelta:
     if isinstance(left, int) and 0 < left < 2**53:
         return timedelta(milliseconds=left)
     return _NO_WAIT
+
+
+def first_routing_key(received: Any) -> str:
+    """Return the routing key with which a message from RabbitMQ was originally published."""
+    key = received.headers.get(ROUTING_KEY)
+    return key if isinstance(key, str) and key else str(received.routing_key)

@@ -106,8 +106,8 @@ class ConsumedQueue:
         )
 
 
-def named_consumers(names: Sequence[str]) -> tuple[Consumer, ...]:
-    """Return the consumers with these names, or all consumers if ``names`` is empty.
+def named_consumers(names: Sequence[str], tasks: Sequence[Consumer] = ()) -> tuple[Consumer, ...]:
+    """Return the consumers with these names, or else all that are no Celery tasks, and these ``tasks``.
 
     Raise ``UnknownConsumer`` for an unknown name, and ``ImproperlyConfiguredOutbox`` if the project
     has no consumer.
@@ -116,6 +116,7 @@ def named_consumers(names: Sequence[str]) -> tuple[Consumer, ...]:
         consumers = [consumer_named(name) for name in dict.fromkeys(names)]
     else:
         consumers = [consumer for consumer in all_consumers() if not consumer.is_celery_task]
+        consumers += tasks
     if not consumers:
         raise ImproperlyConfiguredOutbox(
             "No consumer is declared. Use @consumer in the consumers.py module of an installed app."
@@ -135,7 +136,10 @@ def consumers_of(
         raise ImproperlyConfiguredOutbox(
             f"No queue was given. Use --queue to name one of the queues in {where}['QUEUES']."
         )
-    consumers = named_consumers(names)
+    listed = [consumer_named(name) for queue in queues for name in queue.consumers]
+    # A Celery task reads a queue only if the queue or the command names it.
+    tasks = [] if names else [consumer for consumer in listed if consumer.is_celery_task]
+    consumers = named_consumers(names, tasks)
     readers: dict[str, Consumer] = {}
     for queue in queues:
         found = queue.readers(consumers)

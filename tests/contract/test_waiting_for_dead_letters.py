@@ -11,7 +11,7 @@ from django.utils.encoding import force_bytes
 from django_outbox.brokers.celery.events.format import to_celery
 from django_outbox.brokers.rabbitmq.frames import encoded_properties, parse_properties
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
-from django_outbox.celery_workers.events.arrivals import outline_of
+from django_outbox.brokers.celery.events.arrivals import outline_of
 from django_outbox.celery_workers.events.intake import Intake
 from django_outbox.consumers import consumer
 from django_outbox.databases.outboxes import outbox_for_tenant

@@ -12,7 +12,7 @@ from django.db import transaction
 from django_outbox import enqueue
 from django_outbox.brokers.rabbitmq.frames import encoded_properties, parse_properties
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
-from django_outbox.celery_workers.events.arrivals import arrival_of
+from django_outbox.brokers.celery.events.arrivals import arrival_of
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.receiving import DurableInbox

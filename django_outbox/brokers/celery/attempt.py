@@ -40,7 +40,6 @@ from django_outbox.brokers.celery.hooks import (
     reason_of,
 )
 from django_outbox.brokers.celery.log import logger
-from django_outbox.brokers.celery.state import is_from_broker
 from django_outbox.consumers.attempt import Attempt, report_failure
 from django_outbox.consumers.inbox import (
     failure_of,
@@ -60,8 +59,6 @@ from django_outbox.consumers.policy import (
     Result,
     RetryLater,
 )
-from django_outbox.consumers.registry import Mode
-from django_outbox.databases import database_for
 from django_outbox.databases.features import uses_sql
 from django_outbox.exceptions import PostponeMessage, RejectMessage, RetryMessage, TimeLimitExceeded
 from django_outbox.foundation.logs import forget_frames
@@ -82,9 +79,6 @@ class CeleryAttempt(Attempt):
 
     ``call`` is the ``__call__`` method through which the attempt reaches the task's ``run``.
     """
-
-    sends_retries = True
-    """Whether ``self.retry()`` sends a new message to the broker."""
 
     def __init__(self, task: Any, call: Callable[[Message], object], *args: Any) -> None:
         super().__init__(*args)
@@ -207,17 +201,6 @@ class CeleryAttempt(Attempt):
             inbox = inbox_for(inbox_alias(self.consumer), self.consumer.mode)
             return inbox.contains(inbox_name(self.consumer), self._identified)
 
-    def has_committed_early(self) -> bool:
-        """Return whether others already see the running handler's inbox row, before a retry is sent.
-
-        A message cannot be taken back, and would repeat what the handler has committed.
-        """
-        is_sent = self.sends_retries and is_from_broker(self._task.request)
-        if not (is_sent and self.is_in_handler) or self.consumer.mode is Mode.SEEN:
-            return False
-        database = database_for(inbox_alias(self.consumer))
-        return database.has_committed_implicitly(inbox_name(self.consumer), self._identified.id)
-
     def fail(self, error: BaseException) -> Failed:
         """Classify and report the exception that has ended the attempt."""
         failed = failure_of(error, inbox_alias(self.consumer))
@@ -271,13 +254,11 @@ def open_transactions() -> int:
 
 
 class EventAttempt(CeleryAttempt):
-    """An attempt for an event that no Celery message carries, such as a delivery.
+    """An attempt for a delivery, or for another event that no call of the task carries.
 
     It does what Celery does for a task message: it provides ``self.request``, and calls the task's
     ``__call__`` and its hooks.
     """
-
-    sends_retries = False
 
     def __init__(self, task: Any, *args: Any) -> None:
         super().__init__(task, partial(_own_call(type(task)), task), *args)
@@ -398,12 +379,7 @@ def _own_call(task_class: Any) -> Any:
     Such a tool would report the handler's exception with its text, which may contain personal data.
     """
     wrapped = getattr(task_class.__call__, "__wrapped__", None)
-    is_inherited = wrapped and any(
-        vars(base).get("__call__") is wrapped for base in task_class.__mro__
-    )
-    if is_inherited or hasattr(wrapped, "outbox_guard"):
-        return wrapped
-    return task_class.__call__
+    return wrapped if wrapped is task_class.outbox_call else task_class.__call__
 
 
 @cache

@@ -214,20 +214,6 @@ def amqp_tls_context(options: dict[str, Any]) -> ssl.SSLContext:
     return context
 
 
-def visibility_timeout(connection: Any) -> float:
-    """Return the seconds after which the broker redelivers an unacknowledged message, or 0.
-
-    Zero means that the broker has no such timeout.
-    """
-    channel = connection.transport.Channel
-    candidates = (
-        connection.transport_options.get("visibility_timeout"),
-        getattr(channel, "visibility_timeout", None),  # Redis
-        getattr(channel, "default_visibility_timeout", None),  # SQS and others
-    )
-    return next((each for each in candidates if isinstance(each, int | float) and each), 0)
-
-
 @needs(REDIS_AND_SQS)
 def redis_client(channel: Any) -> tuple[Any, str]:
     """Return a Redis client that uses the channel's connections, and the prefix of the app's keys.
@@ -287,15 +273,6 @@ def is_pool_process() -> bool:
 
     untyped: Any = log
     return untyped.current_process_index() is not None
-
-
-@needs(WORKER_STATE, otherwise=lambda: False)
-def is_terminating() -> bool:
-    """Return whether the worker was told to shut down without waiting for its tasks."""
-    from celery.worker import state
-
-    untyped: Any = state
-    return bool(untyped.should_terminate)
 
 
 @needs(WORKER_STATE, otherwise=lambda: False)
@@ -359,12 +336,6 @@ def connection_errors(consumer: Any) -> tuple[type[Exception], ...]:
     return tuple(consumer.connection_errors)
 
 
-@needs(WORKER_STATE, otherwise=skip)
-def copy_prefetch_multiplier(consumer: Any) -> None:
-    """Copy the worker's ``--prefetch-multiplier`` into the app's settings, which Celery does not do."""
-    consumer.app.conf.worker_prefetch_multiplier = consumer.prefetch_multiplier
-
-
 @needs(RATE_LIMITS, otherwise=lambda *_: False)
 def has_rate_limit(consumer: Any, name: str) -> bool:
     """Return whether the worker limits the rate of the task."""
@@ -383,18 +354,6 @@ def drop_rate_limited(consumer: Any, name: str, called: str) -> None:
 def knows_task(consumer: Any, name: str) -> bool:
     """Return whether the worker can run the task."""
     return name in consumer.strategies
-
-
-class IgnoresStoredSuccess:
-    """A ``Request`` mixin that makes Celery redeliver a task whose pool process died.
-
-    Without it, Celery 5.7 acknowledges the message if the result backend has a success under the
-    same task id, although that result may belong to another task.
-    """
-
-    def _success_was_stored(self) -> bool:
-        """Return False, so that Celery 5.7 does not acknowledge the message of a dead process."""
-        return False
 
 
 def _copy(items: Iterable[Any]) -> list[Any]:

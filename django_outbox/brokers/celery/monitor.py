@@ -14,12 +14,7 @@ from celery.app.utils import find_app
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.connecting import connect
 from django_outbox.brokers.celery.events.publisher import configured_publishers
-from django_outbox.brokers.celery.events.queues import added
-from django_outbox.brokers.celery.events.redis_dead_letters import (
-    dead_letter_queue_of,
-    keeps_dead_letters,
-    queue_of_delivery,
-)
+from django_outbox.brokers.celery.events.queues import added, queue_of_delivery
 from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.foundation.logs import class_name
@@ -92,11 +87,9 @@ class CeleryMonitor:
     def __init__(self, app: Any, names: list[str], unread: Collection[str] = ()) -> None:
         self._app = app
         self._connection: Any = None
-        has_lists = keeps_dead_letters(app)
         self.queues = [
             QueueDepth(
                 name,
-                dead_letter_queue_of(name) if has_lists else "",
                 attached=0 if name in unread else None,
             )
             for name in names
@@ -130,7 +123,6 @@ class CeleryMonitor:
         if self._connection.transport.driver_type != "redis":
             return [self._depth(each) for each in self.queues]
         channel = self._connection.default_channel
-        client, prefix = compat.redis_client(channel)
         unacknowledged = Counter(
             queue_of_delivery(self._app, message["properties"]["delivery_info"])
             for message in compat.unacknowledged_on_redis(channel, time() - _HELD_LONG, _MOST_HELD)
@@ -140,9 +132,6 @@ class CeleryMonitor:
             replace(
                 each,
                 backlog=compat.queue_length(self._connection, each.name),
-                dead=client.llen(prefix + each.dead_letter_queue)
-                if each.dead_letter_queue
-                else None,
                 unacknowledged=unacknowledged[each.name],
             )
             for each in self.queues

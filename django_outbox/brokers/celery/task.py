@@ -1,10 +1,8 @@
 """``ConsumerMixin`` and ``ConsumerTask``, which make a Celery task a consumer.
 
-A consumer task gets its events in one of two ways:
-
-- With ``OUTBOX["CELERY"]["APP"]``, a worker claims the task's deliveries. ``for_deliveries`` describes
-  the task as a ``Consumer``, and ``EventAttempt`` in attempt.py calls it.
-- A Celery message can carry the event, as with ``CeleryPublisher``. That is in task_message.py.
+A worker calls a consumer task for its deliveries. ``for_deliveries`` describes the task as a ``Consumer``, and
+``EventAttempt`` in attempt.py calls it. If a Celery message carries the event, the worker's main process first
+stores it (celery_workers/events/calls.py). Only eager and direct calls run at once (eager.py).
 
 A project's ``celery.py`` may import this module before Django is set up, so code that needs models is
 imported where it is used.
@@ -19,19 +17,21 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, ClassVar, Final, cast, get_args, get_type_hints
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, cast, get_args, get_type_hints
 
 from celery import Celery, Task, current_app
 from celery.app.task import Context
 from celery.app.utils import find_app
-from celery.exceptions import Ignore, MaxRetriesExceededError, Reject, Retry
+from celery.exceptions import Ignore, MaxRetriesExceededError, Retry
+from celery.result import AsyncResult
 from celery.utils.time import maybe_make_aware
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.hooks import ending_of, guard_hooks, in_context_of, reason_of
+from django_outbox.brokers.celery.events.format import ARGS_REPR, KWARGS_REPR
+from django_outbox.brokers.celery.events.options import LATER_STEPS
 from django_outbox.brokers.celery.state import attempt_number
 from django_outbox.causes import Cause
-from django_outbox.conf import celery_app_path, has_durable_inbox, outbox_settings
+from django_outbox.conf import outbox_settings
 from django_outbox.consumers.options import AttemptOptions, Exceptions, takes_arguments
 from django_outbox.consumers.registry import Consumer, EarlyReturn, Handler, Mode, read_topics
 from django_outbox.consumers.retry_schedules import Schedule, read_schedule
@@ -52,17 +52,8 @@ if TYPE_CHECKING:
 
 #: Stands for the event if the task was called without a positional argument.
 NO_ARGUMENT: Final = object()
-
-#: The task options that must not be changed, each with its required value and the risk of changing
-#: it.
-_SAFE_OPTIONS = {
-    "acks_late": (True, "the message would be acknowledged before its effect is committed"),
-    "reject_on_worker_lost": (True, "the message of a killed process would be acknowledged"),
-    "acks_on_failure": (False, "a message whose handler raises would be acknowledged"),
-    "acks_on_timeout": (False, "a message whose task exceeds its time limit would be acknowledged"),
-    "acks_on_failure_or_timeout": (False, "a message that fails would be acknowledged"),
-    "retry_on_worker_lost": (False, "a message that crashes its process would be retried forever"),
-}
+#: Given as an import path, so that only workers import it.
+_STRATEGY: Final = "django_outbox.celery_workers.events.calls:storing_strategy"
 
 
 class _NoRetriesLeft(RejectMessage, MaxRetriesExceededError):
@@ -75,20 +66,27 @@ class _Replaced(EarlyReturn, Ignore):
     """Ends a handler that has called ``self.replace()``."""
 
 
+class _NoResult(AsyncResult):  # type: ignore[type-arg] # generic in the stubs only
+    """The result of a call of a consumer task, which would otherwise be waited for forever."""
+
+    def get(self, *args: Any, **kwargs: Any) -> NoReturn:
+        raise ImproperlyConfiguredOutbox(
+            "A consumer task has no result, because its event is stored and handled later. Read what"
+            " its handler writes instead, or run it at once with apply()."
+        )
+
+    wait = get
+
+
 class ConsumerMixin:
     """Makes a Celery task class a consumer, as in ``class BookInvoice(ConsumerMixin, Task)``.
 
-    ``run(self, message)`` is the handler. Its return value is ignored, and the task's result is
-    ``"handled"``, ``"duplicate"`` or ``"stale"``.
+    ``run(self, message)`` is the handler. Its return value is ignored. The result of an eager or
+    direct call is ``"handled"``, ``"duplicate"`` or ``"stale"``, and other calls have none.
 
     ``self.retry``, ``autoretry_for`` and time limits work as in any task. In the default ``mode``,
     they roll back the handler's transaction. Raise ``RejectMessage`` to dead-letter the message,
     ``RetryMessage`` to choose the delay of a retry, or ``PostponeMessage`` to count no attempt.
-
-    If the task takes an event straight from the broker, its hooks and a ``__call__`` that overrides
-    the mixin's get the CloudEvent as a dict in ``args[0]``. The ``__call__`` of a base class that comes
-    after the mixin gets the ``Message``. After a crash, the exception is then ``None`` in ``on_retry``
-    and a ``RejectMessage`` in ``on_failure``. It is also ``None`` after ``self.retry()`` without ``exc``.
 
     You can also pass the attributes to the decorator: ``@shared_task(base=ConsumerTask,
     topics=[…])``.
@@ -102,24 +100,19 @@ class ConsumerMixin:
     default_retry_delay: Any
     time_limit: Any
 
-    # Given as an import path, so that only workers import the class.
-    Request: ClassVar[Any] = "django_outbox.celery_workers.events.worker:ConsumerRequest"
-    #: A dead-lettered message ends with this exception, which Celery logs without a traceback.
+    outbox_call: ClassVar[Any]
+    """The class's ``__call__``, before a tool such as Sentry has wrapped it."""
+
+    Strategy: ClassVar[Any] = _STRATEGY
+    #: An eager call ends with this exception if its event is rejected. Celery logs it without a traceback.
     throws = (RejectMessage,)
-    acks_late = True
-    reject_on_worker_lost = True
-    acks_on_failure = False
-    acks_on_timeout = False
-    #: Celery versions before 5.7 use this option instead of ``acks_on_failure`` and
-    #: ``acks_on_timeout``.
-    acks_on_failure_or_timeout = False
-    retry_on_worker_lost = False
+    ignore_result = True
 
     #: The name under which the inbox records processed messages. It defaults to the task's name.
     #: Keep it unchanged when you move or rename the task.
     consumer_name: str = ""
     #: The topic patterns that the task handles. With ``OUTBOX["CELERY"]["APP"]``, the task gets every
-    #: such event. If it is empty, the task handles whatever a ``CeleryPublisher`` sends it.
+    #: such event. It also gets the events that name it, as those of a ``CeleryPublisher`` do.
     #: If it names event classes instead, ``message.event`` is an instance of one of them.
     topics: Sequence[str | type[Any]] = ()
     mode: Mode | str = Mode.TRANSACTIONAL
@@ -138,10 +131,10 @@ class ConsumerMixin:
     #: ``@consumer``. It comes before ``autoretry_for`` and ``self.retry(exc=…)``.
     outage_on: Exceptions | None = None
     #: A function or method that is called with the message and its ``Cause`` each time a message
-    #: becomes a dead letter. It needs ``topics`` and ``OUTBOX["CELERY"]["APP"]``.
+    #: becomes a dead letter.
     on_give_up: Any = None
     #: How many calls may run at once and how often one may start, in all workers together, like the
-    #: options of ``@consumer``. They need ``topics`` and ``OUTBOX["CELERY"]["APP"]``.
+    #: options of ``@consumer``.
     max_concurrency: int | None = None
     max_rate: str | float | None = None
     #: The database alias for the inbox row and the transaction. If None, the routers choose it.
@@ -150,12 +143,11 @@ class ConsumerMixin:
     def __call__(self, argument: object = NO_ARGUMENT, *args: Any, **kwargs: Any) -> str:
         """Run the handler for the event, unless the inbox shows that it was already processed.
 
-        :param argument: The CloudEvent from the task message. Tests can pass a ``Message`` instead,
+        :param argument: A CloudEvent or a payload. Tests can pass a ``Message`` instead,
             which is tried only once, and any exception from the handler is then raised unchanged.
         :returns: ``"handled"``, ``"duplicate"`` or ``"stale"`` (skipped because of ``drop_stale``).
         :raises celery.exceptions.Retry: If the message will be tried again later.
-        :raises RejectMessage: If the message is dead-lettered. If the task was called directly or
-            eagerly, the handler's own exception is raised instead.
+        :raises Exception: The handler's own exception, if the message will not be tried again.
         """
         if isinstance(argument, Message):
             running = getattr(self.request, "outbox_attempt", None)
@@ -163,12 +155,30 @@ class ConsumerMixin:
                 return self._new_attempt(argument).process_directly().name.lower()
             parent: Any = super()  # An EventAttempt has called the task, so go on to run().
             return cast("str", parent.__call__(argument, *args, **kwargs))
-        from django_outbox.brokers.celery.events.task_message import TaskMessage
+        from django_outbox.brokers.celery.eager import run_at_once
 
         if argument is not NO_ARGUMENT:
             args = (argument, *args)
-        message = TaskMessage(self, self._new_attempt)
-        return in_context_of(self.request, partial(message.process, args, kwargs))
+        return run_at_once(self, self._new_attempt, args, kwargs)
+
+    def apply_async(self, *args: Any, **options: Any) -> Any:
+        """Send the call as Celery does.
+
+        :raises ImproperlyConfiguredOutbox: If other tasks are to follow it, as with ``link`` or in a chain.
+        """
+        # If a worker continues a chain, an error would lose this step. It becomes a dead letter instead.
+        if not (self.app.conf.task_always_eager or options.get("parent_id")):
+            for option in filter(options.get, LATER_STEPS.values()):
+                raise ImproperlyConfiguredOutbox(
+                    f"Task {self.name!r}: {option} is not supported by a consumer task, so nothing was"
+                    " sent. Call the task without it, and let its handler start the next step."
+                )
+        parent: Any = super()
+        return parent.apply_async(*args, **options)
+
+    def AsyncResult(self, task_id: str, **kwargs: Any) -> Any:  # noqa: N802 - Celery's name
+        """Return a result that refuses to be waited for."""
+        return _NoResult(task_id, app=self.app, **kwargs)
 
     def _new_attempt(self, message: Message) -> CeleryAttempt:
         from django_outbox.brokers.celery.attempt import CeleryAttempt
@@ -178,25 +188,17 @@ class ConsumerMixin:
 
     @classmethod
     def on_bound(cls, app: Celery) -> None:
-        """Check the task's options, and make the app's workers reject malformed task messages.
+        """Check the task's options, and raise ``ImproperlyConfiguredOutbox`` for an invalid one.
 
-        Celery calls this method when it binds the task to an app. It raises
-        ``ImproperlyConfiguredOutbox`` for an invalid ``retry_schedule``, or for an option that
-        could lose messages, such as ``acks_late=False``.
+        Celery calls this method when it binds the task to an app.
         """
-        for option, (safe, danger) in _SAFE_OPTIONS.items():
-            if getattr(cls, option) is not safe:
-                raise ImproperlyConfiguredOutbox(
-                    f"Task {getattr(cls, 'name', cls.__name__)!r}: {option}={not safe} is not allowed"
-                    f" for a consumer, because {danger}. Remove the option."
-                )
-        cls._retries()  # An invalid option is reported at startup.
-        if cls.on_give_up is not None and not _may_get_deliveries(cls):
+        if cls.Strategy != _STRATEGY:
             raise ImproperlyConfiguredOutbox(
-                f"Task {getattr(cls, 'name', cls.__name__)!r}: on_give_up needs the database"
-                " transport. Give the task topics and set OUTBOX['CELERY']['APP'], or remove it."
+                f"Task {getattr(cls, 'name', cls.__name__)!r}: a consumer cannot have its own Strategy,"
+                " because its events would not be stored. Remove it, or put ConsumerMixin first."
             )
-        guard_hooks(cls, ConsumerMixin)
+        cls._retries()  # An invalid option is reported at startup.
+        cls.outbox_call = cls.__call__
         parent: Any = super()
         parent.on_bound(app)
 
@@ -293,17 +295,12 @@ class ConsumerMixin:
         eta: datetime | None = None,
         **kwargs: Any,
     ) -> Any:
-        """Retry the task as Celery does. On RabbitMQ, wait until the new message is confirmed.
-
-        If the message was sent directly to a queue in ``OUTBOX["TOPOLOGY"]`` that has retry queues,
-        it spends the delay in one of those instead of in the worker's memory. If the new message
-        cannot be sent, the worker holds the original if its queue is in that setting, and otherwise
-        requeues it.
+        """Retry the event as Celery does, but without sending a message.
 
         This method always raises, even with ``throw=False``, because returning would mark the
         message as processed. If ``exc`` is an error that does not count as an ordinary failure,
         such as ``RejectMessage`` or a lost database connection, that error is raised instead of
-        ``Retry``. Nothing is sent if the message is already handled, retried or dead-lettered.
+        ``Retry``.
 
         As in Celery, the retry also happens if the task catches the exception.
         """
@@ -325,9 +322,7 @@ class ConsumerMixin:
         countdown: float | None,
         eta: datetime | None,
     ) -> Any:
-        from django_outbox.brokers.celery.events import republishing
-
-        ending = ending_of(self.request) if attempt is None else attempt.ending
+        ending = None if attempt is None else attempt.ending
         if isinstance(ending, Exception):
             raise ending from None
         if ending is not None:
@@ -336,22 +331,14 @@ class ConsumerMixin:
         is_outage = self._retries().means_outage(type(exc), refused_because(exc))
         if is_outage or _is_not_for_celery_to_retry(exc):
             raise kwargs["exc"]
-        if attempt is not None and attempt.has_committed_early():
-            raise exc or RetryMessage(reason="the task asked for a retry")
         parent: Any = super()
         wait = self._seconds_until_retry(countdown, eta)
-        given = {"headers": republishing.copied_headers(self.request), **kwargs, "countdown": wait}
+        hidden = {"argsrepr": ARGS_REPR, "kwargsrepr": KWARGS_REPR}
         try:
-            with (
-                self._eager_unless(attempt is None or attempt.sends_retries),
-                republishing.sending(self, given) as options,
-            ):
-                return parent.retry(*args, **{**options, "throw": True})
-        except Reject as error:
-            again = attempt_number(self.request), wait
-            raise republishing.requeuing(reason_of(error), again) from None
+            with self._as_eager():
+                return parent.retry(*args, **{**hidden, **kwargs, "countdown": wait, "throw": True})
         except Retry as error:
-            error.when = wait  # For the log. The real countdown is 0 if a wait queue is used.
+            error.when = wait  # The attempt reads its delay here.
             raise
         except Ignore:
             raise
@@ -399,9 +386,9 @@ class ConsumerMixin:
         return result
 
     def update_state(self, task_id: str | None = None, *args: Any, **kwargs: Any) -> None:
-        """Store a state as Celery does, except for an event that no Celery message has carried.
+        """Store a state as Celery does, except for a delivery.
 
-        Such an event has no result, and ``result_extended`` would store its payload.
+        A delivery has no result, and ``result_extended`` would store its payload.
         """
         parent: Any = super()
         if not getattr(self.request, "outbox_is_event", False):
@@ -411,14 +398,14 @@ class ConsumerMixin:
                 parent.update_state(task_id, *args, **kwargs)
 
     @contextlib.contextmanager
-    def _eager_unless(self, sends: bool) -> Iterator[None]:
-        """Keep Celery's ``retry()`` from sending a message inside the block, unless ``sends`` is true.
+    def _as_eager(self) -> Iterator[None]:
+        """Keep Celery's ``retry()`` from sending a message inside the block.
 
         ``retry()`` then only raises ``Retry``, or an error if no retries are left.
         """
         request = self.request
         is_eager = self.request.is_eager
-        request.is_eager = is_eager or not sends
+        request.is_eager = True
         try:
             yield
         finally:
@@ -449,10 +436,6 @@ def consumer_tasks(app_path: str) -> list[ConsumerMixin]:
     app: Any = find_app(app_path) if app_path else compat.current_app_itself()
     compat.import_task_modules(app)
     return [task for task in list(app.tasks.values()) if isinstance(task, ConsumerMixin)]
-
-
-def _may_get_deliveries(task: type[ConsumerMixin]) -> bool:
-    return bool(task.topics and celery_app_path()) or has_durable_inbox()
 
 
 def _create_attempt(task: ConsumerMixin, *args: Any) -> Any:

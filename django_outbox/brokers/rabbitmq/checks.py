@@ -54,7 +54,7 @@ def check_dead_letters(**kwargs: Any) -> Iterator[CheckMessage]:
         for queue in planned.queues:
             if not planned.arguments_of(queue)[DEAD_LETTER_ARGUMENT]:
                 for name in queue.names:
-                    yield no_dead_letters(f"OUTBOX['TOPOLOGY'] gives the queue {name!r}")
+                    yield no_dead_letters(name)
 
 
 def too_many_partitions(queue: str, number: int) -> checks.Warning:
@@ -66,10 +66,10 @@ def too_many_partitions(queue: str, number: int) -> checks.Warning:
     )
 
 
-def no_dead_letters(whose: str) -> checks.Warning:
+def no_dead_letters(queue: str) -> checks.Warning:
     return checks.Warning(
-        f"{whose} no dead-letter exchange, so RabbitMQ discards rejected messages.",
-        hint="Define the queue in OUTBOX['TOPOLOGY'] and create it with outbox_topology, or give"
-        f" it the argument {DEAD_LETTER_ARGUMENT!r}.",
+        f"OUTBOX['TOPOLOGY'] gives the queue {queue!r} no dead-letter exchange, so RabbitMQ discards"
+        " rejected messages.",
+        hint=f"Remove {DEAD_LETTER_ARGUMENT!r} from the queue's ARGUMENTS.",
         id="django_outbox.W025",
     )

@@ -28,7 +28,7 @@ from django_outbox.brokers.rabbitmq.management import read_delivery_limit
 from django_outbox.brokers.rabbitmq.options import ConnectionOptions
 from django_outbox.brokers.rabbitmq.paced_subscription import CHUNK_BYTES, PacedSubscription
 from django_outbox.brokers.rabbitmq.publisher import ConfirmingPublisher, RabbitMQOptions
-from django_outbox.brokers.rabbitmq.retries import CONFIRM_TIMEOUT, copy_of, first_routing_key
+from django_outbox.brokers.rabbitmq.retries import CONFIRM_TIMEOUT, copy_of
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery, Subscription
 from django_outbox.brokers.rabbitmq.topology import (
     NO_LIMIT,
@@ -43,12 +43,10 @@ from django_outbox.foundation.logs.pika import quiet_pika
 from django_outbox.messages import Message
 from django_outbox.messages.amqp import (
     BUCKETS,
-    NEEDS_DURABLE_INBOX,
-    NO_TASK,
     bucket_of,
     from_amqp,
     has_unlabelled_event,
-    is_plain_event,
+    named_task,
 )
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.publishers.broker import BrokerUnavailable
@@ -64,7 +62,7 @@ from django_outbox.transports.dead_letters import (
     letter_of,
     text_of,
 )
-from django_outbox.transports.headers import QUEUE
+from django_outbox.transports.headers import QUEUE, first_routing_key
 
 #: The maximum number of dead letters that are read from RabbitMQ into memory at a time.
 _PORTION: Final = 100
@@ -481,7 +479,7 @@ def _decode(delivery: AmqpDelivery, queue: str) -> Message:
     __traceback_hide__ = True
     properties = delivery.properties
     key = first_routing_key(delivery)
-    if queue not in outbox_settings().celery.stored_queues:
+    if queue not in outbox_settings().celery.receive_from:
         return from_amqp(properties, delivery.body, routing_key=key)
     is_structured = has_unlabelled_event(properties, delivery.body)
     return from_amqp(
@@ -512,13 +510,8 @@ def _reason_of(death: Mapping[str, Any], delivery: AmqpDelivery) -> str:
     """Describe why RabbitMQ has dead-lettered a message."""
     code = text_of(death.get("reason"))
     reason = BROKERS_REASONS.get(code, "")
-    headers = delivery.headers
-    if code == "rejected" and is_plain_event(headers, delivery.properties.content_encoding):
-        is_for_celery = death.get("queue") in outbox_settings().celery.receive_from
-        return NEEDS_DURABLE_INBOX if is_for_celery or headers.get("task") == NO_TASK else reason
-    task = text_of(headers.get("task"))
-    if code == "rejected" and task and "ce-id" in headers:
-        # A rejection cannot carry a reason. A task that has run publishes a copy with one instead.
+    task = text_of(named_task(delivery.headers))
+    if code == "rejected" and task and "ce-id" in delivery.headers:  # A rejection has no reason.
         return f"{reason}, which may not know this task. {advice_on_rename(task)}"
     return reason
 

@@ -46,11 +46,11 @@ class RabbitMQMonitor:
         own = {each.dead_letter_queue: each.name for each in topology.queues}
         self.queues = [QueueDepth(own.get(dead, ""), dead) for dead in topology.dead_letter_queues]
         self.queues += map(QueueDepth, unlisted)
-        stored = outbox_settings().celery.stored_queues
+        stored = outbox_settings().celery.receive_from
         self._optional = {
             name for each in topology.queues if each.name in stored for _, name in each.wait_queues
         }
-        """The wait queues of the durable inbox, which exist only if it was once a direct receiver."""
+        """The wait queues of the durable inbox, which exist only if the queue was once read in another way."""
         self._absent: set[str] = set()
         """The optional queues that are not asked for again, because RabbitMQ logs an error each time."""
 

@@ -27,18 +27,13 @@ from django_outbox.transports.headers import (
     ROUTING_KEY,
     STILL_TO_WAIT,
     dead_letter_headers,
+    first_routing_key,
 )
 
 logger = get_logger("django_outbox.brokers.rabbitmq")
 
 #: Seconds to wait for the broker to confirm a copy.
 CONFIRM_TIMEOUT: Final = 10.0
-
-
-def first_routing_key(delivery: AmqpDelivery) -> str:
-    """Return the routing key with which the message was originally published."""
-    key = delivery.headers.get(ROUTING_KEY)
-    return key if isinstance(key, str) and key else delivery.routing_key
 
 
 class Republisher:

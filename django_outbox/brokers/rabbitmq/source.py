@@ -11,14 +11,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from time import monotonic
-from typing import Final
+from typing import Any, Final
 
 from pika import spec
 
+from django_outbox.brokers.celery.events.format import from_task_message, is_from_celery
 from django_outbox.brokers.rabbitmq.connection import CloseReason
 from django_outbox.brokers.rabbitmq.dead_letters import dead_letter_id
 from django_outbox.brokers.rabbitmq.options import ConnectionOptions
-from django_outbox.brokers.rabbitmq.retries import Republisher, first_routing_key
+from django_outbox.brokers.rabbitmq.retries import Republisher
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery, Subscription
 from django_outbox.brokers.rabbitmq.topology import (
     WHERE,
@@ -44,7 +45,12 @@ from django_outbox.transports import (
     SourceUnavailable,
     Worker,
 )
-from django_outbox.transports.headers import failed_attempts, has_poison_mark, still_to_wait
+from django_outbox.transports.headers import (
+    failed_attempts,
+    first_routing_key,
+    has_poison_mark,
+    still_to_wait,
+)
 from django_outbox.transports.queues import consumers_of
 from django_outbox.transports.wire import refuse_too_large, require_json
 
@@ -200,11 +206,19 @@ class RabbitMQSource(Source):
             body=delivery.body,
             headers=headers,
             queue=delivery.queue,
+            consumer=self._consumer_named_in(headers),
             failures=failed_attempts(headers),
             redelivered=may_be_poison(delivery),
             ordering_key=key,
             due_at=due_at,
         )
+
+    def _consumer_named_in(self, headers: Mapping[str, Any]) -> str | None:
+        """Return the consumer of the task that a Celery message names, or None for a plain CloudEvent."""
+        if not is_from_celery(headers):
+            return None
+        task = str(headers["task"])
+        return next((it.name for it in self._options.consumers if it.task_name == task), task)
 
     def decode(self, item: Incoming) -> Message | None:
         """Parse the received AMQP message into a ``Message``, or return None for a Debezium
@@ -216,6 +230,9 @@ class RabbitMQSource(Source):
         refuse_too_large(item.body)
         if delivery.properties.fault:
             raise MalformedMessage("message:", delivery.properties.fault)
+        if item.consumer is not None:
+            task_id = str(item.headers["id"])
+            return require_json(from_task_message(item.headers, item.body, item.consumer, task_id))
         key, attempt = first_routing_key(delivery), item.failures + 1
         message = from_amqp(delivery.properties, item.body, routing_key=key, attempt=attempt)
         return require_json(message)
@@ -337,7 +354,7 @@ class RabbitMQSource(Source):
         queues = self.queues.values()
         for queue in map(self._options.topology.work_queue, self.queues):
             # outbox_topology creates no wait queues for the durable inbox.
-            if queue.name in outbox_settings().celery.stored_queues:
+            if queue.name in outbox_settings().celery.receive_from:
                 with suppress(BrokerUnavailable):  # The subscription reports it.
                     declare_wait_queues(queue, self._options.connection)
         needed = {queue.dead_letter_queue for queue in queues}

@@ -117,6 +117,8 @@ class WorkQueue(ConsumedQueue):
 
     retry_delays: tuple[int, ...] = DEFAULT_DELAYS
     kind: Literal["quorum", "classic"] = "quorum"
+    keeps_type: bool = False
+    """Whether it may exist as a classic queue instead, because the settings name no type."""
     delivery_limit: int = 20
     """The number of deliveries after which a quorum queue dead-letters a message.
 
@@ -317,8 +319,7 @@ WHERE: Final = "OUTBOX['TOPOLOGY']"
 def topology_setting() -> Any:
     """Return the unparsed ``OUTBOX["TOPOLOGY"]``, with the defaults that ``RECEIVE_FROM`` implies.
 
-    These are the connection of the Celery app, and a classic queue for each name, because only that
-    type can share a worker with other tasks. Nothing is implied if the app's broker is not RabbitMQ.
+    These are the connection of the Celery app, and a queue for each name. Nothing is implied if the app's broker is not RabbitMQ.
     """
     settings = outbox_settings()
     written, names = settings.topology, settings.celery.receive_from
@@ -332,8 +333,7 @@ def topology_setting() -> Any:
         return written
     queues = dict(written.get("QUEUES", {}))
     for name in names:
-        if isinstance(options := queues.get(name, {}), Mapping):
-            queues[name] = {"TYPE": "classic", **options}
+        queues.setdefault(name, {})
     if "URL" in written or _default_has_url():
         connection = {}
     return {**connection, **written, "QUEUES": queues}
@@ -373,7 +373,7 @@ def without_unused_wait_queues(planned: Topology) -> Topology:
 
     A process that handles such a queue's messages directly creates them with the whole topology.
     """
-    stored = outbox_settings().celery.stored_queues
+    stored = outbox_settings().celery.receive_from
     queues = [
         replace(queue, retry_delays=()) if queue.name in stored else queue
         for queue in planned.queues
@@ -458,7 +458,8 @@ def _read_queue(name: str, options: Mapping[str, Any], problems: list[Problem]) 
     kind = reader.read("TYPE", _kind, WorkQueue(name).kind)
     given = reader.given(DELIVERY_LIMIT=whole(1), PARTITIONS=whole(0), ARGUMENTS=_arguments)
     reader.find_unknown()
-    return WorkQueue(**common, kind=kind, **given)
+    keeps_type = "TYPE" not in options and name in outbox_settings().celery.receive_from
+    return WorkQueue(**common, kind=kind, keeps_type=keeps_type, **given)
 
 
 def _names(value: Any) -> tuple[str, ...]:
@@ -543,8 +544,16 @@ def _declare_queue(
     entrance = _hash(queue.entrance[0])
     is_kept = queue.has_buckets and _is_hashed_and_in_use(queue, broker())
     has_buckets = queue.has_buckets and not is_kept
-    for item in topology.items_of(queue, has_buckets=has_buckets):
+    items = topology.items_of(queue, has_buckets=has_buckets)
+    as_classic = topology.items_of(replace(queue, kind="classic"), has_buckets=has_buckets)
+    for item, classic in zip(items, as_classic, strict=True):
         finding = _find(item, broker, dry_run=dry_run)
+        if (
+            finding.state is State.CONFLICT
+            and queue.keeps_type
+            and "x-queue-type" in finding.reason
+        ):
+            finding = _find(classic, broker, dry_run=dry_run)
         yield finding
         source = item.source if isinstance(item, Binding) else item.name
         if has_buckets and finding.is_bad and source.startswith(entrance.name):

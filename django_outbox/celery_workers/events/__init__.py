@@ -1,1 +1,1 @@
-"""Worker extensions for the events that are carried in the messages of a broker."""
+"""Worker extensions that store the events which arrive in a broker's messages."""

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from typing import Any
 
 from celery import bootsteps
 
-from django_outbox.brokers.celery.events.redis_dead_letters import (
-    RedisDeadLetters,
-    keeps_dead_letters,
-)
 from django_outbox.operations.dead_letters.mover import moving_in_background
 from django_outbox.runtime.stop import StopFlag
 
@@ -30,12 +26,7 @@ class MovesDeadLetters(bootsteps.StartStopStep):
     def start(self, worker: Any) -> None:
         stop = StopFlag()
         self._running.callback(stop.close)
-        on_redis = None
-        if keeps_dead_letters(worker.app):
-            store = self._running.enter_context(closing(RedisDeadLetters([worker.app])))
-            # An operator can add queues while the worker runs.
-            on_redis = store, lambda: list(worker.app.amqp.queues.consume_from)
-        self._running.enter_context(moving_in_background(stop, on_redis))
+        self._running.enter_context(moving_in_background(stop))
 
     def stop(self, worker: Any) -> None:
         self._running.close()

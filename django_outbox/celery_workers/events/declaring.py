@@ -5,11 +5,10 @@ Nothing here raises if RabbitMQ refuses an item or is down, because the worker m
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 from amqp.exceptions import ChannelError, NotFound
 
@@ -23,13 +22,10 @@ from django_outbox.celery_workers.events.recreation import WatchedQueue
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
 
-#: The arguments with which a wait queue returns its messages. RabbitMQ names the first that differs.
-_RETURNING: Final = re.compile("'x-(message-ttl|dead-letter-exchange|dead-letter-routing-key)'")
-
 
 @dataclass(frozen=True, slots=True)
 class Declared:
-    """The result of declaring a work queue with its wait queues and its dead-letter queue."""
+    """The result of declaring a work queue with its dead-letter queue."""
 
     created: tuple[str, ...] = ()
     """The names of the queues that were missing, and exist now."""
@@ -39,10 +35,6 @@ class Declared:
     """What is missing or differs from the settings."""
     refusal: str = ""
     """Why something could not be declared, and so could not be compared with the settings."""
-    drops_rejected: bool = False
-    """Whether there is a sign that RabbitMQ would delete a rejected message."""
-    drops_retries: bool = False
-    """Whether a wait queue may not return its messages to the work queue."""
 
 
 def declare_queue(app: Any, watched: WatchedQueue) -> Declared:
@@ -67,22 +59,11 @@ def declare_queue(app: Any, watched: WatchedQueue) -> Declared:
     faults = [conflict.reason for conflict in conflicts]
     if missing:
         faults.append("Missing: " + ", ".join(item.name for item in missing))
-    for_dead = {queue.dead_letter_queue, planned.dead_letter_exchange}
-    lacks_dead_letters = any(item.name in for_dead for item in missing)
-    differing = {
-        conflict.item.name: conflict.reason
-        for conflict in conflicts
-        if isinstance(conflict.item, Queue)
-    }
     return Declared(
         created=tuple(item.name for item in created if isinstance(item, Queue)),
         missing=tuple(item.name for item in missing if isinstance(item, Queue)),
         fault="; ".join(faults),
         refusal=refusal,
-        drops_rejected=lacks_dead_letters or any(name in differing for name in queue.names),
-        drops_retries=any(
-            _RETURNING.search(differing.get(name, "")) for _, name in queue.wait_queues
-        ),
     )
 
 

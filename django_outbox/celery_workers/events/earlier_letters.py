@@ -1,4 +1,4 @@
-"""Read the dead letters that a queue already has in the table when a reader takes it.
+"""Read the dead letters that a queue already has in the table when a worker begins to store its events.
 
 They have no placeholders if the queue was read in another way, or if their route let later events pass
 at that time.
@@ -6,16 +6,14 @@ at that time.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping
 from uuid import UUID
 
-from django_outbox.brokers.rabbitmq.dead_letters import restored_delivery
-from django_outbox.celery_workers.events.arrivals import outline_of
 from django_outbox.deliveries.receiving import Arrival
 from django_outbox.encryption.exceptions import EncryptionError, provider_outage
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.operations.dead_letters.content import raw_in
+from django_outbox.transports.dead_letters import RawLetter
 
 
 def earlier_letters(alias: str, queue: str) -> dict[int, UUID]:
@@ -27,7 +25,7 @@ def earlier_letters(alias: str, queue: str) -> dict[int, UUID]:
 
 
 def outlines_of(
-    letters: Mapping[int, UUID], alias: str, tasks: Mapping[str, Any]
+    letters: Mapping[int, UUID], alias: str, read: Callable[[RawLetter], Arrival | None]
 ) -> Iterator[tuple[Arrival, UUID]]:
     """Yield the event and the id of each of these dead letters that is still dead and shows an aggregate."""
     __traceback_hide__ = True
@@ -37,10 +35,10 @@ def outlines_of(
         if row is None:
             continue
         try:
-            amqp = restored_delivery(raw_in(row))
+            outline = read(raw_in(row))
         except (EncryptionError, ValueError) as error:
             if provider_outage(error):
                 raise
-            continue  # Its key is gone, or it is from another broker.
-        if outline := outline_of(amqp._replace(queue=row.original_queue), tasks):
+            continue  # Its key is gone, or it has come in another way.
+        if outline:
             yield outline, row.message_id

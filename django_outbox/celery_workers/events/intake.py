@@ -1,34 +1,37 @@
-"""Hold the messages that a reader has received, and turn each into a stored event or a dead letter.
+"""Hold the messages that a worker has received from one queue, and turn each into a stored event or a dead letter.
 
-A message is acknowledged only after its event is committed, or its dead letter is confirmed.
+A message is acknowledged only after its event is committed, or its dead letter is safe. The reader
+(reader_intake.py) and Celery's own consumer (calls.py) each have a subclass.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import takewhile
 from math import inf
 from time import monotonic
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 from uuid import UUID
 
 from django.db import Error as DatabaseError
+from django.db import connections
 
-from django_outbox.brokers.celery.log import logger
+from django_outbox.brokers.celery.events.dead_letters import NEEDS_SQL
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work
-from django_outbox.brokers.rabbitmq.dead_letters import dead_letter_id
-from django_outbox.brokers.rabbitmq.retries import Republisher
-from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
-from django_outbox.brokers.rabbitmq.topology import configured_connection, topology
 from django_outbox.causes import Cause
-from django_outbox.celery_workers.events.arrivals import arrival_of, outline_of
 from django_outbox.celery_workers.events.earlier_letters import earlier_letters, outlines_of
-from django_outbox.celery_workers.events.missing import GapWatch
 from django_outbox.celery_workers.passes.waking import Waker
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.connection_cache import shared_connection, tenants_connection
-from django_outbox.databases.errors import is_unfit_value
+from django_outbox.databases.errors import (
+    is_lock_timeout,
+    is_transient,
+    is_unfit_value,
+    is_unmigrated,
+)
+from django_outbox.databases.features import uses_sql
 from django_outbox.databases.outboxes import OutboxTable, outbox_for_tenant
 from django_outbox.deliveries.duplicates import ClashingEvent
 from django_outbox.deliveries.receiving import Arrival, DurableInbox
@@ -37,36 +40,45 @@ from django_outbox.exceptions import (
     InvalidReceivedPayload,
     MalformedMessage,
     MessageTooLarge,
+    OutboxError,
 )
-from django_outbox.foundation.logs import class_name
+from django_outbox.foundation.logs import class_name, raised_at
 from django_outbox.messages.batches import first_within
-from django_outbox.messages.counts import COUNT_HEADER
 from django_outbox.messages.received import NotStorableYet
 from django_outbox.tenants import in_served_outbox, tenant_of
-from django_outbox.transports import SourceUnavailable
+from django_outbox.transports.dead_letters import RawLetter
 from django_outbox.transports.handling import log_dead_letter
 from django_outbox.transports.wire import OversizedMessage
 
-#: The seconds after which a dead letter that RabbitMQ has refused is published again.
+#: The seconds after which a dead letter that could not be kept is tried again.
 _DEAD_LETTER_AGAIN: Final = 30.0
 _NO_OUTBOX: Final = "its tenant is missing or unknown, and only tenants have an outbox"
 _TOO_LARGE: Final = "it exceeds the database's max_allowed_packet. Raise that limit, and requeue it"
 
 
+class Unacknowledged(Protocol):
+    """A message that its broker delivers again unless it is acknowledged."""
+
+    @property
+    def headers(self) -> Mapping[str, Any]: ...
+
+    def ack(self) -> None: ...
+
+
 class _Refused(NamedTuple):
-    amqp: AmqpDelivery
+    received: Any
     reason: str
     cause: str = Cause.MALFORMED
 
 
 class _Unstored(NamedTuple):
-    amqp: AmqpDelivery
+    received: Any
     arrival: Arrival
     refusal: _Refused | None = None
     """If it is set, only the event's place in its aggregate is stored, and it then becomes a dead letter."""
 
 
-class _Unstorable(Exception):
+class Unstorable(Exception):
     """One of the events can never be stored as things are."""
 
     def __init__(self, reason: str, cause: str = Cause.MALFORMED) -> None:
@@ -74,21 +86,15 @@ class _Unstorable(Exception):
         self.cause = cause
 
 
-class Intake:
-    """The unacknowledged messages of one reader."""
+class Intake[M: Unacknowledged](ABC):
+    """The unacknowledged messages of one queue."""
 
-    def __init__(self, queue: str, tasks: Mapping[str, Any], declare: Callable[[], object]) -> None:
-        """``tasks`` are those of the worker's app. ``declare()`` creates a missing dead-letter queue."""
+    def __init__(self, queue: str) -> None:
         self.queue = queue
         self.outbox: OutboxTable | None = None
         """The outbox in which events were last to be stored."""
         self.dead_letter_problem = ""
         """Why it holds a message that must become a dead letter."""
-        self.watch: GapWatch | None = None
-        """What records the senders' numbers, for as long as the subscription lasts."""
-        self._tasks = tasks
-        self._declare = declare
-        self._republisher = Republisher(configured_connection(), topology())
         self._inboxes: dict[OutboxTable, DurableInbox] = {}
         self._letter_ids: set[UUID] = set()
         """The ids of the queue's dead letters. Their events may arrive again."""
@@ -98,10 +104,6 @@ class Intake:
         """How many events are stored one at a time, because the database has refused one of them."""
         self._refused: list[_Refused] = []
         """The messages that must become dead letters."""
-        self._left_behind: Arrival | None = None
-        """The first event that was not stored when its subscription ended."""
-        self._has_had_new = False
-        """Whether a message has arrived for the first time since the last one that was returned."""
         self._dead_letters_at = -inf
 
     @property
@@ -118,71 +120,48 @@ class Intake:
             self._dead_letter_first()
 
     def forget(self) -> None:
-        """Drop the messages of a closed subscription. RabbitMQ delivers them again."""
-        if self._unstored and not self._unstored[0].refusal:
-            self._left_behind = self._unstored[0].arrival
+        """Drop the messages of a closed connection. The broker delivers them again."""
         self._inboxes.clear()  # The next reader may leave events waiting.
         self._unstored.clear()
         self._refused.clear()
-        self.watch = None
         self._suspects = 0
-        self._has_had_new = False
         self.dead_letter_problem = ""
-
-    def prove_health(self, *, is_needed: bool) -> None:
-        """Store the first event that a subscription has left behind, or raise the error that prevents it.
-
-        A reader that subscribed without this proof would return the same messages again and again.
-        The event overtakes nothing, and its redelivery is a duplicate.
-        """
-        __traceback_hide__ = True
-        if self._left_behind is not None and is_needed:
-            with suppress(_Unstorable):
-                self._store([self._left_behind], [])
-            self._inboxes.clear()
-        self._left_behind = None
-
-    def close(self) -> None:
-        self._republisher.close()
 
     def _has_dead_letters(self) -> bool:
         return bool(self._refused) and monotonic() >= self._dead_letters_at
 
-    def add(self, amqp: AmqpDelivery) -> None:
+    def add(self, received: M) -> None:
         """Decode a message, and hold it until ``work()`` has dealt with it."""
         __traceback_hide__ = True
-        if amqp.redelivered and self._has_had_new:
-            self._report_overtaken()
-        self._has_had_new = not amqp.redelivered
         try:
-            arrival = arrival_of(amqp, self._tasks)
+            arrival = self._arrival_of(received)
         except InvalidReceivedPayload as error:
-            self._add_refused(_Refused(amqp, str(error), Cause.INVALID))
+            self._add_refused(_Refused(received, str(error), Cause.INVALID))
         except NotStorableYet as error:  # The advice for a malformed message is to discard it.
-            self._add_refused(_Refused(amqp, str(error), cause=""))
+            self._add_refused(_Refused(received, str(error), cause=""))
         except OversizedMessage as error:
-            self._add_refused(_Refused(amqp, str(error), Cause.TOO_LARGE))
+            self._add_refused(_Refused(received, str(error), Cause.TOO_LARGE))
         except MalformedMessage as error:
-            self._add_refused(_Refused(amqp, str(error)))
+            self._add_refused(_Refused(received, str(error)))
         except Exception as error:  # The message must not block its queue.
-            self._add_refused(_Refused(amqp, f"reading it raised {class_name(error)}"))
+            self._add_refused(_Refused(received, f"reading it raised {class_name(error)}"))
         else:
             if arrival is None:
-                amqp.ack()
+                received.ack()
             else:
-                self._unstored.append(_Unstored(amqp, arrival))
+                self._unstored.append(_Unstored(received, arrival))
 
     def _add_refused(self, refusal: _Refused) -> None:
-        if outline := outline_of(refusal.amqp, self._tasks):
-            self._unstored.append(_Unstored(refusal.amqp, outline, refusal))
+        if outline := self._outline_of(refusal.received):
+            self._unstored.append(_Unstored(refusal.received, outline, refusal))
         else:
             self._refused.append(refusal)
 
     def _keep_place(self, arrival: Arrival, refusal: _Refused) -> None:
         """Block the aggregate of the first event, which was refused, before any later one is stored."""
         __traceback_hide__ = True
-        with suppress(_Unstorable), self._writing_for(tenant_of(arrival.message)) as outbox:
-            self._inbox_of(outbox).keep_place(arrival, UUID(dead_letter_id(refusal.amqp)))
+        with suppress(Unstorable), self._writing_for(tenant_of(arrival.message)) as outbox:
+            self._inbox_of(outbox).keep_place(arrival, self._letter_id(refusal.received))
         self._remove(self._unstored[:1])
         self._refused.append(refusal)
 
@@ -191,8 +170,8 @@ class Intake:
         __traceback_hide__ = True
         batch = self._batch_of(tenant_of(self._unstored[0].arrival.message))
         try:
-            is_stored = self._store([it.arrival for it in batch], [it.amqp for it in batch])
-        except _Unstorable as error:
+            is_stored = self._store([it.arrival for it in batch], [it.received for it in batch])
+        except Unstorable as error:
             if len(batch) > 1 and error.reason is not _NO_OUTBOX:
                 self._suspects = len(self._unstored)
             else:
@@ -201,39 +180,41 @@ class Intake:
         if is_stored:
             self._remove(batch)
             for event in batch:
-                event.amqp.ack()
+                event.received.ack()
 
-    def _store(self, arrivals: Sequence[Arrival], messages: Sequence[AmqpDelivery]) -> bool:
+    def _store(self, arrivals: Sequence[Arrival], messages: Sequence[M]) -> bool:
         """Store events and the numbers of messages of one tenant, or return False if that must be repeated."""
         __traceback_hide__ = True
         tenant = tenant_of(arrivals[0].message if arrivals else messages[0])
         with self._writing_for(tenant) as outbox:
             is_stored = not arrivals or self._inbox_of(outbox).store(arrivals)
-            if is_stored and self.watch:
-                self.watch.record(outbox, tenant, messages)
+            if is_stored:
+                self._note_stored(outbox, tenant, messages)
             return is_stored
 
     @contextmanager
     def _writing_for(self, tenant: str | None) -> Iterator[OutboxTable]:
-        """Serve the tenant's outbox, and raise ``_Unstorable`` for an error that would happen again."""
+        """Serve the tenant's outbox, and raise ``Unstorable`` for an error that would happen again."""
         __traceback_hide__ = True
         self.outbox = None
         with tenants_connection():
             outbox = outbox_for_tenant(tenant)
         self.outbox = outbox
         if outbox is None:
-            raise _Unstorable(_NO_OUTBOX)
+            raise Unstorable(_NO_OUTBOX)
+        if not uses_sql(connections[outbox.database]):
+            raise Unstorable(NEEDS_SQL, cause="")
         try:
             with shared_connection(outbox.database), outbox.served(), in_served_outbox():
                 yield outbox
         except ClashingEvent as error:
-            raise _Unstorable(str(error), Cause.ID_CLASH) from None
+            raise Unstorable(str(error), Cause.ID_CLASH) from None
         except MessageTooLarge:
-            raise _Unstorable(_TOO_LARGE, Cause.TOO_LARGE) from None
+            raise Unstorable(_TOO_LARGE, Cause.TOO_LARGE) from None
         except (DatabaseError, InvalidPayload) as error:
             if isinstance(error, DatabaseError) and not is_unfit_value(error):
                 raise
-            raise _Unstorable(f"the database cannot store it ({cause_of(error)})") from None
+            raise Unstorable(f"the database cannot store it ({_cause_of(error)})") from None
 
     def _batch_of(self, tenant: str | None) -> list[_Unstored]:
         if self._suspects:
@@ -258,7 +239,7 @@ class Intake:
         letters = earlier_letters(alias, self.queue)
         self._letter_ids.update(letters.values())
         lacking = {pk: each for pk, each in letters.items() if not inbox.has_place(each)}
-        for outline, letter_id in outlines_of(lacking, alias, self._tasks):
+        for outline, letter_id in outlines_of(lacking, alias, self._outline_of_letter):
             try:
                 inbox.keep_place(outline, letter_id, is_new=False)
             except DatabaseError as error:  # The event that is being stored must not get the blame.
@@ -266,45 +247,74 @@ class Intake:
                     raise
 
     def _remove(self, batch: Sequence[_Unstored]) -> None:
-        tags = {event.amqp.tag for event in batch}
-        self._unstored = [event for event in self._unstored if event.amqp.tag not in tags]
+        removed = set(map(id, batch))
+        self._unstored = [event for event in self._unstored if id(event) not in removed]
         self._suspects = max(self._suspects - len(batch), 0)
 
     def _refuse(self, batch: Sequence[_Unstored], reason: str, cause: str) -> None:
         first = batch[0]
         if len(batch) == 1 and first.arrival.message.is_ordered:
-            self._unstored[0] = first._replace(refusal=_Refused(first.amqp, reason, cause))
+            self._unstored[0] = first._replace(refusal=_Refused(first.received, reason, cause))
             return
         self._remove(batch)
-        self._refused += [_Refused(event.amqp, reason, cause) for event in batch]
+        self._refused += [_Refused(event.received, reason, cause) for event in batch]
 
     def _dead_letter_first(self) -> None:
-        """Move one refused message to the dead-letter queue. If that fails, hold it and read on."""
-        amqp, reason, cause = self._refused[0]
-        self._letter_ids.add(UUID(dead_letter_id(amqp)))
-        if COUNT_HEADER in amqp.headers:
-            with suppress(_Unstorable):
-                self._store([], [amqp])
-        try:
-            self._republisher.dead_letter(amqp, reason, cause)
-        except SourceUnavailable as error:
-            self._dead_letters_at = monotonic() + _DEAD_LETTER_AGAIN
-            self.dead_letter_problem = f"it holds a dead letter, because {error}"
-            self._declare()
-            return
+        """Make one refused message a dead letter. If that fails, hold it and read on."""
+        refused = self._refused[0]
+        letter_id = self._letter_id(refused.received)
+        self._letter_ids.add(letter_id)
+        self.dead_letter_problem = self._dead_letter(*refused)
         del self._refused[0]
-        self.dead_letter_problem = ""
-        log_dead_letter(dead_letter_id(amqp), self.queue, reason)
+        if self.dead_letter_problem:
+            self._refused.append(refused)
+            self._dead_letters_at = monotonic() + _DEAD_LETTER_AGAIN
+        else:
+            log_dead_letter(str(letter_id), self.queue, refused.reason)
 
-    def _report_overtaken(self) -> None:
-        logger.error(
-            "RabbitMQ has returned a lost consumer's messages to the queue %r after later ones were"
-            " stored. Those events are handled too, but may be out of order.",
-            self.queue,
-            extra={"event": "events_overtaken", "queue": self.queue},
-        )
+    # What differs between the ways in.
+
+    @abstractmethod
+    def _arrival_of(self, received: M) -> Arrival | None:
+        """Return the message's event, or None if it has none and is not needed."""
+
+    @abstractmethod
+    def _outline_of(self, received: M) -> Arrival | None:
+        """Return a refused message as far as it can be read, or None if that shows no aggregate."""
+
+    @abstractmethod
+    def _outline_of_letter(self, raw: RawLetter) -> Arrival | None:
+        """Do the same for the content of a dead letter."""
+
+    @abstractmethod
+    def _letter_id(self, received: M) -> UUID:
+        """Return the id under which the message would be listed as a dead letter."""
+
+    @abstractmethod
+    def _dead_letter(self, received: M, reason: str, cause: str) -> str:
+        """Keep the message as a dead letter and acknowledge it, or return why that is not possible."""
+
+    def _note_stored(self, outbox: OutboxTable, tenant: str | None, messages: Sequence[M]) -> None:  # noqa: B027 - optional
+        """Do what else must precede the acknowledgement of these messages."""
 
 
-def cause_of(error: Exception) -> str:
+def _cause_of(error: Exception) -> str:
     """Return the class of the driver's error behind this one, or of this one."""
     return class_name(error.__cause__ or error)
+
+
+def describe(error: Exception, outbox: OutboxTable | None) -> str:
+    """Say what has failed. The text of an error from a database or a library could quote a payload."""
+    database = "the database"
+    if outbox and outbox.tenant:
+        database += f" of the tenant {outbox.tenant!r}"
+    if isinstance(error, DatabaseError) and is_unmigrated(error):
+        return f"{database} lacks a table or a column, so run migrate"
+    if is_lock_timeout(error):
+        return f"a table or a row in {database} is locked"
+    if isinstance(error, DatabaseError) and is_transient(error):
+        return f"{database} is unavailable ({_cause_of(error)})"
+    if isinstance(error, OutboxError):
+        return str(error).rstrip(".")
+    raiser = database if isinstance(error, DatabaseError) else "it"
+    return f"{raiser} raised {_cause_of(error)} at {raised_at(error)}"

@@ -23,7 +23,6 @@ from django_outbox.databases.outboxes import OutboxTable, all_outboxes
 from django_outbox.deliveries.gaps import Gap, Seen, SeenRow, row_name, rows_with_gaps
 from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs import class_name
-from django_outbox.messages.amqp import NEEDS_DURABLE_INBOX
 from django_outbox.messages.counts import count_in
 from django_outbox.models import ConsumerProcess, StoredDeadLetter, WakeUpCount
 from django_outbox.observers import untraced
@@ -133,5 +132,5 @@ def _may_be_dead_letters(queue: str, gap: Gap, alias: str) -> bool:
         datetime.fromtimestamp(gap.enqueued_since, UTC) - _SKEW, connections[alias]
     )
     letters = StoredDeadLetter.objects.using(alias).filter(original_queue=queue)
-    reasons = [*BROKERS_REASONS.values(), NEEDS_DURABLE_INBOX]
+    reasons = BROKERS_REASONS.values()
     return letters.filter(reason__in=reasons, changed_at__gte=since).exists()

@@ -4,14 +4,15 @@ It runs in a worker's main process, as a job of the agenda. Every worker has a r
 This module decides when a reader has the queue, and intake.py stores. See docs/decisions/durable-inbox.md.
 
 A reader that cannot store gives the queue up. It subscribes again only after it has stored an event, because a
-quorum queue counts each return. A reader that finds a second consumer gives way, because that may be a worker
-without ``DURABLE_INBOX``, which waits for nobody.
+quorum queue counts each return. A reader that finds a second consumer gives way, because that may be another
+program, which waits for nobody.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from math import inf
 from time import monotonic
 from typing import Any, Final
@@ -32,8 +33,9 @@ from django_outbox.brokers.rabbitmq.topology import (
     topology,
     without_unused_wait_queues,
 )
-from django_outbox.celery_workers.events.intake import Intake, cause_of
+from django_outbox.celery_workers.events.intake import describe
 from django_outbox.celery_workers.events.missing import GapWatch
+from django_outbox.celery_workers.events.reader_intake import ReaderIntake
 from django_outbox.celery_workers.events.reader_lease import UNCLEAR, ReaderLease
 from django_outbox.celery_workers.events.recreation import WatchedQueue
 from django_outbox.conf import outbox_settings
@@ -43,16 +45,10 @@ from django_outbox.databases.connection_cache import (
 )
 from django_outbox.databases.errors import (
     is_disconnect,
-    is_lock_timeout,
     is_transient,
-    is_unmigrated,
 )
 from django_outbox.databases.outboxes import OutboxTable
-from django_outbox.exceptions import (
-    OutboxError,
-)
 from django_outbox.foundation.background.agenda import Track, agenda
-from django_outbox.foundation.logs import raised_at
 from django_outbox.observers import untraced
 from django_outbox.transports import SourceUnavailable
 
@@ -88,7 +84,7 @@ class QueueReader:
         self._watched = WatchedQueue(planned, planned.work_queue(queue))
         self._on_state = on_state
         self._track = Track("reader", self)
-        self._intake = Intake(queue, tasks, self._declare)
+        self._intake = ReaderIntake(queue, tasks, self._declare)
         self._subscription: SoleSubscription | None = None
         self._lease = ReaderLease(queue, self.plan)
         self._loss = ""
@@ -169,8 +165,8 @@ class QueueReader:
             return  # Declaring partitions could move aggregates. Only outbox_topology may do that.
         declared = [finding.item for finding in self._watched.declare() if not finding.is_bad]
         # A queue that differs from the settings may have another type.
-        is_as_planned = Queue(self.queue, planned.arguments_of(queue)) in declared
-        self._lease.may_be_quorum = queue.kind == "quorum" or not is_as_planned
+        classic = Queue(self.queue, planned.arguments_of(replace(queue, kind="classic")))
+        self._lease.may_be_quorum = classic not in declared
         self.bindings = {
             binding.key: binding in declared for binding in planned.topic_bindings(queue)
         }
@@ -219,7 +215,7 @@ class QueueReader:
 
     def _note_failure(self, error: Exception, began: float) -> None:
         """Report a failed step, and give the queue up if another worker may do better."""
-        problem = _describe(error, self._outbox)
+        problem = describe(error, self._outbox)
         self._set_state(ReaderState.FAILING, problem)
         if is_transient(error) and not is_disconnect(error):
             self._failing_since = inf  # A lock or a full disk stops every worker.
@@ -234,7 +230,7 @@ class QueueReader:
         # If the row is in a tenant's database, the other tenants need not wait for it.
         if failure and outbox and outbox.tenant is None:
             since, error = failure
-            self._give_up_after(since, _describe(error, None))
+            self._give_up_after(since, describe(error, None))
 
     def _give_up_after(self, failing_since: float, problem: str) -> None:
         subscription = self._subscription
@@ -279,7 +275,7 @@ class QueueReader:
     # Reporting.
 
     @contextmanager
-    def _naming_outbox_of(self, user: Intake | ReaderLease) -> Iterator[None]:
+    def _naming_outbox_of(self, user: ReaderIntake | ReaderLease) -> Iterator[None]:
         try:
             yield
         except DatabaseError:
@@ -324,20 +320,3 @@ class QueueReader:
 
 def _patience() -> float:
     return min(outbox_settings().alert_lag.total_seconds(), _PATIENCE)
-
-
-def _describe(error: Exception, outbox: OutboxTable | None) -> str:
-    """Say what has failed. The text of an error from a database or a library could quote a payload."""
-    database = "the database"
-    if outbox and outbox.tenant:
-        database += f" of the tenant {outbox.tenant!r}"
-    if isinstance(error, DatabaseError) and is_unmigrated(error):
-        return f"{database} lacks a table or a column, so run migrate"
-    if is_lock_timeout(error):
-        return f"a table or a row in {database} is locked"
-    if isinstance(error, DatabaseError) and is_transient(error):
-        return f"{database} is unavailable ({cause_of(error)})"
-    if isinstance(error, OutboxError):
-        return str(error).rstrip(".")
-    raiser = database if isinstance(error, DatabaseError) else "it"
-    return f"{raiser} raised {cause_of(error)} at {raised_at(error)}"

@@ -122,7 +122,7 @@ class ReaderLease:
         return row_of(alias, self._name).filter(sent_at__lte=DatabaseNow() - age)
 
     def _has_consuming_worker(self, alias: str) -> bool:
-        """Return whether a live worker reports that it has the queue. A direct worker does not renew the row."""
+        """Return whether a live worker reports that it has the queue. Only a reader renews the row."""
         alive = ConsumerProcess.objects.using(alias).with_is_alive().filter(is_alive=True)
         return any(
             report.get("queue") == self._queue and _is_consuming(report)

@@ -2,33 +2,24 @@
 
 from __future__ import annotations
 
-import threading
 from collections import Counter
 from dataclasses import replace
-from datetime import timedelta
 from time import monotonic
 from typing import Any, Final
 
 from celery import signals, states
-from celery.exceptions import Retry
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.events.redis_dead_letters import queue_of_delivery
+from django_outbox.brokers.celery.events.queues import queue_of_delivery
 from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
-from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.brokers.rabbitmq.topology import Binding, topology
 from django_outbox.causes import Cause
-from django_outbox.celery_workers.heartbeats.datagrams import fitting_error, report
+from django_outbox.celery_workers.heartbeats.datagrams import report
 from django_outbox.conf import celery_app_path
-from django_outbox.consumers.activity import Activity, ActivityReport, Attempted, attempted
+from django_outbox.consumers.activity import Activity, ActivityReport
 from django_outbox.consumers.history.recorder import Recorder
-from django_outbox.consumers.policy import Ack, Failed, Postpone, RetryLater, has_run
 from django_outbox.databases import outbox_alias
 from django_outbox.foundation.logs import class_name
-from django_outbox.signals import consumer_failed
-from django_outbox.transports.headers import still_to_wait
-
-_failure: Final = threading.local()
 
 
 class TaskActivity(Activity):
@@ -86,30 +77,24 @@ class TaskActivity(Activity):
         return {self.queues.get(name, name) for name in compat.consumed_queues(consumer)}
 
     def _faults_of(self, queue: str) -> dict[str, Any]:
-        """Return the fields of a report that say what is wrong with a queue on RabbitMQ."""
+        """Return the fields of a report that say what is wrong with a queue."""
+        faults: dict[str, Any] = {}
         keeper = getattr(self.consumer, "outbox_queues", None)
-        if keeper is None or (declared := keeper.declared.get(queue)) is None:
-            return {}
-        return {
-            "fault": declared.fault,
-            "refusal": declared.refusal,
-            "held": keeper.held()[queue],
-        }
+        if keeper and (declared := keeper.declared.get(queue)):
+            faults |= {"fault": declared.fault, "refusal": declared.refusal}
+        calls = getattr(self.consumer, "outbox_calls", None)
+        if calls and (held := calls.held()[queue]):
+            faults |= {"held": held, "fault": calls.problems.get(queue, "")}
+        return faults
 
-    def count_result(self, *result: Any) -> None:
+    def count_result(
+        self, routing_key: str | None, name: str, cause: str | None, error: str, seconds: float
+    ) -> None:
         """Count a result that the pool has reported."""
-        routing_key, name, cause, error, message, delay, seconds = result
-        if seconds is not None:
-            self.recorder.add_running_time(name, "", seconds)
         queue = self.queue_of(routing_key)
-        self.count(queue, name, cause, error, message[0] if message else "")
-        if message and isinstance(delay, int | float):
-            again = RetryLater(timedelta(seconds=delay), error, cause)
-            self.expect_again((queue, name), Attempted(*message), again)
-        elif message:
-            self.finish((queue, name), message[0])
-        if cause != Cause.HANDLER_POSTPONED:
-            self.recorder.add_attempt(queue, name, has_failed=cause is not None)
+        self.count(queue, name, cause, error, "")
+        self.recorder.add_running_time(name, "", seconds)
+        self.recorder.add_attempt(queue, name, has_failed=cause is not None)
 
     def reports(self) -> list[ActivityReport]:
         """Return the heartbeat data for each queue and task: counts and current running times."""
@@ -153,13 +138,11 @@ class TaskActivity(Activity):
         longest: dict[tuple[str, str], dict[str, Any]] = {}
         for request in sorted(running, key=lambda request: -self._running_since[request.id]):
             task = request.task
-            key = self.queue_of(request.delivery_info.get("routing_key")), _name_of(task)
-            retries = request.request_dict.get("retries")
+            key = self.queue_of(request.delivery_info.get("routing_key")), task.name
             limits = (*request.time_limits, task.time_limit, task.soft_time_limit)
             longest[key] = {
                 "running": longest.get(key, {}).get("running", 0) + 1,
                 "running_for": round(now - self._running_since[request.id], 3),
-                "running_message": _message_of(task, request.id, request.args, retries),
                 "time_limit": next(filter(None, limits), None),
             }
             self.subscribe(*key)
@@ -170,56 +153,19 @@ def _note_start(task: Any, **kwargs: Any) -> None:
     task.request.outbox_began = monotonic()
 
 
-def _name_of(task: Any) -> str:
-    return str(getattr(task, "consumer_name", "") or task.name)
-
-
-def _message_of(task: Any, task_id: str, args: Any, retries: Any) -> Attempted | None:
-    """Return the event that a consumer task is called with, or None for any other task."""
-    if not isinstance(task, ConsumerMixin):
-        return None
-    topic = task.name
-    if args and isinstance(args[0], dict):
-        event = args[0]
-        if "specversion" in event and isinstance(event.get("type"), str):
-            topic = event["type"]
-    attempt = retries + 1 if isinstance(retries, int) else 1
-    return attempted(task_id, topic, attempt)
-
-
-def _note_failure(failed: Failed, **kwargs: Any) -> None:
-    _failure.found = failed.cause, fitting_error(failed.reason)
-
-
 def _send_result(task: Any, state: str | None, retval: Any, **kwargs: Any) -> None:
-    failure = vars(_failure).pop("found", None)
     request = task.request
-    # A task that only waits for the next part of a long delay has made no attempt.
-    if request.is_eager or state == states.IGNORED or still_to_wait(request.headers or {}):
+    if request.is_eager or state == states.IGNORED:
         return
     if task.name in (RELAY_TASK, WAKE_UP_TASK) and celery_app_path():
         return  # Their jobs are reported instead.
-    decided = getattr(request, "outbox_disposition", None)
-    delay: object = retval.when if isinstance(retval, Retry) else None
-    if state == states.SUCCESS:
-        failure = None, ""
-    elif decided and not isinstance(decided, Ack):
-        failure = decided.cause, fitting_error(decided.reason)
-        if isinstance(decided, RetryLater | Postpone):
-            delay = decided.delay.total_seconds()
-    if failure is None:
-        error_name = class_name(retval) if isinstance(retval, BaseException) else ""
-        failure = Cause.RAISED, error_name
-    cause, error = failure
+    cause = None if state == states.SUCCESS else Cause.RAISED
+    error = class_name(retval) if cause and isinstance(retval, BaseException) else ""
     routing_key = (request.delivery_info or {}).get("routing_key")
-    message = _message_of(task, request.id, request.args, request.retries)
-    is_skipped = decided is not None and not has_run(decided)
-    seconds = None if is_skipped else monotonic() - request.outbox_began
-    report("result", routing_key, _name_of(task), cause, error, message, delay, seconds)
+    report("result", routing_key, task.name, cause, error, monotonic() - request.outbox_began)
 
 
 RECEIVERS: Final[dict[Any, Any]] = {
-    consumer_failed: _note_failure,
     signals.task_prerun: _note_start,
     signals.task_postrun: _send_result,
 }

@@ -10,7 +10,6 @@ from typing import Any, Final, NamedTuple
 from django.db import connections
 
 from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.wakeups.discovery import project_tasks
 from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, WakeUp, Work, has_rate_limit
 from django_outbox.brokers.celery.wakeups.routes import WakeUpRoute, route_of
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
@@ -94,10 +93,6 @@ class Waker:
         declared = all_consumers() if self._has_deliveries else []
         if declared != self._known.declared:
             by_name = {consumer.name: consumer for consumer in with_reactions(declared)}
-            if self._has_deliveries:
-                # Received events are still handled after their setting is removed.
-                for consumer in project_tasks().finishing:
-                    by_name.setdefault(consumer.name, consumer)
             by_name.pop(DURABLE_CONSUMER, None)
             self._known = _Consumers(declared, by_name, {})
         return self._known.by_name

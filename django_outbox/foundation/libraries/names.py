@@ -82,7 +82,7 @@ MESSAGE_GUARD: Final = Feature(
     {_CONSUMER: "create_task_handler on_decode_error strategies"},
 )
 OWN_QUEUES: Final = Feature(
-    "a rejected message that came through an exchange may be lost, and a missing queue needs a restart",
+    "a dead letter may name the wrong queue, and a missing queue needs a restart",
     {_CONSUMER: "task_consumer call_soon", "kombu.messaging:Consumer": "_active_tags"},
 )
 RECONNECTING: Final = Feature(
@@ -90,13 +90,11 @@ RECONNECTING: Final = Feature(
     {_CONSUMER: "connection_errors channel_errors"},
 )
 WORKER_STATE: Final = Feature(
-    "consumer tasks may not notice the worker's pool, prefetch limit or cold shutdown",
+    "consumer tasks may not notice the worker's pool or a cold shutdown",
     {
-        _CONSUMER: "prefetch_multiplier",
         "billiard.common": "_should_have_exited",
         "celery.apps.worker": "on_cold_shutdown",
         "celery.utils.log": "current_process_index",
-        "celery.worker.state": "should_terminate",
     },
 )
 TASK_DISCOVERY: Final = Feature(
@@ -112,9 +110,9 @@ ANNOTATIONS: Final = Feature(
     {"celery.app.annotations": "resolve_all", "celery.app.task:Task": "annotate add_around"},
 )
 REDIS_AND_SQS: Final = Feature(
-    "publishing task messages and keeping their dead letters may fail on Redis and SQS",
+    "publishing task messages may fail on Redis and SQS",
     {
-        _REDIS: "pool global_keyprefix get_table visibility_timeout",
+        _REDIS: "pool global_keyprefix get_table",
         "kombu.connection:Connection": "declared_entities",
         "kombu.transport.virtual.base:Channel": "typeof",
     },

@@ -171,14 +171,6 @@ class Command(ProcessCommand):
             " Default: 100.",
         )
         parser.add_argument(
-            "--parent",
-            type=int,
-            default=None,
-            metavar="PID",
-            help="The id of the parent process. The command stops when that process ends, and"
-            " ignores SIGINT.",
-        )
-        parser.add_argument(
             "--liveness-file",
             action=Tuning,
             type=Path,
@@ -294,7 +286,7 @@ def _refuse_unusable(options: Mapping[str, Any]) -> None:
 def _stop(
     options: Mapping[str, Any], before_exit: Callable[[], object] = lambda: None
 ) -> AbstractContextManager[StopFlag]:
-    parent = reloader_pid() if options["reload"] else options["parent"]
+    parent = reloader_pid() if options["reload"] else None
     return stop_on_signals(before_exit) if parent is None else stop_with_parent(parent)
 
 

@@ -300,8 +300,6 @@ class Command(ActionCommand):
             raise CommandError("--move requires OUTBOX['CONSUMERS']['DEAD_LETTERS_IN'] = 'table'.")
         if selection != Selection():
             raise CommandError("--move moves whole queues. Remove the filters except --queue.")
-        if not broker_queues() and dead_letter_queues():
-            raise CommandError("On Redis, only Celery workers move dead letters. Start a worker.")
         chosen = dead_letters().queues(names)
         for name in chosen:
             if name not in dead_letter_queues():

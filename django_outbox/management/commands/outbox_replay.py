@@ -9,7 +9,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_outbox.conf import has_durable_inbox, has_durable_setting, outbox_settings
+from django_outbox.conf import has_durable_setting, has_receive_setting, outbox_settings
 from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.foundation.logs.names import shown_name
 from django_outbox.management.actions import ActionCommand, Part
@@ -155,7 +155,7 @@ class Command(ActionCommand):
             yield f"To replay events to a consumer task, use --consumer {consumers[0]}."
         elif may_mean_calls and not self.options["force"] and has_durable_setting():
             yield _DURABLE
-        elif self.options["force"] and selection.names_ids and not has_durable_inbox():
+        elif self.options["force"] and selection.names_ids and not has_receive_setting():
             yield f"If another service sent the event, replay it there without --force. {FORGET_BY_HAND}"
 
 

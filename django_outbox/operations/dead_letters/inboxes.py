@@ -36,6 +36,7 @@ from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.messages import Message
 from django_outbox.models import FailureOutcome, StoredDeadLetter
 from django_outbox.operations.audit_trail import forced_among
+from django_outbox.operations.dead_letters.queues import OF_CELERY
 from django_outbox.operations.inbox_retention import Memory, follows_dead_letters, recall
 from django_outbox.operations.receivers import (
     broker_queues,
@@ -82,6 +83,7 @@ class Inboxes:
     def __init__(self, queue: str, now: datetime) -> None:
         self._names, self._now = (queue, queue.partition(":")[2]), now
         self._down: set[Consumer | None] = set()
+        self._is_of_celery = queue.startswith(OF_CELERY)
         self._consumers = cache(self._find_consumers)
         self._follows = cache(follows_dead_letters)
 
@@ -120,10 +122,10 @@ class Inboxes:
 
     def of_reader(self, letters: Iterable[DeadLetter]) -> list[Letter]:
         """Return those of the dead letters whose queue the durable inbox reads, with their consumers."""
-        stored = outbox_settings().celery.stored_queues
+        stored = outbox_settings().celery.receive_from
         found = []
         for each in letters:
-            if each.queue in stored:
+            if each.queue in stored or self._is_of_celery:
                 consumer = self._tasks[each.task].name if each.task in self._tasks else each.task
                 is_clash = each.cause == Cause.ID_CLASH
                 found.append(Letter(each.id, each.topic, each.queue, consumer, is_clash))
@@ -159,9 +161,9 @@ class Inboxes:
     @cached_property
     def _is_stored(self) -> bool:
         """Whether the durable inbox reads the queue, and so gives an event to every matching consumer."""
-        stored = outbox_settings().celery.stored_queues
+        stored = outbox_settings().celery.receive_from
         own = (each for each in broker_queues() if each.dead_letter_queue in self._names)
-        return bool(stored) and any(each.name in stored for each in own)
+        return self._is_of_celery or (bool(stored) and any(each.name in stored for each in own))
 
     def _find_consumers(self, topic: str, task: str) -> tuple[Consumer, ...]:
         if task:

@@ -16,7 +16,7 @@ from functools import partial
 from hashlib import sha256
 from operator import attrgetter
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from django.db import Error as DatabaseError
 from django.db import connections
@@ -48,9 +48,10 @@ from django_outbox.operations.dead_letters.content import content_of
 from django_outbox.operations.dead_letters.inboxes import message_in
 from django_outbox.operations.dead_letters.own_transports import dead_letter_queue_of, raw_letter
 from django_outbox.operations.dead_letters.queues import (
-    ON_REDIS,
+    OF_CELERY,
     DeadLetterQueue,
     broker_queues,
+    celery_queue,
     keeps_in_table,
     own_stores,
 )
@@ -63,8 +64,8 @@ from django_outbox.tenants import TENANT_HEADER, tenant_of
 from django_outbox.transports import Incoming, SourceMisconfigured, SourceUnavailable
 from django_outbox.transports.dead_letters import (
     DeadLetter,
-    DeadLetterStore,
     MovableStore,
+    RawLetter,
     TakenLetter,
     Visit,
 )
@@ -92,8 +93,6 @@ _EXCEEDS_PACKET: Final = "too large for the database's max_allowed_packet"
 _NEEDS_KEYRING: Final = (
     "a personal or forbidden field is in plaintext, and the table needs a keyring to encrypt it"
 )
-
-type OnRedis = tuple[DeadLetterStore, Callable[[], Sequence[str]]]
 
 
 def move_queue(queue: DeadLetterQueue, is_stopped: Callable[[], bool] = lambda: False) -> Visit:
@@ -131,16 +130,41 @@ def store_dead_letter(publisher: str, item: Incoming, reason: str) -> None:
         )
     queue = DeadLetterQueue(publisher, store, dead_letter_queue_of(item.queue))
     raw = raw_letter(item.headers, item.body, dead_letter_headers(reason, item.queue, item.cause))
-    identity = b"\0".join(value or b"" for _, value in raw)
+    if refusal := _keep_one(
+        queue, TakenLetter(store.restore(raw), raw, _bytes_of(raw), may_recur=True)
+    ):
+        raise SourceUnavailable(f"Could not store a dead letter in the database: {refusal}")
+
+
+def keep_call(driver: str, queue: str, raw: RawLetter, identity: bytes = b"") -> str:
+    """Commit the dead letter of a message that a Celery worker has received, or return why that has failed.
+
+    :param driver: The kind of the worker's broker, such as ``"redis"``.
+    :param identity: Is given if the dead letter has an id. It then counts only once, whatever its status.
+    """
+    __traceback_hide__ = True
+    place = celery_queue(f"{OF_CELERY}{driver}:{dead_letter_queue_of(queue)}")
+    letter = cast("MovableStore", place.store).restore(raw)
+    try:
+        return _keep_one(place, TakenLetter(letter, raw, identity or _bytes_of(raw), not identity))
+    finally:
+        _release_connections()
+
+
+def _bytes_of(raw: RawLetter) -> bytes:
+    return b"\0".join(value or b"" for _, value in raw)
+
+
+def _keep_one(queue: DeadLetterQueue, taken: TakenLetter) -> str:
+    __traceback_hide__ = True
     try:
         if configured() is None:
             _prepare(outbox_alias())
-        [refusal] = _keep(queue, [TakenLetter(store.restore(raw), raw, identity, may_recur=True)])
+        [refusal] = _keep(queue, [taken])
     except (DatabaseError, OutboxError, EncryptionError) as error:
         _release_connections()
-        refusal = _in_words(error)
-    if refusal:
-        raise SourceUnavailable(f"Could not store a dead letter in the database: {refusal}")
+        return _in_words(error)
+    return refusal
 
 
 def problem_of(visit: Visit) -> str:
@@ -157,14 +181,10 @@ class DeadLetterMover:
     """Watches the brokers' dead-letter queues, and moves their messages to the table of dead letters.
 
     Several processes may run one at the same time.
-
-    :param on_redis: In a Celery worker on Redis, the store of its dead letters and a function that
-        returns the names of the queues that it reads.
     """
 
-    def __init__(self, on_redis: OnRedis | None = None) -> None:
+    def __init__(self) -> None:
         self._queues = broker_queues()
-        self._on_redis = on_redis
         self._not_before: dict[str, float] = {}
 
     def run(self, stop: StopFlag) -> None:
@@ -210,16 +230,9 @@ class DeadLetterMover:
             depths = monitor.queues
         return {f"{alias}:{each.dead_letter_queue}" for each in depths if not each.dead}
 
-    def _filled_on_redis(self) -> list[tuple[str, DeadLetterQueue]]:
-        if self._on_redis is None:
-            return []
-        store, names = self._on_redis
-        numbers = store.count(store.queues(names())).items()
-        return [(name, DeadLetterQueue(ON_REDIS, store, name)) for name, n in numbers if n]
-
     def _move(self, stop: StopFlag, skip: set[str]) -> int:
         moved = 0
-        for name, queue in (*self._queues.items(), *self._filled_on_redis()):
+        for name, queue in self._queues.items():
             if stop.is_set or queue.key in skip or monotonic() < self._not_before.get(name, 0):
                 continue
             try:
@@ -247,13 +260,13 @@ class DeadLetterMover:
         return moved
 
 
-def movers(on_redis: OnRedis | None = None) -> list[DeadLetterMover]:
+def movers() -> list[DeadLetterMover]:
     """Return a list with one ``DeadLetterMover`` if ``DEAD_LETTERS_IN`` is ``"table"``, or else an empty list."""
-    return [DeadLetterMover(on_redis)] if keeps_in_table() else []
+    return [DeadLetterMover()] if keeps_in_table() else []
 
 
 @contextmanager
-def moving_in_background(stop: StopFlag, on_redis: OnRedis | None = None) -> Iterator[None]:
+def moving_in_background(stop: StopFlag) -> Iterator[None]:
     """Move dead letters from the brokers to the database in a thread, while the ``with`` block runs.
 
     No thread starts unless ``DEAD_LETTERS_IN`` is ``"table"``. ``stop`` is set when the block ends.
@@ -266,8 +279,7 @@ def moving_in_background(stop: StopFlag, on_redis: OnRedis | None = None) -> Ite
         mover.run(stop)
 
     threads = [
-        start_thread(partial(run, each), "outbox dead letters", stop.wait)
-        for each in movers(on_redis)
+        start_thread(partial(run, each), "outbox dead letters", stop.wait) for each in movers()
     ]
     try:
         yield
@@ -326,7 +338,7 @@ def _keep(queue: DeadLetterQueue, taken: Sequence[TakenLetter]) -> list[str]:
     Return one string for each, in order: empty if it was stored, or else the reason why it was not.
     """
     __traceback_hide__ = True
-    refusals = [_refusal(each) for each in taken]
+    refusals = [_refusal(queue, each) for each in taken]
     hook = configured()
     by_tenant: defaultdict[str | None, list[int]] = defaultdict(list)
     for position, each in enumerate(taken):
@@ -352,12 +364,13 @@ def _keep(queue: DeadLetterQueue, taken: Sequence[TakenLetter]) -> list[str]:
     return refusals
 
 
-def _refusal(taken: TakenLetter) -> str:
+def _refusal(queue: DeadLetterQueue, taken: TakenLetter) -> str:
     """Return why the dead letter must stay on the broker, or an empty string."""
     __traceback_hide__ = True
     if taken.size > LARGEST:
         return f"larger than {LARGEST:,} bytes"
-    is_of_inbox = taken.letter.queue in outbox_settings().celery.stored_queues
+    is_of_inbox = taken.letter.queue in outbox_settings().celery.receive_from
+    is_of_inbox |= queue.alias.startswith(OF_CELERY)
     if is_of_inbox and not has_keyring() and _has_plaintext(taken.letter):
         return _NEEDS_KEYRING
     return ""

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable
 from dataclasses import dataclass
 from importlib.util import find_spec
 from typing import Final
 
 from django_outbox.conf import outbox_settings
-from django_outbox.deliveries.destinations import uses_deliveries
+from django_outbox.foundation.orm.tables import has_table
+from django_outbox.models import StoredDeadLetter
 from django_outbox.operations.dead_letters.own_transports import OwnStore
 from django_outbox.publishers.registry import all_brokers, own_transports
 from django_outbox.transports import Requeueable
@@ -19,9 +19,9 @@ from django_outbox.transports.dead_letters import DeadLetterStore, SeveralStores
 #: shown under the queue's name, and the other one under that name with one of these suffixes.
 ON_BROKER: Final = "@broker"
 IN_TABLE: Final = "@table"
-#: The alias under which the dead letters of Celery tasks on Redis are stored. Their queues need not be
-#: in the settings, so no publisher's alias is used.
-ON_REDIS: Final = "celery-on-redis"
+#: How the alias of the messages that Celery's workers could not store begins. The kind of broker follows. Their
+#: queues need not be in the settings, so no publisher's alias is used.
+OF_CELERY: Final = "celery-on-"
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +55,7 @@ def own_stores() -> dict[str, OwnStore]:
 
 def uses_table() -> bool:
     """Return whether any broker or transport stores its dead letters in the table."""
-    return keeps_in_table() or bool(own_stores())
+    return keeps_in_table() or bool(own_stores() or outbox_settings().celery.app)
 
 
 def dead_letter_queues(stored: Iterable[str] = ()) -> dict[str, DeadLetterQueue]:
@@ -64,30 +64,35 @@ def dead_letter_queues(stored: Iterable[str] = ()) -> dict[str, DeadLetterQueue]
     Each key is the name shown to users: the queue's name, or ``alias:name`` if an earlier broker
     has a queue of the same name.
 
-    :param stored: Values of ``StoredDeadLetter.queue``. Those of Celery tasks on Redis are included
+    :param stored: Values of ``StoredDeadLetter.queue``. Those of Celery's workers are included
         even if the settings do not name them.
     """
     queues = broker_queues()
-    names = [name for alias, _, name in (key.partition(":") for key in stored) if alias == ON_REDIS]
-    if not (names or (keeps_in_table() and _uses_celery())) or not find_spec("celery"):
-        return queues
-    from django_outbox.brokers.celery.events.redis_dead_letters import configured_store
-
-    has_others = queues or names or uses_deliveries(outbox_settings())
-    store, configured = configured_store(needs_queue=not has_others)
-    for name in sorted({*names, *(configured if keeps_in_table() else ())}):
-        queue = DeadLetterQueue(ON_REDIS, store, name)
-        queues[queue.key if name in queues else name] = queue
+    for key in sorted(stored) if find_spec("celery") else ():
+        if key.startswith(OF_CELERY):
+            queue = celery_queue(key)
+            queues[key if queue.name in queues else queue.name] = queue
     return queues
 
 
-def _uses_celery() -> bool:
-    publishers = outbox_settings().publishers.values()
-    return "celery" in sys.modules or any("APP" in each.options for each in publishers)
+def celery_keys(alias: str) -> list[str]:
+    """Return the ``alias:name`` of each queue that has rows of Celery's workers in this database."""
+    if not (outbox_settings().celery.app and has_table(StoredDeadLetter, alias)):
+        return []
+    rows = StoredDeadLetter.objects.using(alias).filter(queue__startswith=OF_CELERY)
+    return list(rows.order_by().values_list("queue", flat=True).distinct())
+
+
+def celery_queue(key: str) -> DeadLetterQueue:
+    """Return the queue of the messages that Celery's workers could not store. ``key`` is its ``alias:name``."""
+    from django_outbox.brokers.celery.events.dead_letters import CeleryDeadLetters
+
+    alias, _, name = key.partition(":")
+    return DeadLetterQueue(alias, CeleryDeadLetters(), name)
 
 
 def broker_queues() -> dict[str, DeadLetterQueue]:
-    """Return the result of ``dead_letter_queues()`` without the queues of Celery tasks on Redis."""
+    """Return the result of ``dead_letter_queues()`` without the queues of Celery's workers."""
     stores = {each.alias: each.dead_letters() for each in all_brokers() if each.is_configured}
     stores |= own_stores()
     return {

@@ -73,7 +73,7 @@ def _figures(table: DeadLetterTable) -> dict[str, tuple[int, Counter[str]]]:
 
 
 def _claiming(row: FlowRow, queue: str) -> FlowRow:
-    """Assign ``queue`` to the row if it holds the dead letters of that Celery queue on Redis."""
+    """Assign ``queue`` to the row if it holds the dead letters of that Celery queue."""
     from django_outbox.operations.monitoring.flow import QUEUE
 
     is_celerys = (row.kind, row.transport, row.dead_letter_queue) == (QUEUE, "celery", "")

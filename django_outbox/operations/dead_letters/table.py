@@ -42,7 +42,7 @@ from django_outbox.operations.dead_letters.content import raw_in
 from django_outbox.operations.dead_letters.inboxes import HandledCandidates, Inboxes
 from django_outbox.operations.dead_letters.queues import (
     IN_TABLE,
-    ON_REDIS,
+    OF_CELERY,
     dead_letter_queues,
     keeps_in_table,
     own_stores,
@@ -92,9 +92,10 @@ class DeadLetterTable:
         self._filled = filled = stored[DeadLetterStatus.DEAD]
         is_on = keeps_in_table()
         own = own_stores()
-        known = dead_letter_queues(_on_redis(stored)) if is_on or filled or own else {}
+        keys = {key for each in stored.values() for key in each}  # A queue stays when it is empty.
+        known = dead_letter_queues(keys) if is_on or keys or own else {}
         for name, queue in known.items():
-            is_home = is_on or queue.alias in own
+            is_home = is_on or queue.alias in own or queue.alias.startswith(OF_CELERY)
             if is_home or queue.key in filled:
                 shown = name if is_home else name + IN_TABLE
                 self._configured[shown], self._keys[shown] = queue, queue.key
@@ -357,11 +358,9 @@ class DeadLetterTable:
 
     def _of_reader(self, queue: str, rows: QuerySet[StoredDeadLetter]) -> list[placeholders.Letter]:
         __traceback_hide__ = True
-        stored = outbox_settings().celery.stored_queues
-        if not stored:
-            return []
-        letters = (self._with_body(queue, row) for row in rows.filter(original_queue__in=stored))
-        return self._inboxes(queue).of_reader(letters)
+        if not self._keys[queue].startswith(OF_CELERY):
+            rows = rows.filter(original_queue__in=outbox_settings().celery.receive_from)
+        return self._inboxes(queue).of_reader(self._with_body(queue, row) for row in rows)
 
     def _recall(
         self, queue: str, inboxes: Inboxes, rows: Sequence[StoredDeadLetter]
@@ -459,18 +458,6 @@ def _parts(rows: QuerySet[StoredDeadLetter]) -> Iterator[list[StoredDeadLetter]]
     while part := list(rows.filter(id__gt=after)[:STEP]):
         yield part
         after = part[-1].id
-
-
-def redis_queues(alias: str) -> set[str]:
-    """Return the ``alias:name`` of each queue of Celery tasks on Redis that has rows in the table.
-
-    Requeued and discarded rows count too, so that a queue does not vanish when it becomes empty.
-    """
-    return _on_redis(stored_queues(alias, *DeadLetterStatus))
-
-
-def _on_redis(stored: Mapping[DeadLetterStatus, set[str]]) -> set[str]:
-    return {key for keys in stored.values() for key in keys if key.startswith(f"{ON_REDIS}:")}
 
 
 def stored_queues(alias: str, *statuses: DeadLetterStatus) -> dict[DeadLetterStatus, set[str]]:

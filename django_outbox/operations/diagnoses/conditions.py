@@ -63,7 +63,6 @@ CONDITIONS: tuple[Condition, ...] = (
     publishing.blocked,
     vacuum.vacuum_blocked,
     vacuum.not_pruned,
-    receiving.events_left_over,
     pauses.paused,
 )
 

@@ -12,6 +12,7 @@ from django.utils.translation import ngettext
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.registry import is_registered
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.foundation.logs.names import shown_name
 from django_outbox.foundation.logs.times import in_words, with_zone
@@ -30,7 +31,6 @@ from django_outbox.operations.diagnoses.publishing import (
 from django_outbox.operations.diagnoses.routes import former_publisher
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import CONSUMER, PUBLISHER, QUEUE, FlowRow
-from django_outbox.operations.monitoring.received import is_in_code
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import TASK, WAITING, Cohort, Tallies, tasks_of
 
@@ -86,7 +86,7 @@ def _replay_advice(queue: str) -> str:
 
 
 def queue_misconfigured(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report each queue that a Celery worker cannot declare, or whose failed messages it must hold."""
+    """Report each queue that a Celery worker cannot declare, or whose messages it cannot store."""
     reports = [it for each in stats.consumers if each.is_alive for it in each.reports]
     for row in stats.flow:
         if row.kind != QUEUE or row.is_missing:
@@ -102,12 +102,11 @@ def queue_misconfigured(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         if held:
             level = Level.ERROR
             summary = ngettext(
-                "Workers hold %(number)s message of '%(name)s', because RabbitMQ refuses its retry"
-                " or dead letter.",
-                "Workers hold %(number)s messages of '%(name)s', because RabbitMQ refuses their"
-                " retries or dead letters.",
+                "Workers hold %(number)s message of '%(name)s' that they cannot store.",
+                "Workers hold %(number)s messages of '%(name)s' that they cannot store.",
                 held,
             )
+            advice = _("Fix what the details say. The broker keeps these messages meanwhile.")
         elif fault:
             level = Level.WARNING
             summary = _("The queue '%(name)s' is not set up as the settings describe it.")
@@ -204,7 +203,7 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             advice %= row.name
         elif row.is_durable and celery.wakes_workers():
             advice = celery.advice_without_worker(stats, row.name)
-        elif row.transport == "database" and not is_in_code(row.name):
+        elif row.transport == "database" and not is_registered(row.name):
             advice = _(
                 "This code does not declare the consumer. Start a worker with the code that does, or"
                 " remove the consumer with manage.py outbox_consumers --remove."

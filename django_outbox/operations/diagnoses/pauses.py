@@ -8,7 +8,6 @@ from typing import Final
 
 from django.utils.translation import gettext as _
 
-from django_outbox.conf import outbox_settings
 from django_outbox.foundation.logs.names import shown_name
 from django_outbox.foundation.logs.times import in_one_unit, with_zone
 from django_outbox.messages.routing import DURABLE_CONSUMER
@@ -66,12 +65,6 @@ def ignored_on_queue(queue: str) -> Diagnosis:
     """Return the warning that a process goes on consuming a paused queue."""
     summary = _("A process that ignores pauses is consuming the queue '%s'.")
     advice = _("It is a Celery worker or another service. Stop it.")
-    if queue in outbox_settings().celery.receive_from:
-        summary = _("A pause does not stop the new events from the queue '%s'.")
-        advice = _(
-            "Without DURABLE_INBOX, Celery workers handle them as they arrive, and a pause holds only"
-            " the events that are stored here. Pause their topic in the project that sends them."
-        )
     return Diagnosis("pause_ignored", Level.WARNING, queue, summary % queue, advice, _button())
 
 

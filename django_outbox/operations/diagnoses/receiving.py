@@ -61,7 +61,7 @@ def _of_part(stats: Stats, row: FlowRow, name: str, limits: Limits) -> Diagnosis
     if not row.attached:
         return _unread(stats, row, is_brief=is_brief)
     silent = [each for each in readers if _is_silent_holder(each)]
-    if (taking_over or silent) and not _direct_workers(stats, row):
+    if (taking_over or silent) and not _other_workers(stats, row):
         return _lost(row, taking_over, silent, limits)
     return _standing_by(stats, row, is_brief=is_brief)
 
@@ -183,7 +183,7 @@ def _beside_lost(row: FlowRow, reader: ReaderSeen) -> Diagnosis:
     )
 
 
-def _direct_workers(stats: Stats, row: FlowRow) -> list[str]:
+def _other_workers(stats: Stats, row: FlowRow) -> list[str]:
     return [
         process.name
         for process in stats.consumers
@@ -196,14 +196,14 @@ def _direct_workers(stats: Stats, row: FlowRow) -> list[str]:
 
 def _standing_by(stats: Stats, row: FlowRow, *, is_brief: bool) -> Diagnosis | None:
     """Return the problem of a queue that has a consumer, but no reader that is known to read."""
-    if direct := _direct_workers(stats, row):
+    if others := _other_workers(stats, row):
         level = Level.INFO if is_brief else Level.WARNING
         summary = _(
-            "The events of the queue '%s' are not stored, because workers without DURABLE_INBOX"
-            " still consume it."
+            "The events of the queue '%s' are not stored in order, because workers without"
+            " RECEIVE_FROM still consume it."
         )
         advice = _("Restart those workers with the setting. A reader then takes over by itself.")
-        details = ", ".join(direct)
+        details = ", ".join(others)
     elif is_brief:
         return None  # One reader is taking over from another.
     else:
@@ -215,7 +215,7 @@ def _standing_by(stats: Stats, row: FlowRow, *, is_brief: bool) -> Diagnosis | N
         advice = _(
             "If rabbitmqctl list_consumers shows an active consumer, such as a staging copy, stop"
             " it. It may have taken events, so then replay them in the sender. Otherwise, start the"
-            " node of RabbitMQ that is down. A running worker with DURABLE_INBOX then takes over."
+            " node of RabbitMQ that is down. A running worker then takes over."
         )
         details = " ".join(map(fate, row.missing))
     summary %= row.name
@@ -317,19 +317,3 @@ def events_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             summary = summary_of(queue, loss)
             advice = advice_for(queue, loss)
             yield Diagnosis("events_missing", Level.ERROR, queue, summary, advice, button)
-
-
-def events_left_over(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report the received events that are unfinished although the durable inbox is off."""
-    if count := stats.left_over_events:
-        summary = ngettext(
-            "DURABLE_INBOX is off, and %s received event still has open or dead deliveries.",
-            "DURABLE_INBOX is off, and %s received events still have open or dead deliveries.",
-            count.number,
-        )
-        advice = _(
-            "The workers still handle them, unless they are paused. Resume their pauses, and requeue or"
-            " discard the dead ones."
-        )
-        button = Button(_("View the consumers"), view="consumers")
-        yield Diagnosis("events_left_over", Level.INFO, "", summary % count, advice, button)

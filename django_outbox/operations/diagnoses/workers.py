@@ -15,6 +15,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.registry import is_registered
 from django_outbox.foundation.logs.times import in_one_unit
 from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.operations.diagnoses import celery
@@ -32,7 +33,6 @@ from django_outbox.operations.monitoring.backlog import broker_name
 from django_outbox.operations.monitoring.figures import ProcessSeen
 from django_outbox.operations.monitoring.flow import QUEUE
 from django_outbox.operations.monitoring.queue_table import stored_queues
-from django_outbox.operations.monitoring.received import is_in_code
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.waiting_events import events_for
 
@@ -213,7 +213,7 @@ def _of_missing_workers(
 def _needs_only_a_worker(diagnosis: Diagnosis) -> bool:
     """Return False for a removed consumer, whose own advice must stay visible."""
     name = diagnosis.consumer
-    return name in ("", *TASK_CONSUMERS) or is_in_code(name)
+    return name in ("", *TASK_CONSUMERS) or is_registered(name)
 
 
 def _advice(found: Sequence[Diagnosis], queues: Sequence[str], stats: Stats) -> str:

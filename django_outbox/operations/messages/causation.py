@@ -41,7 +41,7 @@ def cause_of(message: OutboxMessage, among: OutboxMessageQuerySet) -> OutboxMess
     with suppress(ValueError):
         ids.add(UUID(message.causation_id))
     is_own_id = any(each.version in (4, 7) for each in ids)  # No other id is derived from it.
-    if message.causation_id and not is_own_id and outbox_settings().celery.durable_inbox:
+    if message.causation_id and not is_own_id and outbox_settings().celery.receive_from:
         ids |= identities_of([message.causation_id], recently_received(among))
     found = among.filter(message_id__in=ids)
     return with_state(found).order_by("-pk").first() if ids else None

@@ -14,14 +14,21 @@ from django_outbox.consumers.registry import consumers_for
 from django_outbox.foundation.orm.tables import has_table
 from django_outbox.messages import Message
 from django_outbox.models import AuditedMessage
-from django_outbox.operations.dead_letters.queues import IN_TABLE, ON_BROKER, dead_letter_queues
+from django_outbox.operations.dead_letters.queues import (
+    IN_TABLE,
+    ON_BROKER,
+    celery_keys,
+    dead_letter_queues,
+)
 from django_outbox.operations.receivers import broker_queues
 
 
 def discarded_letters(messages: Iterable[Message], using: str) -> dict[UUID, set[str]]:
     """Return, by message id, the names of the queues and consumers that must not get the message again."""
-    known = dead_letter_queues()
-    if not (known and has_table(AuditedMessage, using)):
+    if not has_table(AuditedMessage, using):
+        return {}
+    known = dead_letter_queues(celery_keys(using))
+    if not known:
         return {}
     by_identity = {each.identified().id: each for each in messages}
     changes = AuditedMessage.objects.using(using).filter(message_id__in=list(by_identity))

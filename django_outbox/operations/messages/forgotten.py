@@ -55,7 +55,6 @@ from django_outbox.operations.receivers import (
     bypasses_deliveries,
     called_tasks,
     external_publishers,
-    finishing_consumer,
     is_outward,
     outward_publishers,
     publishers_of,
@@ -442,7 +441,7 @@ def consumer_or_default(name: str) -> Consumer:
     """Return the consumer with this name, or one with default options if this process lacks its code."""
     if is_registered(name):
         return consumer_named(name)
-    return finishing_consumer(name) or Consumer(name=name, handler=id)
+    return Consumer(name=name, handler=id)
 
 
 def gets_deliveries(topic: str) -> bool:

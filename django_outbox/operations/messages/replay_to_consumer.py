@@ -18,7 +18,7 @@ from uuid import UUID
 
 from django.db.models import Q
 
-from django_outbox.conf import has_durable_inbox, has_receive_setting, outbox_settings
+from django_outbox.conf import celery_app_path, has_receive_setting, outbox_settings
 from django_outbox.consumers.inbox import forget, remembered
 from django_outbox.consumers.registry import (
     REACTION_SUFFIX,
@@ -72,7 +72,6 @@ from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.operations.receivers import (
     broker_queues,
-    finishing_consumer,
     is_local,
     publishers_of,
     sharing_a_queue,
@@ -109,7 +108,10 @@ def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destina
         return nullcontext(Destination(partial(_deliver, name), takes, keeps_order=True))
     if alias := _publisher_of_task(name, queue):
         tasks = outbox_settings().publishers[alias].options["TASKS"]
-        return nullcontext(Destination(partial(_publish, alias), partial(_calls, tasks, name)))
+        takes = partial(_calls, tasks, name)
+        if not queue and _runs_here(name):
+            return nullcontext(Destination(partial(_deliver, name), takes, keeps_order=True))
+        return nullcontext(Destination(partial(_publish, alias), takes))
     if not queue and _gets_only_received(name):
         return nullcontext(Destination(partial(_deliver, name), lambda topic: False))
     if not (queue or is_registered(name) or any(it.name == name for it in broker_queues())):
@@ -122,7 +124,9 @@ def publisher_to(name: str, queue: str) -> str | None:
     """Return the alias of the publisher that sends a replay to this Celery queue or task, if one does."""
     if _is_plain_queue(name, queue):
         return name
-    return _publisher_of_task(name, queue) if queue or not _patterns_in_database(name) else None
+    if not queue and (_patterns_in_database(name) or _runs_here(name)):
+        return None
+    return _publisher_of_task(name, queue)
 
 
 def _is_plain_queue(name: str, queue: str) -> bool:
@@ -225,8 +229,7 @@ def forced_consumer(name: str, queue: str = "") -> Consumer:
     if is_registered(name):
         return consumer_named(name)
     if not (alias := _publisher_of_task(name, queue)):
-        is_stored = not queue and _gets_only_received(name)
-        return (finishing_consumer(name) if is_stored else None) or consumer_named(name)
+        return consumer_named(name)
     from django_outbox.brokers.celery.task import consumer_task_named
 
     task = consumer_task_named(name, outbox_settings().publishers[alias].options.get("APP", ""))
@@ -288,13 +291,29 @@ def _patterns_in_database(name: str) -> Sequence[str]:
 
 def _gets_only_received(name: str) -> bool:
     """Return whether this consumer, which has no patterns, gets deliveries of the events that name it."""
-    if not has_receive_setting():
+    if not (celery_app_path() and has_deliveries(outbox_alias())):
         return False
     if is_registered(name):
-        return has_durable_inbox()
-    if not (has_durable_inbox() or finishing_consumer(name)):
+        return has_receive_setting() or _runs_here(name)
+    return stored_consumers().filter(name=name).exists()
+
+
+def _runs_here(name: str) -> bool:
+    """Return whether this task has had events here. Two services may share their code, so only the data tells.
+
+    The broker cannot then bring it an event again, because a duplicate gets no second delivery.
+    """
+    if not (
+        is_registered(name)
+        and consumer_named(name).is_celery_task
+        and has_deliveries(outbox_alias())
+    ):
         return False
-    return has_deliveries(outbox_alias()) and stored_consumers().filter(name=name).exists()
+    return (
+        Delivery.objects.using(outbox_alias())
+        .filter(destination__in=stored_consumers().filter(name=name))
+        .exists()
+    )
 
 
 def taken_among_received(name: str, topics: Mapping[UUID, str], *, is_chosen: bool) -> set[UUID]:

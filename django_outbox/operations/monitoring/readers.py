@@ -18,7 +18,7 @@ def with_readers(
     rows: Sequence[FlowRow], processes: Sequence[ConsumerSeen], now: datetime
 ) -> list[FlowRow]:
     """Return the rows, in which each stored queue has its readers. This function runs no query."""
-    stored = set(outbox_settings().celery.stored_queues)
+    stored = set(outbox_settings().celery.receive_from)
     if not stored and not any(each.readers for each in processes):
         return list(rows)
     from django_outbox.brokers.rabbitmq.topology import topology  # It imports pika.
@@ -27,6 +27,7 @@ def with_readers(
         planned = topology()
     except ImproperlyConfiguredOutbox:  # The system checks report it.
         return list(rows)
+    stored = set(filter(planned.queue_of, stored))  # On other brokers, Celery reads them.
     readers = defaultdict[str, list[ReaderSeen]](list)
     for process in processes:
         for report in process.readers:

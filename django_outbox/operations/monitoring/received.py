@@ -1,4 +1,4 @@
-"""Count the received events that no consumer handles, and those that outlast the durable inbox.
+"""Count the received events that no consumer handles.
 
 A project that has never stored an event runs no query here.
 """
@@ -18,8 +18,7 @@ from django_outbox.consumers.registry import REACTION_SUFFIX, is_registered
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import as_moment
 from django_outbox.deliveries.lifecycle import State
-from django_outbox.messages.routing import Kind
-from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, OutboxMessage
+from django_outbox.models import Delivery, DeliveryStatus, DestinationKind
 from django_outbox.operations.monitoring.figures import COUNTED, Count
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import Stats, UnhandledTopic
@@ -30,21 +29,6 @@ _DESTINATIONS: Final = 20
 _TOPICS: Final = 20
 #: Each status has its own index, which ``status__in`` would not use.
 _IS_OPEN: Final = Q(status=DeliveryStatus.PENDING) | Q(status=DeliveryStatus.BLOCKED)
-
-
-def finishing_names() -> set[str]:
-    """Return the consumers of the tasks without topics, if the durable inbox is off."""
-    celery = outbox_settings().celery
-    if celery.durable_inbox or not celery.receive_from:
-        return set()
-    from django_outbox.brokers.celery.wakeups.discovery import finishing_consumers
-
-    return {each.name for each in finishing_consumers()}
-
-
-def is_in_code(name: str) -> bool:
-    """Return whether this process has the code that handles the consumer's deliveries."""
-    return is_registered(name) or name in finishing_names()
 
 
 def is_waiting(cohort: Cohort) -> bool:
@@ -77,9 +61,8 @@ def _is_unknown_task(tallies: Tallies, served: Collection[str]) -> bool:
         return False
     if tallies.name in served or tallies.name.endswith(REACTION_SUFFIX):
         return False
-    is_storing = outbox_settings().celery.durable_inbox
-    has_events = any(is_waiting(it) and (is_storing or it.is_left_over) for it in tallies.cohorts)
-    return has_events and not is_in_code(tallies.name)
+    has_events = bool(outbox_settings().celery.app) and any(map(is_waiting, tallies.cohorts))
+    return has_events and not is_registered(tallies.name)
 
 
 def unhandled_topics(stats: Stats, alias: str) -> tuple[UnhandledTopic, ...]:
@@ -99,23 +82,3 @@ def unhandled_topics(stats: Stats, alias: str) -> tuple[UnhandledTopic, ...]:
             count = Count(number, is_estimate=total >= COUNTED)
             found.append(UnhandledTopic(each.kind, each.name, topic, count, age))
     return tuple(found)
-
-
-def left_over_events(stats: Stats, alias: str) -> Count | None:
-    """Count the received events with open or dead deliveries.
-
-    Return None if there are none, or if the durable inbox is on.
-    """
-    celery = outbox_settings().celery
-    if celery.durable_inbox or not celery.receive_from:
-        return None
-    consumers = [it for it in stats.tallies.values() if it.kind == CONSUMER and not it.runs_tasks]
-    is_seen = any(cohort.is_left_over for each in consumers for cohort in each.cohorts)
-    if not (is_seen or stats.unhandled or any(each.capped for each in consumers)):
-        return None
-    unfinished = Delivery.objects.using(alias).filter(_IS_OPEN | Q(status=DeliveryStatus.DEAD))
-    events = OutboxMessage.objects.using(alias).filter(
-        kind=Kind.RECEIVED, message_id__in=unfinished.values("message_id")
-    )
-    number = events.order_by().values("id")[: COUNTED + 1].count()
-    return Count(number, is_estimate=number > COUNTED) if number else None

@@ -512,8 +512,6 @@ class Stats:
     """The destinations at which received events wait for new code. ``tallies`` leaves those events out."""
     unhandled_topics: tuple[UnhandledTopic, ...] = field(default=(), kw_only=True)
     """The same events by their topic."""
-    left_over_events: Count | None = field(default=None, kw_only=True)
-    """The number of received events with open or dead deliveries, if the durable inbox is off."""
     recreated_queues: Mapping[str, timedelta] = field(default_factory=dict, kw_only=True)
     """How long ago each queue that was recently deleted has been created again."""
     missing_events: Mapping[str, Sequence[Loss]] = field(default_factory=dict, kw_only=True)
@@ -604,7 +602,6 @@ class Stats:
         """
         optional = {
             "unhandled_events": [each.as_json() for each in self.unhandled_topics],
-            "left_over_events": self.left_over_events and self.left_over_events.as_json(),
         }
         return {
             "taken_at": self.taken_at.isoformat(),

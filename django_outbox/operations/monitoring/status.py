@@ -32,8 +32,6 @@ from django_outbox.operations.monitoring.queues import with_configured_queues
 from django_outbox.operations.monitoring.readers import with_readers
 from django_outbox.operations.monitoring.received import (
     apart_from_unhandled,
-    finishing_names,
-    left_over_events,
     unhandled_topics,
 )
 from django_outbox.operations.monitoring.recreated_queues import recreated_queues
@@ -109,7 +107,6 @@ def _with_destinations(stats: Stats, alias: str, *, with_brokers: bool) -> Stats
     stats = with_flow(stats, alias, with_brokers=with_brokers)
     stats = replace(stats, flow=with_subscriptions(stats, alias), reported=reported_tallies(stats))
     stats = replace(stats, unhandled_topics=unhandled_topics(stats, alias))
-    stats = replace(stats, left_over_events=left_over_events(stats, alias))
     stats = replace(stats, recreated_queues=recreated_queues(stats, alias))
     stats = replace(stats, limited=tuple(reached_limits(stats, alias)))
     return replace(stats, outages=tuple(outages(stats, alias)))
@@ -143,11 +140,7 @@ def _with_stored_consumers(process: ConsumerSeen, stats: Stats) -> ConsumerSeen:
         return process
     reports = tuple(
         each
-        for each in (
-            *process.reports,
-            *_for_stored_calls(process),
-            *_for_stored_events(process, stats),
-        )
+        for each in (*process.reports, *_for_stored_calls(process))
         if each.transport != "database" or (CONSUMER, each.consumer) in stats.tallies
     )
     return replace(process, reports=reports)
@@ -170,24 +163,6 @@ def _for_stored_calls(process: ConsumerSeen) -> list[ActivityReport]:
     ]
 
 
-def _for_stored_events(process: ConsumerSeen, stats: Stats) -> list[ActivityReport]:
-    """Return the reports for a Celery worker without ``DURABLE_INBOX``, whose tasks finish stored events."""
-    read = {name for each in process.reports for name in each.celery_queues}
-    reported = {each.consumer for each in process.reports if each.transport == "database"}
-    stored = {name for kind, name in stats.tallies if kind == CONSUMER}
-    unreported = (finishing_names() & stored) - reported
-    if not unreported:
-        return []
-    from django_outbox.brokers.celery.wakeups.routes import queue_names  # It imports Celery.
-
-    return [
-        ActivityReport(transport="database", consumer=name, celery_queue=queue)
-        for name in sorted(unreported)
-        for queue in queue_names(name)
-        if queue in read
-    ]
-
-
 def _with_queues(pause: PauseSeen) -> PauseSeen:
     """Return a copy of a consumer's pause, with ``queues`` set to the consumer's broker queues.
 
@@ -200,7 +175,7 @@ def _with_queues(pause: PauseSeen) -> PauseSeen:
         queues = [queue.name for queue in broker_queues() if queue.receivers(paused)]
     except ImproperlyConfiguredOutbox:  # The system checks report it.
         return pause
-    stored = outbox_settings().celery.stored_queues  # Their readers ignore a consumer's pause.
+    stored = outbox_settings().celery.receive_from  # Their readers ignore a consumer's pause.
     return replace(pause, queues=tuple(each for each in queues if each not in stored))
 
 

@@ -25,30 +25,26 @@ from django.db.models import (
     OuterRef,
     Q,
     QuerySet,
-    Subquery,
     Value,
     When,
 )
 from django.db.models.functions import Coalesce, Concat, Least
-from django.db.models.lookups import Exact
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.causes import STALL_CAUSES
-from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.bounded import oldest_of_groups
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.features import uses_sql
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.foundation.orm.reading_once import read_once
-from django_outbox.messages.routing import DJANGO_TASKS, DURABLE_TASKS, TASK_CONSUMERS, Kind
+from django_outbox.messages.routing import DJANGO_TASKS, DURABLE_TASKS, TASK_CONSUMERS
 from django_outbox.models import (
     Delivery,
     DeliveryStatus,
     Destination,
     DestinationKind,
-    OutboxMessage,
 )
 from django_outbox.models.paused import Paused, read_pauses
 from django_outbox.operations.monitoring import figures
@@ -125,8 +121,6 @@ class Cohort:
     """The queue of a task's calls."""
     is_in_outbox: bool = False
     """Whether they are calls or events that have no delivery yet."""
-    is_left_over: bool = False
-    """Whether they are unfinished deliveries of received events, although the durable inbox is off."""
     number: int
     age: timedelta
     since_first_attempt: timedelta
@@ -409,7 +403,7 @@ def _parts(
 
 _KEY: Final = (
     *("owner", "task_topic", "task_queue", "has_blocked_status", "state"),
-    *("tries", "is_interrupted", "is_unknown", "is_blocking", "is_left_over", "cause"),
+    *("tries", "is_interrupted", "is_unknown", "is_blocking", "cause"),
 )
 _AGGREGATES: Final = (
     "count(*)",
@@ -456,7 +450,6 @@ def _described(
         is_interrupted=flag(Q(was_interrupted=True) | Q(~is_started, is_running=True)),
         is_unknown=flag(Q(unroutable_since__isnull=False)),
         is_blocking=Case(When(may_block, then=Exists(followers)), default=False),
-        is_left_over=_is_left_over(task_destinations),
         cause=F("last_cause"),
         since=Case(
             When(State.DEAD.condition, then=Coalesce("finished_at", "created_at")),
@@ -468,18 +461,6 @@ def _described(
         ),
     )
     return rows.values("id", *_KEY, "since", "started_at", "unroutable_since", "last_attempted_at")
-
-
-def _is_left_over(task_destinations: Collection[int]) -> Case | Value:
-    """Return the expression for ``Cohort.is_left_over``. It costs a lookup for each row."""
-    celery = outbox_settings().celery
-    if celery.durable_inbox or not celery.receive_from:
-        return Value(False)
-    is_exempt = State.DONE.condition | Q(destination_id__in=task_destinations or [0])
-    # With EXISTS, the planner could choose to read the whole outbox instead.
-    kind = OutboxMessage.objects.filter(message_id=OuterRef("message_id")).values("kind")[:1]
-    is_received = Exact(Subquery(kind), Kind.RECEIVED.value)
-    return Case(When(is_exempt, then=False), When(is_received, then=True), default=False)
 
 
 def _cohorts(
@@ -514,7 +495,6 @@ def _cohorts(
             was_interrupted=bool(row["is_interrupted"]),
             is_unknown=bool(row["is_unknown"]),
             is_blocking=bool(row["is_blocking"]),
-            is_left_over=bool(row["is_left_over"]),
             cause=row["cause"],
             task_queue=row["task_queue"],
             number=row["number"],

@@ -111,7 +111,7 @@ def dead_ends(bindings: Sequence[Bindings]) -> Iterator[DeadEnd]:
     for each in bindings:
         for queue in each.need_consumers:
             # An event that no consumer handles waits in the durable inbox, and the status reports it.
-            if queue.name not in settings.celery.stored_queues:
+            if queue.name not in settings.celery.receive_from:
                 yield from _of_queue(queue, each.where, topics, consumers)
     queues = [queue for each in bindings for queue in each.queues]
     for consumer in consumers:
@@ -171,7 +171,7 @@ def _of_consumer(
         if pattern.startswith((*DOCUMENT_PREFIXES, f"{DURABLE_TASKS}.")):
             continue  # Incoming webhooks and durable calls have neither a queue nor an event type.
         # A sender needs no binding to reach the durable inbox.
-        is_bound = settings.celery.durable_inbox and not consumer.runs_tasks
+        is_bound = bool(settings.celery.receive_from) and not consumer.runs_tasks
         is_bound |= any(overlap(pattern, each) for each in bound)
         for part in () if is_bound else (pattern, *_parts_for_tasks(pattern, settings)):
             if not _is_published_to(consumer, part, settings):

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from shlex import quote
-from typing import Final
 
 from django.utils.translation import gettext as _
 
@@ -22,14 +21,12 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox, PauseRefused
 from django_outbox.foundation.logs.names import shown_name
 from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.messages.routing import (
-    EVENT_KINDS,
     Kind,
-    matches,
     may_subscribe,
     overlap,
     pattern_regex,
 )
-from django_outbox.models import Delivery, OutboxMessage, Pause, PauseKind
+from django_outbox.models import Delivery, Pause, PauseKind
 from django_outbox.operations.messages.task_names import runner_of, task_of
 from django_outbox.operations.monitoring.flow import ConsumerSeen, consumer_processes
 from django_outbox.operations.monitoring.tallies import TASK
@@ -37,9 +34,6 @@ from django_outbox.operations.pauses.celery_messages import called_queues, celer
 from django_outbox.operations.receivers import broker_queues, is_local, routes_of
 from django_outbox.publishers.registry import own_transports
 from django_outbox.tenants import current_tenant
-
-#: How many waiting messages are searched for a topic.
-_WAITING: Final = 10_000
 
 
 def held_topics(kind: PauseKind, name: str, alias: str) -> tuple[str, ...]:
@@ -55,7 +49,6 @@ def held_topics(kind: PauseKind, name: str, alias: str) -> tuple[str, ...]:
     _refuse_celery(kind, name, processes)
     if kind is PauseKind.TOPIC:
         _check_topic(name)
-        _refuse_received_topic(name, alias)
         return (name,)
     reports = [report for each in processes if each.is_alive for report in each.reports]
     if kind is PauseKind.QUEUE:
@@ -73,8 +66,6 @@ def why_ignored(pause: Pause) -> str:
     alias = pause._state.db or outbox_alias()
     try:
         _refuse_celery(pause.kind, pause.name, _processes_for(pause.kind, pause.name, alias))
-        if pause.kind == PauseKind.TOPIC:
-            _refuse_received_topic(pause.name, alias)
         if pause.kind != PauseKind.CONSUMER:
             return ""
         topics = _of_consumer(pause.name, (), alias)
@@ -86,12 +77,6 @@ def why_ignored(pause: Pause) -> str:
         if refusal.code == "shared_topic" and pause.topics:
             return ""
         reason = str(refusal)
-        if refusal.code == "celery" and _holds_stored_events(pause, alias):
-            text = _(
-                "The pause of '%s' holds only the events that are already stored, and they wait until"
-                " you resume it. Celery workers still handle the new events from other services."
-            )
-            return text % shown_name(pause.name)
     else:
         if set(topics) <= set(pause.topics.split()):
             return ""
@@ -102,7 +87,7 @@ def why_ignored(pause: Pause) -> str:
 def still_arriving(kind: str, name: str, processes: Sequence[ConsumerSeen]) -> str:
     """Return a warning if events reach the consumers through a broker despite this pause, or ""."""
     try:
-        queues = _queues_of(kind, name, processes) - set(outbox_settings().celery.stored_queues)
+        queues = _queues_of(kind, name, processes)
     except ImproperlyConfiguredOutbox:  # The system checks report it.
         return ""
     if not queues:
@@ -116,40 +101,22 @@ def still_arriving(kind: str, name: str, processes: Sequence[ConsumerSeen]) -> s
 
 def _queues_of(kind: str, name: str, processes: Sequence[ConsumerSeen]) -> set[str]:
     """Return the brokers' queues whose workers may get such events, and do not apply the pause."""
-    received = set(outbox_settings().celery.receive_from)
-    consumers = all_consumers()
-    if kind == PauseKind.CONSUMER and any(it.task_name for it in consumers if it.name == name):
-        return received
     if kind != PauseKind.TOPIC or runner_of(name):
         return set()
+    consumers = all_consumers()
     names = {
         each.name
         for each in consumers
-        # A Celery message can name a task that has no topics.
-        if (each.is_celery_task and not each.patterns)
-        or any(overlap(name, own) and may_subscribe(own, name) for own in each.patterns)
+        if any(overlap(name, own) and may_subscribe(own, name) for own in each.patterns)
     }
     reports = [it for each in processes for it in each.reports if it.queue]
-    return received | {queue for queue, own in _readers(consumers, reports).items() if own & names}
+    return {queue for queue, own in _readers(consumers, reports).items() if own & names}
 
 
 def caveat_of(pause: Pause) -> str:
     """Return a warning if the pause holds nothing or only some messages, or an empty string."""
     processes = consumer_processes(pause._state.db or outbox_alias())
     return why_ignored(pause) or still_arriving(pause.kind, pause.name, processes)
-
-
-def _holds_stored_events(pause: Pause, alias: str) -> bool:
-    """Return whether the pause holds open deliveries, such as those that the durable inbox has left."""
-    if pause.kind == PauseKind.QUEUE or not has_deliveries(alias):
-        return False
-    waiting = Delivery.objects.using(alias).open().order_by()
-    if pause.kind == PauseKind.CONSUMER:
-        return waiting.filter(
-            destination__in=stored_consumers(alias).filter(name=pause.name)
-        ).exists()
-    topics = set(waiting.values_list("topic", flat=True)[:_WAITING])
-    return any(matches(pause.name, topic) for topic in topics)
 
 
 def queue_names() -> set[str]:
@@ -166,7 +133,7 @@ def _check_topic(pattern: str) -> None:
     if pattern.split() != [pattern]:
         raise PauseRefused("invalid", _("A topic has no spaces. Pause one pattern at a time."))
     routes = routes_of(pattern)
-    if not (routes or outbox_settings().celery.durable_inbox):  # A received event has no route.
+    if not (routes or outbox_settings().celery.app):  # A received event has no route.
         text = _("No route in OUTBOX['ROUTES'] matches '%s', so there is nothing to pause.")
         raise PauseRefused("unknown", text % pattern)
     for route in routes:
@@ -226,7 +193,7 @@ def _readers(
     """
     found = defaultdict[str, set[str]](set)
     for report in reports:
-        if report.consumer and report.transport != "database":
+        if report.consumer and report.transport not in ("database", "celery"):
             found[report.queue or report.transport].add(report.consumer)
     of_celery = set(called_queues().values())
     declared = {
@@ -237,7 +204,7 @@ def _readers(
         for queue in broker_queues()
         if queue.name not in of_celery
     }
-    stored = outbox_settings().celery.stored_queues
+    stored = outbox_settings().celery.receive_from
     return {queue: names for queue, names in {**found, **declared}.items() if queue not in stored}
 
 
@@ -288,7 +255,7 @@ def _processes_for(kind: str, name: str, alias: str) -> Sequence[ConsumerSeen]:
 def _refuse_celery(kind: str, name: str, processes: Sequence[ConsumerSeen]) -> None:
     if kind == PauseKind.TOPIC:  # That is how the pause of a task is stored.
         kind, name = TASK, task_of(name)
-    if kind == PauseKind.QUEUE and name in outbox_settings().celery.stored_queues:
+    if kind == PauseKind.QUEUE and name in outbox_settings().celery.receive_from:
         raise _stored_queue(name)
     if name and (queue := celery_queue_of(kind, name, processes)):
         text = _(
@@ -298,37 +265,6 @@ def _refuse_celery(kind: str, name: str, processes: Sequence[ConsumerSeen]) -> N
             " 'add_consumer'. A pause by cancel_consumer ends when a worker restarts."
         )
         raise PauseRefused("celery", text % {"name": name, "queue": queue})
-
-
-def _refuse_received_topic(pattern: str, alias: str) -> None:
-    """Refuse a topic whose events can come only in Celery's messages from another service."""
-    celery = outbox_settings().celery
-    if celery.durable_inbox or not celery.receive_from or _may_be_own(pattern, alias):
-        return
-    text = _(
-        "'%(name)s' cannot be paused here, because this project neither sends nor handles events of"
-        " its own with that topic. Celery workers receive those that arrive through %(queues)s. Pause"
-        " the topic in the project that sends it, with outbox_pause --topic."
-    )
-    raise PauseRefused("celery", text % {"name": pattern, "queues": _listed(celery.receive_from)})
-
-
-def _may_be_own(pattern: str, alias: str) -> bool:
-    """Return whether this project sends, handles or has enqueued messages of such a topic."""
-    for route in routes_of(pattern):
-        is_inside = all(is_local(it) or it in database_publishers() for it in route.publishers)
-        if route.kind not in EVENT_KINDS or not is_inside:
-            return True
-    subscribed = [own for each in all_consumers() for own in each.patterns]
-    if has_deliveries(alias):
-        subscribed += [own for each in stored_consumers(alias) for own in each.patterns]
-    if any(overlap(pattern, own) and may_subscribe(own, pattern) for own in subscribed):
-        return True
-    # They may wait for a consumer that is about to be deployed.
-    waiting = (
-        OutboxMessage.objects.using(alias).pending().order_by().values_list("topic", flat=True)
-    )
-    return any(matches(pattern, topic) for topic in set(waiting[:_WAITING]))
 
 
 def _stored_queue(name: str) -> PauseRefused:

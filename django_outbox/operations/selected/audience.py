@@ -374,7 +374,7 @@ def _places_of(topic: str) -> list[Place]:
     names: set[str] = set()
     publishers = []
     has_table = has_deliveries(outbox_alias())
-    is_stored = has_table and outbox_settings().celery.durable_inbox and not publishers_of(topic)
+    is_stored = has_table and outbox_settings().celery.receive_from and not publishers_of(topic)
     if has_table and (is_stored or set(publishers_of(topic)) & set(database_publishers())):
         stored = stored_consumers().values_list("name", "patterns")
         names.update(name for name, own in stored if any(subscribes(it, topic) for it in own))

@@ -1,1 +1,1 @@
-"""Events that are sent through Celery's broker, with their queues, retries and dead letters."""
+"""Events that are sent through Celery's broker: their format, their queues, and how they are read."""

@@ -18,15 +18,11 @@ from django.core import checks
 from django.core.checks import CheckMessage
 
 from django_outbox.brokers.celery.checks import outbox_app
-from django_outbox.brokers.celery.ignored_options import check_task
 from django_outbox.conf import (
-    DATABASE_PUBLISHER,
     celery_app_path,
-    has_durable_inbox,
     outbox_settings,
 )
-from django_outbox.consumers.registry import InvalidConsumer, all_consumers, registry_problems
-from django_outbox.databases import has_outbox_without_sql
+from django_outbox.consumers.registry import all_consumers, registry_problems
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import EVENT_KINDS, covers, matches, overlap
@@ -66,11 +62,6 @@ class _Publisher:
         with suppress(Exception):  # A worker reports invalid queues.
             return bool(self.app and self.queue) and self.queue not in configured_queues(self.app)
         return False
-
-    @property
-    def is_read_here(self) -> bool:
-        """Return whether this project's workers are known to read the publisher's queue."""
-        return self.has_own_queue or (bool(self.app and self.queue) and not self.has_unknown_queue)
 
     @property
     def refuses_json(self) -> bool:
@@ -243,8 +234,6 @@ def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
     named = {name for each in publishers for name in each.tasks.values()}
     for publisher in publishers:
         tasks = _loaded_tasks(publisher.app or _current_app())
-        if celery_app_path():
-            yield from _called_twice(publisher, tasks)
         consumers = {name: task for name, task in tasks.items() if _is_consumer(task)}
         former_names = {task.consumer_name for task in consumers.values()}
         if publisher.has_unknown_queue:
@@ -265,40 +254,12 @@ def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
                     yield unknown_task(publisher.alias, name, guesses)
 
 
-def _called_twice(publisher: _Publisher, tasks: Mapping[str, Any]) -> Iterator[CheckMessage]:
-    """Warn about each task that gets the events of a route both from this publisher and the database."""
-    settings = outbox_settings()
-    for route in settings.routes.routes:
-        backends = (settings.publishers[each].backend for each in route.publishers)
-        if publisher.alias not in route.publishers or DATABASE_PUBLISHER not in backends:
-            continue
-        names = {
-            name
-            for pattern, name in publisher.tasks.items()
-            if _gets_deliveries(tasks.get(name)) and overlap(route.pattern, pattern)
-        }
-        yield from (called_twice(publisher.alias, name, route.pattern) for name in sorted(names))
-
-
-def check_task_options(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Report consumer tasks whose options make every event fail, or have no effect."""
-    called = {name for each in _publishers() for name in each.tasks.values()}
-    for app in _apps():
-        for name, task in sorted(_loaded_tasks(app).items()):
-            # Another check covers the tasks that get deliveries.
-            is_stored = has_durable_inbox() and name not in called
-            if _is_consumer(task) and not (_gets_deliveries(task) or is_stored):
-                try:
-                    _ = task.outbox_consumer, task.retry_policy
-                except InvalidConsumer as error:
-                    yield invalid_task(name, error.problem)
-                except (ImproperlyConfiguredOutbox, ValueError) as error:
-                    yield invalid_task(name, str(error))
-                for option in ("max_concurrency", "max_rate", "on_give_up"):
-                    if getattr(task, option):
-                        yield option_needs_deliveries(name, option)
-                if not celery_app_path():
-                    yield from check_task(task)
+def check_app_is_set(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Report consumer tasks that no worker could run, because ``APP`` is not set."""
+    if not celery_app_path():
+        tasks = {name: task for app in _apps() for name, task in _loaded_tasks(app).items()}
+        if names := sorted(name for name, task in tasks.items() if _is_consumer(task)):
+            yield task_without_app(names[0])
 
 
 def check_own_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -310,21 +271,8 @@ def check_own_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
         yield from (own_task_unknown(name) for name in ours if tasks and name not in tasks)
 
 
-def check_own_events(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Name each publisher that sends events to this project's own tasks, if deliveries could replace it."""
-    if has_outbox_without_sql():
-        return
-    for publisher in _publishers():
-        is_routed = publisher.alias in outbox_settings().routes.publishers
-        # Two services can share their code, so the project must also read the queue.
-        if is_routed and publisher.is_read_here:
-            tasks = _loaded_tasks(publisher.app or _current_app())
-            if any(_is_consumer(tasks.get(name)) for name in publisher.tasks.values()):
-                yield own_events_through_broker(publisher.alias)
-
-
 def check_brokers(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn about what Redis can lose and SQS repeats. This check connects to Redis."""
+    """Warn about what Redis can lose. This check connects to Redis."""
     publishers = list(_publishers())
     for publisher in publishers:
         if publisher.app is not None and _driver_of(publisher.app) == "redis":
@@ -334,8 +282,7 @@ def check_brokers(**kwargs: Any) -> Iterator[CheckMessage]:
                 yield only_copy_on_redis(publisher.alias)
     senders = [outbox_app(), *(each.app for each in publishers)]
     for app in _apps():
-        driver = _driver_of(app)
-        if driver == "redis" and app in senders:
+        if _driver_of(app) == "redis" and app in senders:
             from django_outbox.brokers.celery.events.redis_server import (
                 caches_sharing,
                 eviction_policy,
@@ -344,13 +291,6 @@ def check_brokers(**kwargs: Any) -> Iterator[CheckMessage]:
             if policy := eviction_policy(app):
                 yield redis_evicts(policy)
             yield from map(redis_shared_with_cache, caches_sharing(app))
-        elif driver == "sqs":
-            tasks = _loaded_tasks(app)
-            names = [
-                n for n, task in tasks.items() if _is_consumer(task) and not _gets_deliveries(task)
-            ]
-            if names:
-                yield repeated_on_sqs(min(names), len(names) - 1)
 
 
 def _apps() -> list[Any]:
@@ -433,15 +373,6 @@ def not_a_consumer_task(alias: str, task: str) -> checks.Warning:
     )
 
 
-def called_twice(alias: str, task: str, route: str) -> checks.Warning:
-    return checks.Warning(
-        f"The task {task!r} gets the events of the route {route!r} both from the database and from the"
-        f" publisher {alias!r}. An event that fails is retried and dead-lettered in both places.",
-        hint=f"Remove the task's topics, or remove {alias!r} from the route.",
-        id="django_outbox.W323",
-    )
-
-
 def consumer_never_called(name: str) -> checks.Error:
     return checks.Error(
         f"Nothing calls the consumer {name!r}, because its topics are published only to Celery tasks.",
@@ -477,16 +408,6 @@ def only_copy_on_redis(alias: str) -> checks.Warning:
     )
 
 
-def own_events_through_broker(alias: str) -> checks.Info:
-    return checks.Info(
-        f"The publisher {alias!r} sends events to this project's own tasks through the broker, so they"
-        " have no order, pauses or limits. This keeps working, but we recommend the database transport.",
-        hint="If the tasks use the outbox's database, follow the steps in docs/howto/celery-publisher.md"
-        " to move. Otherwise, silence this message.",
-        id="django_outbox.I002",
-    )
-
-
 def redis_evicts(policy: str) -> checks.Warning:
     return checks.Warning(
         f"Celery's Redis has the maxmemory-policy {policy}, so it deletes whole queues when it is full.",
@@ -504,31 +425,12 @@ def redis_shared_with_cache(alias: str) -> checks.Warning:
     )
 
 
-def repeated_on_sqs(task: str, others: int) -> checks.Warning:
-    more = f" and {others} more" if others else ""
-    return checks.Warning(
-        f"On SQS, max_attempts cannot stop the consumer task {task!r}{more}. A message that crashes its"
-        " worker or reaches the hard time limit is repeated until SQS deletes it. One that fails its last"
-        " attempt is lost, or repeated too before kombu 5.7.",
-        hint=f"Give the queue a redrive policy with a dead-letter queue, and silence this warning. Or {_CURE}",
-        id="django_outbox.W200",
-    )
-
-
-def invalid_task(task: str, problem: str) -> checks.Error:
+def task_without_app(task: str) -> checks.Error:
     return checks.Error(
-        f"The consumer task {task!r} cannot handle any event, because an option is invalid: {problem}",
-        hint="Correct the task's options. See docs/consumers.md.",
-        id="django_outbox.E201",
-    )
-
-
-def option_needs_deliveries(task: str, option: str) -> checks.Error:
-    return checks.Error(
-        f"The task {task!r} has {option}, which does not apply to events that"
-        " Celery's messages carry.",
-        hint=f"Remove the option, or {_CURE}",
-        id="django_outbox.E222",
+        f"The consumer task {task!r} needs OUTBOX['CELERY']['APP'], whose workers store and handle its events.",
+        hint='Add "CELERY": {"APP": "shop.celery:app"} to OUTBOX, call add_periodic_tasks(app), and run'
+        " migrate. If only another service runs this task, silence this check.",
+        id="django_outbox.E223",
     )
 
 

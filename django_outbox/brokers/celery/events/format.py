@@ -176,6 +176,11 @@ def from_celery(
     )
 
 
+def is_from_celery(headers: Mapping[str, Any]) -> bool:
+    """Return whether these are the headers of Celery's protocol 2. A CloudEvent can have a header ``task`` too."""
+    return named_task(headers) is not None and {"id", "lang"} <= headers.keys()
+
+
 def is_task_message(headers: Mapping[str, Any]) -> bool:
     """Return whether the headers belong to a Celery task message that contains an event."""
     return "ce-id" in headers and named_task(headers) is not None

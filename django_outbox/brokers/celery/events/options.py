@@ -1,4 +1,4 @@
-"""Refuse a Celery message whose options the durable inbox would lose, because it stores only the event.
+"""Refuse a Celery message whose options would be lost, because only its event is stored.
 
 See https://docs.celeryq.dev/en/stable/internals/protocol.html
 """
@@ -14,7 +14,7 @@ from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages.received import NotStorableYet
 
 #: The keys of the body's third item, each with the name that callers know it by.
-_LATER_STEPS: Final = {
+LATER_STEPS: Final = {
     "callbacks": "link",
     "errbacks": "link_error",
     "chain": "chain",
@@ -29,17 +29,17 @@ def refuse_lost_options(headers: Mapping[str, Any], embedded: object, now: datet
 
     ``embedded`` is the third item of the message's body.
     """
-    for key, option in _LATER_STEPS.items():
+    for key, option in LATER_STEPS.items():
         if isinstance(embedded, Mapping) and embedded.get(key):
             raise MalformedMessage(
                 option,
-                "is not supported by the durable inbox. Call the task without it, or in a queue that"
-                " is not in RECEIVE_FROM",
+                "is not supported by a consumer task. Call the task without it, and let its handler"
+                " start the next step",
             )
-    expires = _time_in(headers, "expires")
+    expires = time_in(headers, "expires")
     if expires and expires < now:
         raise MalformedMessage("expires", "has passed, so the task was not run")
-    eta = _time_in(headers, "eta")
+    eta = time_in(headers, "eta")
     if eta and eta > now + _CLOCK_SKEW and not _is_retry(headers):
         raise NotStorableYet(
             "countdown or eta",
@@ -53,7 +53,8 @@ def _is_retry(headers: Mapping[str, Any]) -> bool:
     return bool(headers.get("retries")) or headers.get("argsrepr") == ARGS_REPR
 
 
-def _time_in(headers: Mapping[str, Any], name: str) -> datetime | None:
+def time_in(headers: Mapping[str, Any], name: str) -> datetime | None:
+    """Return the time in a header such as ``eta``, or raise ``MalformedMessage``."""
     value = headers.get(name)
     if not value:
         return None

@@ -25,7 +25,7 @@ from kombu import Exchange, Queue
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.project import is_on_rabbitmq, project_app
 from django_outbox.brokers.celery.state import receiving_apps
-from django_outbox.conf import has_durable_inbox, outbox_settings
+from django_outbox.conf import has_receive_setting, outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 
 if TYPE_CHECKING:
@@ -114,6 +114,23 @@ def quorum_queues(queues: Iterable[Any]) -> list[str]:
     return [each.name for each in queues if (each.queue_arguments or {}).get(_TYPE) == "quorum"]
 
 
+def queue_of_delivery(app: Any, delivery: Mapping[str, Any]) -> str:
+    """Return the name of the worker's queue that a message came from, which kombu does not report."""
+    exchange, key = delivery.get("exchange"), delivery.get("routing_key")
+    if not exchange:
+        return str(key)
+
+    def likeness(queue: Any) -> tuple[bool, ...]:
+        return max(
+            (getattr(each.exchange, "name", "") == exchange, each.routing_key == key)
+            for each in (queue, *queue.bindings)
+        )
+
+    return str(
+        max(list((app.amqp.queues.consume_from or app.amqp.queues).values()), key=likeness).name
+    )
+
+
 def _existing(name: str, exchange: Exchange, kind: str | None) -> Queue:
     """Describe a queue of the topology to Celery, which must not declare it."""
     arguments = {_TYPE: kind} if kind else None
@@ -159,14 +176,14 @@ def note_requested_queues(app: Any, options: Mapping[str, Any]) -> None:
 
 
 def is_storing(app: Any) -> bool:
-    """Return whether the app's workers store the events of ``RECEIVE_FROM``."""
-    return has_durable_inbox() and app is project_app()
+    """Return whether the app's workers have readers for the queues of ``RECEIVE_FROM``."""
+    return has_receive_setting() and app is project_app() and is_on_rabbitmq(app)
 
 
 def stored_queue_names() -> set[str]:
     """Return the queues of the durable inbox, with each partition listed separately."""
     names: set[str] = set()
-    for name in outbox_settings().celery.stored_queues:
+    for name in outbox_settings().celery.receive_from:
         queue = _topology().work_queue(name)
         names.update(queue.names if name == queue.name else [name])
     return names

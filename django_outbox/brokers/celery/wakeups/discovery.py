@@ -7,7 +7,6 @@ first need the list of consumers. Enqueuing does not need it.
 from __future__ import annotations
 
 import threading
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -18,7 +17,7 @@ from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.task import ConsumerMixin
-from django_outbox.conf import has_durable_inbox, has_durable_setting, has_receive_setting
+from django_outbox.conf import has_durable_setting
 from django_outbox.consumers.registry import Consumer, InvalidConsumer
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.logs import class_name, raised_at
@@ -31,8 +30,6 @@ class ProjectTasks:
     by_consumer: dict[str, Any] = field(default_factory=dict)
     """The tasks that get deliveries, by the name of their consumer."""
     consumers: list[Consumer] = field(default_factory=list)
-    finishing: list[Consumer] = field(default_factory=list)
-    """The tasks without topics while the durable inbox is off. They still handle what it has stored."""
     problems: list[str] = field(default_factory=list)
     """Why the task modules could not be imported. The system checks report it."""
     needs_database: bool = False
@@ -68,11 +65,8 @@ def project_tasks() -> ProjectTasks:
         _importing.is_on = False
     tasks = list(app.tasks.values())
     for task in tasks:
-        if isinstance(task, ConsumerMixin) and (task.topics or has_durable_inbox()):
+        if isinstance(task, ConsumerMixin):
             _add_consumer(current, task)
-    for task in tasks:
-        if isinstance(task, ConsumerMixin) and has_receive_setting():
-            _add_finishing(current, task)
     new_problems = {*current.problems, *current.invalid} - {*earlier.problems, *earlier.invalid}
     for problem in sorted(new_problems):
         logger.error(
@@ -93,22 +87,6 @@ def _add_consumer(found: ProjectTasks, task: ConsumerMixin) -> None:
     else:
         found.consumers.append(consumer)
         found.by_consumer[consumer.name] = task
-
-
-def _add_finishing(found: ProjectTasks, task: ConsumerMixin) -> None:
-    with suppress(ImproperlyConfiguredOutbox, ValueError):  # It cannot have got deliveries.
-        consumer = task.for_deliveries
-        if consumer.name not in found.by_consumer:
-            found.finishing.append(consumer)
-            found.by_consumer[consumer.name] = task
-
-
-def finishing_consumers() -> list[Consumer]:
-    """Return ``ProjectTasks.finishing``, or nothing if the app cannot be imported."""
-    try:
-        return project_tasks().finishing
-    except ImproperlyConfiguredOutbox:  # The system checks report it.
-        return []
 
 
 def task_consumers() -> list[Consumer]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.utils.translation import gettext, gettext_noop
 
-from django_outbox.conf import has_receive_setting
+from django_outbox.conf import celery_app_path
 from django_outbox.databases import outbox_alias
 from django_outbox.encryption.erasure.places import Erasure
 from django_outbox.encryption.subjects import TopicSubject, topic_subjects
@@ -38,7 +38,7 @@ def report_uncovered_events(report: Erasure) -> None:
 def uncovered_received_topics() -> list[str]:
     """Return the topics of the stored events of other services for which no subject is declared."""
     using = outbox_alias()
-    if not (has_receive_setting() and has_table(OutboxMessage, using)):
+    if not (celery_app_path() and has_table(OutboxMessage, using)):
         return []
     covered = {each.topic for each in all_event_types() if _has_subject(each)}
     received = OutboxMessage.objects.using(using).filter(kind=Kind.RECEIVED)

@@ -1,17 +1,20 @@
-"""Read a message from RabbitMQ as an event that the durable inbox can store."""
+"""Read a broker's message as an event that the durable inbox can store."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
-from django_outbox.brokers.celery.events.format import call_in, from_celery, from_task_message
+from django_outbox.brokers.celery.events.format import (
+    call_in,
+    from_celery,
+    from_task_message,
+    is_from_celery,
+)
 from django_outbox.brokers.celery.events.options import refuse_lost_options
 from django_outbox.brokers.celery.task import ConsumerMixin
-from django_outbox.brokers.rabbitmq.retries import first_routing_key
-from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
 from django_outbox.consumers.registry import MAX_NAME, REACTION_SUFFIX, all_consumers, consumers_for
 from django_outbox.deliveries.receiving import Arrival
 from django_outbox.event_types.registry import find_event_type, latest_version
@@ -21,37 +24,57 @@ from django_outbox.messages.amqp import (
     DEBEZIUM_HEARTBEAT_PREFIX,
     from_amqp,
     has_unlabelled_event,
-    named_task,
 )
 from django_outbox.messages.cloudevents import Unusable, is_json, message_from, split_headers
 from django_outbox.messages.received import NotStorableYet
 from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.producer.received import refuse_unstorable
 from django_outbox.tenants import TENANT_HEADER, tenant_of
+from django_outbox.transports.headers import first_routing_key
 
 _NO_CONSUMER: Final = "is not a consumer task. Give it ConsumerMixin, or send it to another queue"
 
 
-def arrival_of(amqp: AmqpDelivery, tasks: Mapping[str, Any]) -> Arrival | None:
+class Received(Protocol):
+    """A message from RabbitMQ, or one from Celery's broker in the same form."""
+
+    @property
+    def queue(self) -> str: ...
+
+    @property
+    def routing_key(self) -> str: ...
+
+    @property
+    def headers(self) -> Mapping[str, Any]: ...
+
+    @property
+    def properties(self) -> Any:
+        """Its ``ReceivedProperties``, whose attribute ``fault`` says why they could not be parsed."""
+
+    @property
+    def body(self) -> bytes: ...
+
+
+def arrival_of(received: Received, tasks: Mapping[str, Any]) -> Arrival | None:
     """Return the event in a CloudEvent or a Celery message, or None for a heartbeat of Debezium.
 
     :param tasks: The tasks of the worker's app, by name.
     :raises MalformedMessage: If the message cannot be read, or must not be stored.
     """
     __traceback_hide__ = True
-    if amqp.routing_key.startswith(DEBEZIUM_HEARTBEAT_PREFIX):
+    if received.routing_key.startswith(DEBEZIUM_HEARTBEAT_PREFIX):
         return None
-    if amqp.properties.fault:
-        raise MalformedMessage("message:", amqp.properties.fault)
+    if received.properties.fault:
+        raise MalformedMessage("message:", received.properties.fault)
     unusable: Unusable = {}
-    if _is_from_celery(amqp.headers):
-        arrival = _from_celery(amqp, _consumer_of(amqp.headers["task"], tasks), unusable)
-    elif has_unlabelled_event(amqp.properties, amqp.body):
-        arrival = _from_unlabelled(amqp, unusable)
+    if is_from_celery(received.headers):
+        arrival = _from_celery(received, _consumer_of(received.headers["task"], tasks), unusable)
+    elif has_unlabelled_event(received.properties, received.body):
+        arrival = _from_unlabelled(received, unusable)
     else:
-        key = first_routing_key(amqp)
-        message = from_amqp(amqp.properties, amqp.body, routing_key=key, unusable=unusable)
-        arrival = Arrival(message, amqp.queue)
+        key = first_routing_key(received)
+        message = from_amqp(received.properties, received.body, routing_key=key, unusable=unusable)
+        arrival = Arrival(message, received.queue)
     for name, error in unusable.items():
         if user := _user_of(name, arrival):
             raise MalformedMessage(f"{error},", f"and {user} needs it")
@@ -59,55 +82,59 @@ def arrival_of(amqp: AmqpDelivery, tasks: Mapping[str, Any]) -> Arrival | None:
     return arrival
 
 
-def outline_of(amqp: AmqpDelivery, tasks: Mapping[str, Any]) -> Arrival | None:
+def outline_of(received: Received, tasks: Mapping[str, Any]) -> Arrival | None:
     """Return a refused message as far as it can be read, or None if that shows no aggregate."""
     __traceback_hide__ = True
     consumer = ""
-    if _is_from_celery(amqp.headers):
+    if is_from_celery(received.headers):
         try:
-            consumer = _consumer_of(amqp.headers["task"], tasks)
+            consumer = _consumer_of(received.headers["task"], tasks)
         except MalformedMessage:
             return None
     for read in (_read_whole, _read_headers):
         with suppress(Exception):  # The message must not block its queue.
-            message = read(amqp, consumer)
-            return Arrival(message, amqp.queue, consumer) if message.is_ordered else None
+            message = read(received, consumer)
+            return Arrival(message, received.queue, consumer) if message.is_ordered else None
     return None
 
 
-def _read_whole(amqp: AmqpDelivery, consumer: str) -> Message:
+def _read_whole(received: Received, consumer: str) -> Message:
     __traceback_hide__ = True
     if consumer:
-        return from_task_message(amqp.headers, amqp.body, consumer, str(amqp.headers["id"]))
+        return from_task_message(
+            received.headers, received.body, consumer, str(received.headers["id"])
+        )
     return from_amqp(
-        amqp.properties,
-        amqp.body,
-        routing_key=first_routing_key(amqp),
-        is_structured=has_unlabelled_event(amqp.properties, amqp.body),
+        received.properties,
+        received.body,
+        routing_key=first_routing_key(received),
+        is_structured=has_unlabelled_event(received.properties, received.body),
         unusable={},
     )
 
 
-def _read_headers(amqp: AmqpDelivery, consumer: str) -> Message:
+def _read_headers(received: Received, consumer: str) -> Message:
     __traceback_hide__ = True
-    attributes, _ = split_headers(amqp.headers)
+    attributes, _ = split_headers(received.headers)
     fallbacks = {
-        "id": amqp.properties.message_id or amqp.headers.get("id"),
-        "type": amqp.properties.type or consumer or first_routing_key(amqp),
-        "source": amqp.properties.app_id,
+        "id": received.properties.message_id or received.headers.get("id"),
+        "type": received.properties.type or consumer or first_routing_key(received),
+        "source": received.properties.app_id,
     }
-    tenant = tenant_of(amqp)
+    tenant = tenant_of(received)
     headers = {} if tenant is None else {TENANT_HEADER: tenant}
     return message_from(fallbacks | attributes, "{}", headers, unusable={})
 
 
-def _from_unlabelled(amqp: AmqpDelivery, unusable: Unusable) -> Arrival:
+def _from_unlabelled(received: Received, unusable: Unusable) -> Arrival:
     __traceback_hide__ = True
-    message = from_amqp(amqp.properties, amqp.body, is_structured=True, unusable=unusable)
+    message = from_amqp(received.properties, received.body, is_structured=True, unusable=unusable)
     try:
-        former = from_amqp(amqp.properties, amqp.body, routing_key=first_routing_key(amqp))
+        former = from_amqp(
+            received.properties, received.body, routing_key=first_routing_key(received)
+        )
     except MalformedMessage:  # No release has handled it, for example because it has no message_id.
-        return Arrival(message, amqp.queue)
+        return Arrival(message, received.queue)
     for consumer in consumers_for(former.topic):
         if not consumer.handles(message.topic):
             # It has got these envelopes so far, and would now miss them without any sign.
@@ -117,7 +144,7 @@ def _from_unlabelled(amqp: AmqpDelivery, unusable: Unusable) -> Arrival:
                 f" {consumer.name!r} handles only its routing key. Add the type to its topics, use"
                 " message.payload as the event's data, and requeue the message",
             )
-    return Arrival(message, amqp.queue, former=former)
+    return Arrival(message, received.queue, former=former)
 
 
 def _user_of(attribute: str, arrival: Arrival) -> str:
@@ -140,24 +167,19 @@ def _user_of(attribute: str, arrival: Arrival) -> str:
     return ""
 
 
-def _is_from_celery(headers: Mapping[str, Any]) -> bool:
-    # A CloudEvent can have a custom header "task". Every message of Celery's protocol 2 has these too.
-    return named_task(headers) is not None and {"id", "lang"} <= headers.keys()
-
-
-def _from_celery(amqp: AmqpDelivery, consumer: str, unusable: Unusable) -> Arrival:
+def _from_celery(received: Received, consumer: str, unusable: Unusable) -> Arrival:
     __traceback_hide__ = True
-    if not is_json(amqp.properties.content_type):
+    if not is_json(received.properties.content_type):
         raise MalformedMessage("content_type", "is not JSON")
-    argument, keywords, embedded = call_in(amqp.headers, amqp.body)
+    argument, keywords, embedded = call_in(received.headers, received.body)
     if keywords:
         raise MalformedMessage("task", "is called with keyword arguments, but takes only the event")
-    refuse_lost_options(amqp.headers, embedded, datetime.now(UTC))
-    task_id = str(amqp.headers["id"])
+    refuse_lost_options(received.headers, embedded, datetime.now(UTC))
+    task_id = str(received.headers["id"])
     message = from_celery(
-        argument, headers=amqp.headers, task_id=task_id, task=consumer, unusable=unusable
+        argument, headers=received.headers, task_id=task_id, task=consumer, unusable=unusable
     )
-    return Arrival(message, amqp.queue, consumer)
+    return Arrival(message, received.queue, consumer)
 
 
 def _consumer_of(name: object, tasks: Mapping[str, Any]) -> str:
