@@ -36,6 +36,9 @@ from django_outbox.operations.dead_letters.mover import keep_call
 from django_outbox.transports.dead_letters import RawLetter
 from django_outbox.transports.headers import dead_letter_headers
 
+#: In a burst, so many messages are fetched beyond the prefetch limit, for so many seconds, and stored together.
+_BATCH: Final = 200
+_LINGER: Final = 0.05
 #: The seconds after which a failed step is repeated.
 _AGAIN: Final = 1.0
 #: The seconds between two looks at the messages that are still unacknowledged.
@@ -145,7 +148,7 @@ class StoresCalls(bootsteps.StartStopStep):
     def held(self) -> Counter[str]:
         """Return how many messages of each queue are overdue for storing. Any thread may call this."""
         long_ago = monotonic() - outbox_settings().alert_lag.total_seconds()
-        late = (each for each in self._held.copy() if each.has_room or each.received_at < long_ago)
+        late = (each for each in self._held.copy() if each.received_at < long_ago)
         return Counter(each.call.queue for each in late)
 
     # In the main loop.
@@ -180,11 +183,14 @@ class StoresCalls(bootsteps.StartStopStep):
             )
             self.settle(held, held.message.ack)
         else:
+            is_burst = len(self._held) > 1
+            if is_burst and len(self._held) < _BATCH and not any(self.problems.values()):
+                self.make_room(held)
             self._new.append(held)
-            self._run(self._store, "store")
+            self._run(self._store, "store", _LINGER if is_burst else 0.0)
 
     def make_room(self, held: _Held) -> None:
-        """Keep a message that will be held for long from taking the place of other tasks."""
+        """Raise the prefetch limit while this message is held, so that it takes no other message's place."""
         if not held.has_room:
             held.has_room = True
             self._consumer.qos.increment_eventually()
@@ -218,8 +224,8 @@ class StoresCalls(bootsteps.StartStopStep):
             self.keeper.in_main_loop(self._review)
         return _REVIEW
 
-    def _run(self, job: Callable[[], float | None], name: str) -> None:
-        self.keeper.run_on_track(f"calls {name}", main_alias(), job, 0.0, name)
+    def _run(self, job: Callable[[], float | None], name: str, after: float = 0.0) -> None:
+        self.keeper.run_on_track(f"calls {name}", main_alias(), job, after, name)
 
     def _store(self) -> float | None:
         """Store one batch of each queue, and return the seconds until the next call, if one is needed."""
