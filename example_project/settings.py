@@ -57,7 +57,6 @@ if SERVICE == "billing":
 if SERVICE == "ledger":
     INSTALLED_APPS += ["example_project.ledger"]
     OUTBOX["CELERY"]["RECEIVE_FROM"] = ["example.invoices"]
-    OUTBOX["CELERY"]["DURABLE_INBOX"] = True
     OUTBOX["CELERY"]["DURABLE"] = ["#"]
     OUTBOX["AUTODISCOVER_EXCLUDE"] = ["example_project.ledger.consumers"]  # The tasks replace them.
     OUTBOX_ENCRYPTION["TOPIC_KEYS"] = {"invoice.issued": "INVOICE_KEYS"}
