@@ -47,19 +47,16 @@ from ledger.models import Reminder
 def plan_reminder(message):
     Reminder.objects.create(number=message.payload["number"])
 """
-RELEASED_SETTINGS = """    "PUBLISHERS": {"default": {
+PUBLISHER_SETTINGS = """    "PUBLISHERS": {"default": {
         "BACKEND": "django_outbox.publishers.celery.CeleryPublisher",
         "APP": "shop.celery:app", "QUEUE": "ledger", "TASKS": {"invoice.*": "ledger.book_invoice"},
     }},
     "CONSUMERS": {"DEAD_LETTERS_IN": "table"},
 """
-RELEASED_TOPOLOGY = (
+TOPOLOGY = (
     '    "TOPOLOGY": {"URL": CELERY_BROKER_URL, "QUEUES": {"ledger": {"TYPE": "classic"}}},\n'
 )
-RELEASED_RELAY = (
-    'app.add_periodic_task(5, app.signature("django_outbox.tasks.relay", [4]), expires=30)'
-)
-RELEASED_SCHEDULE = f'add_consumer_queue(app, "ledger")\n{RELEASED_RELAY}'
+WITH_QUEUE = 'add_periodic_tasks(app)\nadd_consumer_queue(app, "ledger")'
 ADMIN = """
 from django.contrib.auth.models import User
 from django.test import Client
@@ -138,9 +135,9 @@ def keeps_the_order_through_a_dead_letter(project, text):
     assert booked() == ["payment.received", "payment.refunded"]
 
 
-def as_released(project, text):
-    """Return the page with the set-up of 0.3.0, in which the events are sent through the broker."""
-    settings = RELEASED_SETTINGS + RELEASED_TOPOLOGY * project.is_on_rabbitmq
+def with_publisher(project, text):
+    """Return the page with a set-up in which the events are sent through the broker."""
+    settings = APP + PUBLISHER_SETTINGS + TOPOLOGY * project.is_on_rabbitmq
     migrate = "$ python manage.py migrate\n"
     return (
         text.replace(
@@ -148,7 +145,7 @@ def as_released(project, text):
             f'OUTBOX = {{\n    "SOURCE": "/shop",\n{settings}}}\n',
         )
         .replace("import add_periodic_tasks", "import add_consumer_queue, add_periodic_tasks")
-        .replace("add_periodic_tasks(app)", RELEASED_SCHEDULE)
+        .replace("add_periodic_tasks(app)", WITH_QUEUE)
         .replace(f", {TOPICS}", "")
         .replace(migrate, migrate + "$ python manage.py outbox_topology\n" * project.is_on_rabbitmq)
     )
@@ -291,17 +288,15 @@ def test_events_take_effect_once_and_other_tasks_run_as_before(project):
     "project", ["rabbitmq", pytest.param("redis", marks=pytest.mark.deep)], indirect=True
 )
 def test_a_project_moves_from_the_publisher_and_back_while_events_wait(project):
-    follow_the_page(project, partial(as_released, project))
+    follow_the_page(project, partial(with_publisher, project))
     relay_once = (
         "from django.core.management import call_command; call_command('outbox_relay', '--once')"
     )
     project.python(enqueue("in the broker") + relay_once)
 
-    steps = section("howto/celery-publisher.md", "Move from `CeleryPublisher`")
-    assert re.findall(r"^(\d)\. ", steps, re.MULTILINE) == list("12345")
-    replace_in(project, "shop/celery.py", RELEASED_RELAY, "add_periodic_tasks(app)")
+    steps = section("howto/celery-publisher.md", "Move to the database transport")
+    assert re.findall(r"^(\d)\. ", steps, re.MULTILINE) == list("123")
     replace_in(project, "ledger/tasks.py", NAME, f"{NAME}, {TOPICS}")
-    replace_in(project, "shop/settings.py", '    "SOURCE"', f'{APP}    "SOURCE"')
     project.python(enqueue("also in the broker") + relay_once)
     without_publisher = 'del OUTBOX["PUBLISHERS"]\n'
     project.append("shop/settings.py", without_publisher)
@@ -322,14 +317,7 @@ def test_a_project_moves_from_the_publisher_and_back_while_events_wait(project):
     project.start("worker", WORKER)
     numbers += ["left in the database", "back in the broker"]
     wait_for_entries(project, numbers)
+    project.wait_until(lambda: not project.query(OPEN_DELIVERIES), "no delivery is left")
     project.stop("worker")
-    assert not project.query(OPEN_DELIVERIES)
-
-    replace_in(project, "shop/settings.py", APP, "")
-    replace_in(project, "shop/celery.py", "\nadd_periodic_tasks(app)", f"\n{RELEASED_RELAY}")
-    project.python(enqueue("as before"))
-    project.start("worker", WORKER)
-    project.start("beat", BEAT)
-    wait_for_entries(project, ["as before"])
-    assert sorted(project.query(ENTRIES)) == sorted([*numbers, "as before"])
+    assert sorted(project.query(ENTRIES)) == sorted(numbers)
     assert not project.query("SELECT id FROM django_outbox_storeddeadletter")

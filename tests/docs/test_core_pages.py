@@ -1,4 +1,4 @@
-"""The core pages and the recipe for a direct receiver, followed in one project on MariaDB and RabbitMQ."""
+"""The core pages and the recipe that names a task, followed in one project on MariaDB and RabbitMQ."""
 
 import re
 
@@ -24,7 +24,7 @@ pytestmark = [
 RECIPE, PROCESSES = section(
     "howto/celery-publisher.md", "Send events through RabbitMQ to a Celery task"
 ).split("Then start the relay")
-RELAY, WORKER, REMOVE = re.findall(r"^\$ (.+)", PROCESSES, re.MULTILINE)
+RELAY, WORKER = re.findall(r"^\$ (.+)", PROCESSES, re.MULTILINE)
 DESTROYING, _ = section("encryption.md", "Disable or destroy a key").split("\n### ")
 [DESTROY] = re.findall(r"^\$ (.+)", DESTROYING, re.MULTILINE)
 NO_WAIT = "from django_outbox.encryption import rotation\nrotation.NOTICED_AFTER = 0\n"
@@ -32,14 +32,14 @@ CHECK = "python manage.py check --deploy --tag django_outbox"
 
 
 def reported(project, options=""):
-    """Return the ids of the checks' messages. The recipe itself is named, because we no longer recommend it."""
+    """Return the ids of the checks' messages."""
     return re.findall(r"\(django_outbox\.(\w+)\)", project.run(f"{CHECK} {options}"))
 
 
 def test_an_invoice_goes_through_rabbitmq_and_outlives_its_first_key(project, rabbitmq):
     issuing, searching = follow_the_page(project).split("A moment later")
     project.reader.do(opening("durable-tasks.md") + RECIPE)
-    assert reported(project) == ["I002"]
+    assert reported(project) == []
 
     # No worker is running yet, so only the command can publish the event and its duplicate.
     project.start("relay", RELAY)
@@ -50,12 +50,10 @@ def test_an_invoice_goes_through_rabbitmq_and_outlives_its_first_key(project, ra
     project.run("python manage.py outbox_replay --all && python manage.py outbox_relay --once")
     rabbitmq.disconnect()  # The connection has been idle.
     assert rabbitmq.count("invoices") == 2
-    project.start("worker", f"{WORKER} -c 1 -l info")
-    project.wait_until(lambda: "'duplicate'" in project.log("worker"), "the duplicate is skipped")
+    project.start("worker", f"{WORKER} -c 1")
+    wait_for_entries(project, ["A-1"])
     project.reader.do(searching)
-    assert project.query(ENTRIES) == ["A-1"]
-    project.run(REMOVE)
-    assert reported(project, "--database default") == ["I002"]
+    assert reported(project, "--database default") == []
     assert "Problems" not in project.run("python manage.py outbox_stats")
     project.stop("worker")
 
@@ -71,6 +69,7 @@ def test_an_invoice_goes_through_rabbitmq_and_outlives_its_first_key(project, ra
     project.start("worker", f"{WORKER} -c 1")
     project.python(enqueue("A-2"))
     wait_for_entries(project, ["A-2"])
+    assert sorted(project.query(ENTRIES)) == ["A-1", "A-2"]
 
 
 def test_the_checks_name_only_a_task_that_the_recipe_does_not_reach(project):
@@ -78,7 +77,7 @@ def test_the_checks_name_only_a_task_that_the_recipe_does_not_reach(project):
     follow_the_page(project, lambda text: text.replace("topics=", renamed))
     project.reader.do(RECIPE)
     project.append("shop/settings.py", 'OUTBOX["ROUTES"] = []\n')
-    assert reported(project) == ["I002"]
+    assert reported(project) == []
 
     project.append("shop/settings.py", 'OUTBOX["ROUTES"].append(("#", {}))\n')
     errors = ["django_outbox.E218"]  # The long form has only the warnings.
@@ -86,7 +85,7 @@ def test_the_checks_name_only_a_task_that_the_recipe_does_not_reach(project):
     project.append(
         "ledger/tasks.py", re.findall(r"```python\n(.*?)```", opening("retries.md"), re.S)[0]
     )
-    assert reported(project) == ["I002"]  # It gets the events from the database.
+    assert reported(project) == []  # It gets the events from the database.
     project.append(
         "shop/settings.py", 'OUTBOX["ROUTES"].insert(0, ("invoice.*", {"publisher": "invoices"}))\n'
     )
@@ -105,8 +104,4 @@ def test_the_checks_name_only_a_task_that_the_recipe_does_not_reach(project):
         "shop/settings.py",
         'OUTBOX["ROUTES"][0] = ("invoice.*", {"publisher": ["default", "invoices"]})\n',
     )
-    [warning] = re.findall(r"W323.*", project.run(CHECK))
-    assert "'ledger.book_invoice'" in warning
-    tasks = project.directory / "ledger/tasks.py"
-    tasks.write_text(tasks.read_text().replace(', topics=["invoice.*"]', "", 1))
-    assert reported(project) == ["I002"]
+    assert reported(project) == []

@@ -72,7 +72,7 @@ def test_a_recipe_is_one_link_away_and_on_the_first_screen():
 def test_the_recipe_for_another_service_is_one_link_away():
     page = "\n".join(lines_from(*LINKS["a celery task in another service"]))
     code = "".join(page.split("```")[1::2])
-    names = ["SEND_TO", "DURABLE_INBOX", "ConsumerTask", "-A ledger worker", "-A billing worker"]
+    names = ["SEND_TO", "RECEIVE_FROM", "ConsumerTask", "-A ledger worker", "-A billing worker"]
     assert [name for name in names if name not in code] == []
 
 

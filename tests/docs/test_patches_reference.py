@@ -161,5 +161,5 @@ def changes_in(file):
 def test_changes_at_run_time():
     files = (DOCS.parent / "django_outbox").rglob("*.py")
     found = {each for file in files for each in changes_in(file)}
-    assert found >= {"message.reject", "sys.excepthook", "SIGURG", "connection.connect"}
+    assert found >= {"message.body", "sys.excepthook", "SIGURG", "connection.connect"}
     assert found - EVERYTHING == set()

@@ -10,7 +10,7 @@ SETTINGS = """
 SECRET_KEY = "x"
 INSTALLED_APPS = ["django_outbox", "django_outbox.encryption", "ledger"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "real.sqlite3"}}
-OUTBOX = {"CELERY": {"APP": "ledger.celery:app", "RECEIVE_FROM": ["in"], "DURABLE_INBOX": True}}
+OUTBOX = {"CELERY": {"APP": "ledger.celery:app", "RECEIVE_FROM": ["in"]}}
 """
 CELERY = """
 from celery import Celery

@@ -31,9 +31,9 @@ from shop.booking import book
 consumer("invoice.*", name="ledger")(book)
 """
 
-# STEP is the number of completed steps of "Move from CeleryPublisher". With 0, these three files
-# are the Celery set-up that 0.3.0 documented, except that beat and the retries are quicker. With 5,
-# they are the recommended set-up.
+# With STEP 0, these three files are the Celery set-up that 0.3.0 documented, except that beat and the
+# retries are quicker. Step 1 adds APP, as the changelog says. Steps 2 to 4 are those of "Move to the
+# database transport", and end in the recommended set-up.
 CELERY_SETTINGS = """
 STEP, QUEUE = env.int("STEP"), env("QUEUE")
 CELERY_BROKER_URL = env("BROKER")
@@ -41,15 +41,15 @@ CELERY_TASK_DEFAULT_QUEUE = f"{QUEUE}-default"
 CELERY_WORKER_ENABLE_REMOTE_CONTROL = False  # Other tests' workers may use the same virtual host.
 
 OUTBOX = {"SOURCE": "/django", "CONSUMERS": {"DEAD_LETTERS_IN": "table"}}
-if STEP >= 3:
+if STEP >= 1:
     OUTBOX["CELERY"] = {"APP": "shop.celery:app"}
-if STEP < 4:
+if STEP < 3:
     OUTBOX["PUBLISHERS"] = {"default": {
         "BACKEND": "django_outbox.publishers.celery.CeleryPublisher",
         "APP": "shop.celery:app", "QUEUE": QUEUE,
         "TASKS": {"invoice.*": "ledger.book_invoice"},
     }}
-if STEP < 5 and CELERY_BROKER_URL.startswith("amqp"):
+if STEP < 4 and CELERY_BROKER_URL.startswith("amqp"):
     OUTBOX["TOPOLOGY"] = {
         "URL": CELERY_BROKER_URL, "QUEUES": {QUEUE: {"TYPE": "classic", "RETRY_DELAYS": [1]}},
     }
@@ -63,7 +63,7 @@ app = Celery("shop")
 app.config_from_object("django.conf:settings", namespace="CELERY")
 app.autodiscover_tasks()
 
-if settings.STEP < 5:
+if settings.STEP < 4:
     outbox.add_consumer_queue(app, settings.QUEUE)
 if settings.STEP >= 1:
     outbox.add_periodic_tasks(app)
@@ -149,7 +149,7 @@ def install_celery(shop, broker_url, release, step=0, settings="", tasks=""):
     shop.commands["worker"] = [*celery, "worker", "--concurrency=2", "--without-mingle"]
     shop.commands["worker"] += ["--without-gossip"]
     shop.commands["beat"] = [*celery, "beat", "--scheduler=celery.beat:Scheduler"]
-    topology = ["$ outbox_topology"] if step < 5 and broker_url.startswith("amqp") else []
+    topology = ["$ outbox_topology"] if step < 4 and broker_url.startswith("amqp") else []
     shop.install(Deployment("old", release, {"STEP": str(step)}), *topology)
 
 
@@ -174,7 +174,7 @@ def test_the_database_transport_handles_each_event_once_and_in_order(shop, relea
     "broker", ["redis_server", pytest.param("rabbitmq", marks=pytest.mark.deep)]
 )
 def test_migrate_is_refused_until_the_celery_worker_has_stopped(broker, request, shop, release):
-    install_celery(shop, request.getfixturevalue(broker).url, release, step=5)
+    install_celery(shop, request.getfixturevalue(broker).url, release, step=4)
     applied = shop.query(MIGRATIONS)
     assert "UpgradeRefused" in shop.run(Deployment("new", ROOT), "$ migrate", fails=True)
     assert shop.query(MIGRATIONS) == applied
@@ -199,7 +199,7 @@ def test_migrate_is_refused_until_the_celery_worker_has_stopped(broker, request,
 def test_each_durable_call_runs_once(broker, request, shop, release):
     url = request.getfixturevalue(broker).url
     shop.project.write("shop/issuing.py", ISSUING_WITH_CALLS)
-    install_celery(shop, url, release, 5, 'OUTBOX["CELERY"]["DURABLE"] = ["#"]', BOOKING_IN_A_TASK)
+    install_celery(shop, url, release, 4, 'OUTBOX["CELERY"]["DURABLE"] = ["#"]', BOOKING_IN_A_TASK)
 
     upgrade(shop)
 
@@ -228,7 +228,8 @@ def test_outbox_consume_on_rabbitmq_handles_each_event_once(rabbitmq, shop, rele
 def test_the_celery_set_up_of_an_older_release_is_stopped_and_upgraded(rabbitmq, shop, release):
     install_celery(shop, rabbitmq.url, release)
 
-    shop.upgrade(Deployment("new", ROOT), *commands("Upgrade"), keeps_producer=False)
+    new = Deployment("new", ROOT, {"STEP": "1"})
+    shop.upgrade(new, *commands("Upgrade"), keeps_producer=False)
 
     shop.assert_booked_once()
 
@@ -243,18 +244,15 @@ def test_the_move_from_celery_publisher_and_back_handles_each_event_once(
 
     install_celery(shop, request.getfixturevalue(broker).url, release)
     shop.upgrade(step(1), *commands("Upgrade"))
-    for number in (2, 3):
-        shop.deploy(step(number))
-    shop.run(step(4), "$ migrate")
-    shop.deploy(step(4))
+    shop.deploy(step(2))
+    shop.run(step(3), "$ migrate")
+    shop.deploy(step(3))
     shop.catch_up()  # The broker's queues are empty now.
-    shop.deploy(step(5))
+    shop.deploy(step(4))
 
-    shop.deploy(step(4, "back to"))
-    shop.catch_up()
-    shop.assert_booked_in_order(issued_by="step 5")
     shop.deploy(step(3, "back to"))
-    shop.catch_up()  # No event waits in the database now.
+    shop.catch_up()
+    shop.assert_booked_in_order(issued_by="step 4")
     for number in (2, 1):
         shop.deploy(step(number, "back to"))
 
