@@ -290,8 +290,8 @@ def workers_stop_with_node(reason: str, hint: str) -> CheckWarning:
 
 def own_plain_queue(queue: str) -> Error:
     return Error(
-        f"OUTBOX['CELERY']['SEND_TO'][{queue!r}] is a list, but this project also has the queue in"
-        " RECEIVE_FROM, so its consumers would get each event twice.",
+        f"OUTBOX['CELERY']['SEND_TO'][{queue!r}] is a list, which is for another service, but this"
+        " project has the queue in RECEIVE_FROM.",
         hint="Remove the queue from SEND_TO and RECEIVE_FROM, because a task with topics gets the"
         " project's own events without a queue. Or name the task in a dict, as in"
         ' {"invoice.*": "ledger.book_invoice"}.',

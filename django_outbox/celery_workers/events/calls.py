@@ -163,8 +163,8 @@ class StoresCalls(bootsteps.StartStopStep):
         held = _Held(ReceivedCall.of(message, queue, old_body), message, self)
         seconds = _seconds_until(held, "eta")
         if seconds is not None and seconds > 0:  # It waits in memory, as any Celery task does.
-            self.make_room(held)
             self._delayed[held] = self._consumer.timer.call_after(seconds, self._take, (held,))
+            self.make_room(held)
         else:
             self._take(held)
 
@@ -191,7 +191,7 @@ class StoresCalls(bootsteps.StartStopStep):
 
     def make_room(self, held: _Held) -> None:
         """Raise the prefetch limit while this message is held, so that it takes no other message's place."""
-        if not held.has_room:
+        if not held.has_room and (held in self._held or held in self._delayed):
             held.has_room = True
             self._consumer.qos.increment_eventually()
 
