@@ -259,11 +259,11 @@ class Consumer:
     def accepts(self, message: Message) -> bool:
         """Return whether the consumer runs its delivery of this message, which was loaded from the outbox.
 
-        A task needs no patterns for a received event that names it. A plain call of a task, as from
+        A task needs no patterns for an event that names it. A plain call of a task, as from
         ``send_task()``, has the consumer's name as its topic.
         """
         is_named = not self.patterns or message.topic == self.name
-        if is_named and isinstance(message, ReceivedMessage):
+        if is_named and (self.is_celery_task or isinstance(message, ReceivedMessage)):
             return True
         return self.handles(message.topic)
 

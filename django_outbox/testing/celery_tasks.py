@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.policy import Failed, Failure, Result
 from django_outbox.consumers.registry import Consumer, consumers_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.logs.safety import get_logger
@@ -100,6 +101,11 @@ class PublisherWithTasks(LocalPublisher):
             policies = []
         usual = super().retry_policy_for(message, default)
         return max(policies, key=lambda policy: policy.max_attempts, default=usual)
+
+    def _attempt(self, consumer: Consumer, message: Message) -> Result:
+        if consumer.patterns and not consumer.handles(message.topic):
+            return Failed(Failure.REJECTED, "the task does not handle the message's topic")
+        return super()._attempt(consumer, message)
 
     def _tasks_of(self, topic: str) -> list[Any]:
         if self._given is not None:

@@ -15,7 +15,7 @@ from django_outbox.brokers.celery.hooks import reason_of
 from django_outbox.brokers.celery.state import attempt_number
 from django_outbox.consumers.failures import store_failure
 from django_outbox.consumers.policy import Failed, Postpone, RetryLater, disposition_of
-from django_outbox.exceptions import MalformedMessage
+from django_outbox.exceptions import MalformedMessage, RejectMessage
 from django_outbox.foundation.logs.error_details import error_summary
 from django_outbox.messages import Message
 from django_outbox.runtime.isolation import own_context, run_for_caller
@@ -34,8 +34,10 @@ def run_at_once(
     kwargs: dict[str, Any],
 ) -> str:
     """Process the task's arguments as ``ConsumerMixin.__call__()`` describes. Celery runs any retry at once."""
-    attempt = new_attempt(_event_in(task, args, kwargs))
-    return run_for_caller(own_context(), partial(_run, task, attempt))
+    message = _event_in(task, args, kwargs)
+    if not task.for_deliveries.accepts(message):
+        raise RejectMessage("the task does not handle the message's topic")
+    return run_for_caller(own_context(), partial(_run, task, new_attempt(message)))
 
 
 def _event_in(task: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Message:

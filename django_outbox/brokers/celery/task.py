@@ -46,6 +46,7 @@ from django_outbox.exceptions import (
 )
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy, retry_delay
+lazy from django_outbox.tenants import TENANT_HEADER, current_tenant
 
 if TYPE_CHECKING:
     from django_outbox.brokers.celery.attempt import CeleryAttempt
@@ -112,7 +113,7 @@ class ConsumerMixin:
     #: Keep it unchanged when you move or rename the task.
     consumer_name: str = ""
     #: The topic patterns that the task handles. With ``OUTBOX["CELERY"]["APP"]``, the task gets every
-    #: such event. It also gets the events that name it, as those of a ``CeleryPublisher`` do.
+    #: such event. If it is empty, the task handles any event that names it, as a ``CeleryPublisher``'s does.
     #: If it names event classes instead, ``message.event`` is an instance of one of them.
     topics: Sequence[str | type[Any]] = ()
     mode: Mode | str = Mode.TRANSACTIONAL
@@ -162,7 +163,7 @@ class ConsumerMixin:
         return run_at_once(self, self._new_attempt, args, kwargs)
 
     def apply_async(self, *args: Any, **options: Any) -> Any:
-        """Send the call as Celery does.
+        """Send the call as Celery does. Its event belongs to the active tenant.
 
         :raises ImproperlyConfiguredOutbox: If other tasks are to follow it, as with ``link`` or in a chain.
         """
@@ -173,6 +174,8 @@ class ConsumerMixin:
                     f"Task {self.name!r}: {option} is not supported by a consumer task, so nothing was"
                     " sent. Call the task without it, and let its handler start the next step."
                 )
+        if (tenant := current_tenant()) is not None:
+            options["headers"] = {TENANT_HEADER: tenant, **(options.get("headers") or {})}
         parent: Any = super()
         return parent.apply_async(*args, **options)
 
