@@ -56,7 +56,7 @@ def _needs_a_route(consumer: Consumer) -> bool:
     if LOCAL_PUBLISHER in backends or not supports_deliveries():
         return True
     # Its events may all come from other services, which the settings do not say.
-    may_receive = settings.celery.receive_from and not consumer.runs_tasks
+    may_receive = settings.celery.receives_from_others and not consumer.runs_tasks
     return DATABASE_PUBLISHER not in backends and not may_receive
 
 

@@ -252,7 +252,7 @@ def check_topics(**kwargs: Any) -> Iterator[CheckMessage]:
     # If there is a broker, other services may publish the topics that this project consumes.
     others = {r.publisher for r in settings.routes.routes if r.kind not in EVENT_KINDS}
     others.update(delivering_publishers(settings))
-    is_local = not settings.celery.receive_from and all(
+    is_local = not settings.celery.receives_from_others and all(
         config.backend == LOCAL_PUBLISHER
         for alias, config in settings.publishers.items()
         if alias not in others

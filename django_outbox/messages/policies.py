@@ -121,6 +121,11 @@ class CelerySettings:
     """Whether a broker is refused if it cannot keep the order of those queues."""
 
     @property
+    def receives_from_others(self) -> bool:
+        """Whether ``RECEIVE_FROM`` has a queue that the project does not fill itself."""
+        return any(queue not in self.send_to for queue in self.receive_from)
+
+    @property
     def plain_queues(self) -> list[str]:
         """The queues that ``SEND_TO`` gives a list, and that therefore get plain CloudEvents."""
         return [queue for queue, entry in self.send_to.items() if isinstance(entry, tuple)]

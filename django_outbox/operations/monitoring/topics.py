@@ -171,7 +171,7 @@ def _of_consumer(
         if pattern.startswith((*DOCUMENT_PREFIXES, f"{DURABLE_TASKS}.")):
             continue  # Incoming webhooks and durable calls have neither a queue nor an event type.
         # A sender needs no binding to reach the durable inbox.
-        is_bound = bool(settings.celery.receive_from) and not consumer.runs_tasks
+        is_bound = settings.celery.receives_from_others and not consumer.runs_tasks
         is_bound |= any(overlap(pattern, each) for each in bound)
         for part in () if is_bound else (pattern, *_parts_for_tasks(pattern, settings)):
             if not _is_published_to(consumer, part, settings):
