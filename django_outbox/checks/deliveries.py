@@ -49,7 +49,8 @@ def check_consumer_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
         return
     routed = {consumer.name for consumer in routed_consumers()}
     for consumer in all_consumers():
-        if consumer.task_name and consumer.name not in routed and not _has_another_way(consumer):
+        has_topics = consumer.task_name and consumer.patterns
+        if has_topics and consumer.name not in routed and not _has_another_way(consumer):
             from django_outbox.brokers.celery.wakeups.checks import no_events
 
             hint = f"Route them to a publisher with the backend {DATABASE_PUBLISHER!r}."
