@@ -1,4 +1,7 @@
-"""Each option of a consumer, a route and an event type, for an own event and for a received one.
+"""Each option of a consumer, a route and an event type, through every way in.
+
+A test with ``declare`` runs for a task through all of ``WAYS_IN``, and for a function through the two that
+name no task. A test with ``origin`` alone runs through those two.
 
 The last test lists the options from the code. A new one needs a test with ``@covers``, or else a system
 check that says that it does not apply, and a test with ``@reports``.
@@ -40,12 +43,13 @@ from tests.support.celery_shop import PATH, shop
 from tests.support.databases import on_every_database, on_postgresql
 from tests.support.deliveries import book, booked, make_due, states
 from tests.support.limits import claim, pass_minutes
-from tests.support.origins import Received, arrive, origin
+from tests.support.origins import WAYS_IN, Received, arrive
 from tests.support.receiving import STORING, foreign
 from tests.support.registries import forget_event_type, forget_upcaster
+from tests.support.stored_calls import run
 from tests.support.threads import PATIENCE
 
-__all__ = ["clinic", "clinic_app", "origin", "rings", "shop"]
+__all__ = ["clinic", "clinic_app", "rings", "shop"]
 
 pytestmark = pytest.mark.slow
 
@@ -56,11 +60,24 @@ SENDERS_KEYS = Keyring.of("default", [Key.of("2026a", os.urandom(32))])
 covered, reported = set(), set()
 
 
+def pytest_generate_tests(metafunc):
+    by_topic = ["own", "received"]
+    if {"origin", "declare"} <= {*metafunc.fixturenames}:
+        cases = [(way, "function") for way in by_topic] + [(way, "task") for way in WAYS_IN]
+        metafunc.parametrize(("origin", "declare"), cases, indirect=True)
+    elif "origin" in metafunc.fixturenames:
+        metafunc.parametrize("origin", by_topic, indirect=True)
+    elif "declare" in metafunc.fixturenames:
+        metafunc.parametrize("declare", ["function", "task"], indirect=True)
+
+
 def covers(*options):
-    """Note that this test shows the effect of these options for both origins."""
+    """Note that this test shows the effect of these options for each way in that can have them."""
 
     def note(test):
-        assert "origin" in inspect.signature(test).parameters
+        arguments = inspect.signature(test).parameters
+        assert "origin" in arguments
+        assert "declare" in arguments or not any(each.startswith("task ") for each in options)
         covered.update(options)
         return test
 
@@ -75,7 +92,7 @@ def reports(*options):
 
 @pytest.fixture(autouse=True)
 def configure(shop, outbox_settings, monkeypatch):
-    """Turn the durable inbox on, and return a function that gives the orders a route with options."""
+    """Receive from a queue, and return a function that gives the orders a route with options."""
     monkeypatch.setattr(Pace, "rows", 10)  # whatever the speed of the machine
     outbox_settings(CELERY={"APP": PATH, **STORING})
     yield lambda **options: outbox_settings(
@@ -87,11 +104,16 @@ def configure(shop, outbox_settings, monkeypatch):
         forget_upcaster(TOPIC, version)
 
 
+@pytest.fixture
+def origin(request, shop):
+    return WAYS_IN[request.param](shop)
+
+
 def function(handler, *topics, name="ledger", **options):
     consumer(*topics or ["order.#"], name=name, **options)(handler)
 
 
-@pytest.fixture(params=["function", "task"])
+@pytest.fixture
 def declare(request, shop):
     """A function that declares a handler with ``@consumer``, or as a Celery task with the same options."""
 
@@ -224,6 +246,39 @@ def test_on_give_up_gets_the_dead_message(origin, shop, declare):
     assert calls == [(first, {"n": 1}, Cause.HANDLER_REJECTED)]
 
 
+@pytest.mark.parametrize(("action", "expected"), [("requeue", [1, 2, 3]), ("discard", [2, 3])])
+def test_a_dead_letter_blocks_its_aggregate_until_an_operator_decides(
+    origin, shop, declare, action, expected
+):
+    failing = {1}
+    declare(booking(failing, RejectMessage("no such order")))
+    dead, *_ = send(origin, 1, 2, 3, aggregate="a")
+    send(origin, 11, aggregate="b")
+    shop.tick()
+    assert states() == [("dead", 1), ("blocked", 0), ("blocked", 0), ("done", 1)]
+    assert str(dead) in run("outbox_dead_letters", "--queue", "consumer:ledger")
+    failing.clear()
+    run(f"outbox_{action}", "--id", dead, "--reason", "fixed")
+    shop.tick()
+    assert booked() == [11, *expected]
+
+
+def test_a_paused_consumer_gets_its_events_in_order_once_it_is_resumed(
+    origin, shop, declare, monkeypatch
+):
+    monkeypatch.setattr("django_outbox.models.paused.INTERVAL", 0)
+    declare(book)
+    declare(lambda message: book(message, "mail"), name="mail")
+    store_consumers()
+    run("outbox_pause", "--consumer", "ledger", "--reason", "a bug")
+    send(origin, 1, 2, aggregate="a")
+    shop.tick()
+    assert (booked(), booked("mail")) == ([], [1, 2])
+    run("outbox_resume", "--consumer", "ledger")
+    shop.tick()
+    assert booked() == [1, 2]
+
+
 @covers("consumer batch")
 @on_every_database
 def test_a_batch_takes_the_messages_of_one_aggregate_in_order(origin, shop):
@@ -281,6 +336,14 @@ def test_max_rate_limits_the_starts(origin, shop, declare):
 
 
 @covers("route on_dead")
+def test_a_route_can_let_later_events_pass_a_dead_letter(origin, shop, declare, configure):
+    configure(on_dead="pass")
+    declare(booking({1}, RejectMessage("no such order")))
+    send(origin, 1, 2, aggregate="a")
+    shop.tick()
+    assert states() == [("dead", 1), ("done", 1)]
+
+
 @on_every_database
 @pytest.mark.parametrize("options", [{}, {"batch": 10}])
 @pytest.mark.parametrize(
@@ -384,19 +447,28 @@ def test_an_old_version_is_upcast_to_the_consumers_class(origin, shop, declare):
     assert got == [Placed(7)]
 
 
-@covers(f"mark {Mark.SENSITIVE}", "consumer open")
-def test_a_personal_field_is_stored_encrypted_and_decrypted_unless_the_consumer_declines(
-    origin, shop, settings
+@covers(f"mark {Mark.SENSITIVE}")
+def test_a_personal_field_is_stored_encrypted_and_decrypted_for_the_handler(
+    origin, shop, declare, settings
 ):
-    opened, closed = [], []
+    opened = []
     import_key(settings)
     describe(marks=[Mark.SENSITIVE])
-    function(opened.append)
-    function(closed.append, name="archive", open=False)
+    declare(opened.append)
     origin.send(TOPIC, {"name": "Ada Lovelace"})
     shop.tick()
     assert "Lovelace" not in stored_payloads()
     assert [each.payload for each in opened] == [{"name": "Ada Lovelace"}]
+
+
+@covers("consumer open")
+def test_a_consumer_can_decline_the_decryption(origin, shop, settings):
+    closed = []
+    import_key(settings)
+    describe(marks=[Mark.SENSITIVE])
+    function(closed.append, open=False)
+    origin.send(TOPIC, {"name": "Ada Lovelace"})
+    shop.tick()
     assert [is_wrapper(each.payload["name"]) for each in closed] == [True]
 
 
@@ -414,11 +486,11 @@ def test_a_forbidden_field_reaches_no_handler(origin, shop):
 
 @covers("event_type subject", "event_type encrypt_with")
 @pytest.mark.parametrize("key", ["subject", "topic"])
-def test_an_erasure_reaches_a_waiting_event(origin, shop, clinic, settings, key):
+def test_an_erasure_reaches_a_waiting_event(origin, shop, declare, clinic, settings, key):
     got, ada = [], patient()
     import_key(settings)
     describe(marks=[Mark.SENSITIVE], subject=("patient", "/uid"), encrypt_with=key)
-    function(got.append)
+    declare(got.append)
     origin.send(TOPIC, {"uid": str(ada.uid), "name": "Ada"})
     erase(subject(ada))
     shop.tick()
@@ -518,7 +590,7 @@ def test_a_handler_cannot_use_a_field_that_stays_encrypted(
         str(got[0].payload["note"])
 
 
-def test_every_option_is_covered_for_both_origins_or_reported_by_a_check(monkeypatch):
+def test_every_option_is_covered_or_reported_by_a_check(monkeypatch):
     of_routes, read = [], SettingsReader.read
 
     def note_and_read(reader, key, *others, **options):
@@ -530,6 +602,7 @@ def test_every_option_is_covered_for_both_origins_or_reported_by_a_check(monkeyp
     _routes(SettingsReader({"ROUTES": [("#", {})]}, "OUTBOX", []), None)
     # The attributes that Celery knows too are only declared there.
     of_tasks = set(ConsumerMixin.__annotations__) - {*dir(Task), "name", "request", "run"}
+    of_tasks.remove("outbox_call")
     options = {
         "consumer": inspect.signature(consumer).parameters,
         "task": of_tasks,
